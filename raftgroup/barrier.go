@@ -12,9 +12,9 @@ import (
 // when the reader sends its own proposal through it (an increment of the range's revision), when the reader releases
 // it, after BarrierDuration, or when the leadership ends.
 //
-// Correctness does not depend on that duration, nor on clocks or leases. The reader's own proposal is appended directly
-// after the state at which the barrier was granted, except for proposals of other barriers, or it is not appended at
-// all. meta/multirange explains why this suffices.
+// Correctness does not depend on that duration, nor on clocks or leases. If the reader's own proposal is appended at
+// all, then only the proposals of other barrier holders were appended since its barrier was granted. meta/multirange
+// explains why this suffices.
 //
 // No request starves. While proposals are deferred, new barriers queue behind them, so overlapping readers cannot block
 // writers. Two readers could then deadlock, if each held a range at which the other is queued. To prevent that, a
@@ -89,7 +89,8 @@ func (s *writeBarriers) mustWait(now base.Instant, id BarrierID) bool {
 	return true
 }
 
-// addHolder puts a barrier in force. The last log index is only known after the step's Readys.
+// addHolder puts a barrier in force. grantBarriers sets its index later, because the step's earlier proposals are not
+// in the log yet.
 func (l *Loop) addHolder(g *group, x *Barrier) {
 	if g.barriers == nil {
 		g.barriers = &writeBarriers{}
@@ -125,8 +126,8 @@ func (l *Loop) grantBarriers(g *group) {
 // deferProposal holds back a proposal until no barrier is left.
 func (l *Loop) deferProposal(g *group, p *Proposal) {
 	s := g.barriers
-	if len(s.deferred) >= blockedProposals || s.deferredBytes+len(p.Data) > blockedBytes {
-		l.fail(p.ID, &base.Throttled{
+	if len(s.deferred) >= maxDeferredProposals || s.deferredBytes+len(p.Data) > maxDeferredBytes {
+		l.failProposal(p.ID, &base.Throttled{
 			What:       "proposals to " + g.id.String() + ", which a multi-range read blocks",
 			RetryAfter: base.ThrottleRetry,
 		})
@@ -142,11 +143,14 @@ func (l *Loop) deferProposal(g *group, p *Proposal) {
 // follow it.
 func (l *Loop) proposeThroughBarrier(g *group, p *Proposal) {
 	if !l.holdsBarrier(g, *p.Barrier) {
-		l.fail(p.ID, &base.Throttled{What: "expired write barrier of " + g.id.String(), RetryAfter: base.ThrottleRetry})
+		l.failProposal(p.ID, &base.Throttled{
+			What:       "expired write barrier of " + g.id.String(),
+			RetryAfter: base.ThrottleRetry,
+		})
 		return
 	}
 	l.enqueueProposal(g, p)
-	l.releaseBarrier(g, *p.Barrier, 0)
+	l.releaseBarrier(g, *p.Barrier, 0 /* all waiters */)
 }
 
 // holdsBarrier reports whether a barrier was granted and is still in force. It takes the role from Raft instead of
@@ -237,7 +241,7 @@ func (l *Loop) failBarriers(g *group, why error) {
 		l.rejectBarrier(&s.queue[i], why)
 	}
 	for i := range s.deferred {
-		l.fail(s.deferred[i].ID, why)
+		l.failProposal(s.deferred[i].ID, why)
 	}
 	l.updateBarrierExpiry(g)
 }

@@ -30,21 +30,21 @@ func (l *Loop) campaignOrQueue(g *group) {
 		g.campaigning, g.campaignedAt = true, l.now
 	}
 	g.failedElections++
-	wait := l.campaignRetry(g, 1)
+	wait := l.campaignBackoff(g, 1 /* failures */)
 	if len(l.campaignQueue) > 0 {
-		wait = max(wait, min(electionTrips*l.voteTrip, l.cfg.electionTimeout()))
+		wait = max(wait, min(electionRoundTrips*l.voteRoundTrip, l.cfg.electionTimeout()))
 	}
-	retry := max(l.campaignRetry(g, g.failedElections), wait)
+	retry := max(l.campaignBackoff(g, g.failedElections), wait)
 	g.campaignRetryAt = l.now.Add(retry + time.Duration(l.rand.Int63n(int64(retry))))
 	// A candidate that gets no answer frees its slot at electionAt, which may be before its next attempt is due.
 	g.electionAt = min(g.campaignRetryAt, l.now.Add(wait))
 	l.updateDeadline(g)
 }
 
-// recordVoteTrip notes how long the answer to a replica's last pre-vote took.
-func (l *Loop) recordVoteTrip(g *group) {
+// recordVoteRoundTrip notes how long the answer to a replica's last pre-vote took.
+func (l *Loop) recordVoteRoundTrip(g *group) {
 	if g.role == raft.StatePreCandidate && g.campaignedAt != 0 {
-		l.voteTrip += (l.now.Sub(g.campaignedAt) - l.voteTrip) / 8
+		l.voteRoundTrip += (l.now.Sub(g.campaignedAt) - l.voteRoundTrip) / 8
 	}
 }
 
@@ -71,16 +71,18 @@ func (l *Loop) admitCandidates() {
 	l.campaignQueue = base.Without(l.campaignQueue, n)
 }
 
-// takeoverStep returns the delay between the campaigns of two consecutive replicas in the takeover order (see
+// takeoverHeadStart returns the delay between the campaigns of two consecutive replicas in the takeover order (see
 // replaceLeader). The delay includes one round trip: half for the vote request to arrive, and half because the replicas
 // notice the loss of the leader at different times.
-func (l *Loop) takeoverStep(g *group) time.Duration { return l.cfg.SupportDuration/4 + l.roundTrip(g) }
+func (l *Loop) takeoverHeadStart(g *group) time.Duration {
+	return l.cfg.SupportDuration/4 + l.roundTrip(g)
+}
 
-// campaignRetry returns the minimum pause before a candidate campaigns again, after tries failed elections. The pause
-// covers the round trips of the pre-vote, the vote, and the new leader's first message.
-func (l *Loop) campaignRetry(g *group, tries int) time.Duration {
+// campaignBackoff returns the minimum pause before a candidate campaigns again, given its number of failed elections.
+// The pause covers the round trips of the pre-vote, the vote, and the new leader's first message.
+func (l *Loop) campaignBackoff(g *group, failures int) time.Duration {
 	if l.cfg.Supports == nil || l.cfg.SupportDuration == 0 {
 		return l.cfg.electionTimeout()
 	}
-	return min(l.cfg.SupportDuration/2<<min(tries-1, 8), 2*l.cfg.electionTimeout()) + 3*l.roundTrip(g)
+	return min(l.cfg.SupportDuration/2<<min(failures-1, 8), 2*l.cfg.electionTimeout()) + 3*l.roundTrip(g)
 }

@@ -17,8 +17,8 @@ type Config struct {
 	Seed        uint64 // seed of the election timers
 
 	// Supports provides the store-level support for this node. If it is nil, leaders hold no leases. SupportDuration is
-	// the length of a support promise, from which election delays are derived. For SilenceLimit after NewLoop, replicas
-	// neither vote nor campaign, because an earlier process of the node may have promised support.
+	// the length of a support promise, from which election delays are derived. SilenceLimit is how long after NewLoop
+	// replicas neither vote nor campaign, because an earlier process of the node may have promised support.
 	Supports                      Supports
 	SupportDuration, SilenceLimit time.Duration
 	// HibernateAfter is the idle time after which a replica hibernates; 0 disables hibernation.

@@ -20,7 +20,7 @@ type Contradiction struct {
 func (e *Contradiction) Error() string {
 	return fmt.Sprintf("%s: the committed log here contradicts that of the leader, %s: %s. "+
 		"One of the two nodes runs on an older copy of its store, or its disk has lost writes. "+
-		"This node has stopped to keep what it holds: do not delete its store before you know which one is older "+
+		"This node has stopped to protect its data: do not delete its store before you know which one is older "+
 		"(docs/how-to/troubleshoot/store-restored.md)", e.Range, e.Leader, e.What)
 }
 
@@ -31,7 +31,7 @@ type raftPanic string
 func (l *Loop) step(g *group, m *Message, rm *raftpb.Message) {
 	contradiction := func(what string) { l.store.fail(&Contradiction{Range: g.id, Leader: m.FromNode, What: what}) }
 	if rm.GetTerm() >= g.term {
-		if what := g.contradicted(rm); what != "" {
+		if what := g.describeConflict(rm); what != "" {
 			contradiction(what)
 		}
 	}
@@ -48,10 +48,10 @@ func (l *Loop) step(g *group, m *Message, rm *raftpb.Message) {
 	_ = g.rawNode.Step(rm) // errors only concern messages of unknown peers
 }
 
-// contradicted compares a leader's entries with the committed ones of this replica and describes the difference, if
+// describeConflict compares a leader's entries with the committed ones of this replica and describes the difference, if
 // any. Raft itself would acknowledge such entries as known, or reject them endlessly. Comparing one entry is enough,
 // because logs with equal terms at an index are equal up to it.
-func (g *group) contradicted(m *raftpb.Message) string {
+func (g *group) describeConflict(m *raftpb.Message) string {
 	if m.GetType() != raftpb.MsgApp {
 		return ""
 	}

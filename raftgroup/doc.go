@@ -7,7 +7,7 @@
 // real node drive the same code.
 //
 // The Loop tracks which Raft responses wait for which batch to be durable, and for which entries to be applied. The
-// duties of the driver are numbered at Effects.
+// caller of Step is called the driver. Its duties are listed in the documentation of Effects.
 //
 // Elections. Only leaders are ticked. A follower fortifies its leader by promising not to vote for other replicas while
 // its node supports the leader's node (see package support). Such a follower has no election timer: it campaigns after

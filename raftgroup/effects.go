@@ -10,7 +10,7 @@ import (
 )
 
 // This file defines everything that passes between a Loop and its driver: a node or the simulator. The driver delivers
-// Events and carries out Effects. Its duties are numbered at Effects.
+// Events and carries out Effects. Its duties are listed in the documentation of Effects.
 
 // ProposalID identifies a proposal in the whole cluster. It is stored in the log entry, so that the applying node finds
 // the waiting client, if any.
@@ -48,10 +48,11 @@ type Message struct {
 	FromNode, ToNode       base.NodeID
 	FromReplica, ToReplica base.ReplicaID
 	Raft                   *raftpb.Message
-	// StaleReplica, if not 0, replaces Raft. The receiving replica was removed from its range, as were all IDs below
-	// this number. The receiver destroys itself and keeps the number as its tombstone.
+	// StaleReplica, if not 0, is sent instead of a Raft message. It means that the range has removed all replicas on
+	// the receiving node whose IDs are below this number. The receiver destroys itself and keeps the number as its
+	// tombstone.
 	StaleReplica base.ReplicaID
-	// Fortify, if not nil, replaces Raft. It is a message about the leader's lease.
+	// Fortify, if not nil, is sent instead of a Raft message. It concerns the leader's lease.
 	Fortify *FortifyMessage
 }
 
@@ -71,7 +72,8 @@ type Proposal struct {
 }
 
 // BarrierID identifies a write barrier in the whole cluster. If two readers block each other, the one that began
-// earlier has priority. Correctness does not depend on the time. Try distinguishes several barriers of one reader.
+// earlier has priority. Correctness does not depend on the accuracy of Began. Try distinguishes several barriers of one
+// reader.
 type BarrierID struct {
 	Began int64 // microseconds since the epoch, on the reader's wall clock
 	Node  base.NodeID
@@ -168,7 +170,8 @@ type SnapshotSent struct {
 //     Do not act on an Append with Snapshot or Destroy before it is durable, and finish the range's pending Applies
 //     before writing one. After installing a snapshot, report Applied with its index and the new descriptor, before the
 //     Durable of its batch. After a Destroy, report nothing more about the old replica: a new one may exist.
-//  2. Send Messages without waiting for the Appends (but see 7). They never depend on anything that is not durable.
+//  2. Send Messages without waiting for the Appends (but see duty 7). They never depend on anything that is not
+//     durable.
 //  3. Apply Applies in order, publish the effects of each atomically with the applied index, and report it in Applied.
 //  4. Deliver ReadsReady, Blocked and Failed to the waiting clients.
 //  5. Start each SendSnapshot, and report each result in Admin.Sent.
@@ -247,8 +250,8 @@ type ReadReady struct {
 	Err error
 }
 
-// BarrierReady answers a request for a write barrier. Unless Err is set, the barrier holds, and the range is in the
-// state that the replica now shows to readers.
+// BarrierReady answers a request for a write barrier. Unless Err is set, the barrier holds, and the local replica has
+// applied all earlier writes.
 type BarrierReady struct {
 	Range  base.RangeID
 	ID     BarrierID

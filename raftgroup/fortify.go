@@ -34,7 +34,7 @@ type fortification struct {
 	term    uint64
 	node    base.NodeID
 	replica base.ReplicaID
-	lapse   lapse
+	lapse   lapse // how long the leader's node has been without this node's support
 }
 
 // deferredVoteTTL is how long a withheld vote request is kept. A candidate waits at least that long.
@@ -52,12 +52,12 @@ type leaderlessReplica struct {
 const wakesPerStep = 200
 
 // wakeHibernated wakes some of the replicas that need it. Leaderless followers come before leaders that only recheck
-// their lease, because the return of a node makes all leaders recheck.
+// their lease, because a returning node triggers a recheck on every leader, which must not delay elections.
 func (l *Loop) wakeHibernated() {
 	n := min(len(l.leaderless), wakesPerStep)
 	for _, w := range l.leaderless[:n] {
 		if g := l.group(w.id); g != nil && !g.leading && !g.fortification.live && g.term == w.term {
-			l.replaceLeader(g, w.failover, 0, w.backlog)
+			l.replaceLeader(g, w.failover, 0 /* wait */, w.backlog)
 		}
 	}
 	l.leaderless = base.Without(l.leaderless, n)
@@ -84,13 +84,13 @@ func (l *Loop) onFortifyRequest(g *group, m *Message) {
 		g.role != raft.StateFollower || g.idNotDurable || g.termChanged() {
 		return
 	}
-	l.bind(g, m.FromNode, m.FromReplica)
+	l.recordPromise(g, m.FromNode, m.FromReplica)
 	g.fortification.lapse.end(l.now)
 	l.emitFortifyMessage(g, m.FromReplica, m.FromNode, FortifyMessage{Kind: FortifyGrant, Term: g.term, Token: p.Token})
 }
 
-// bind records a follower's promise to the leader of its term, and stops the follower's election timer.
-func (l *Loop) bind(g *group, node base.NodeID, leader base.ReplicaID) {
+// recordPromise records a follower's promise to the leader of its term, and stops the follower's election timer.
+func (l *Loop) recordPromise(g *group, node base.NodeID, leader base.ReplicaID) {
 	if f := &g.fortification; !f.live || f.term != g.term {
 		*f = fortification{live: true, term: g.term, node: node, replica: leader}
 	}
@@ -109,7 +109,7 @@ func (l *Loop) onFortifyRelease(g *group, m *Message) {
 		if g.term == m.Fortify.Term && !g.termChanged() { // otherwise the replica has voted for a successor already
 			why = Failover{Node: m.FromNode, Cause: support.Released}
 		}
-		l.replaceLeader(g, why, 0, 0)
+		l.replaceLeader(g, why, 0 /* wait */, 0 /* backlog */)
 	}
 }
 
@@ -128,7 +128,7 @@ func (l *Loop) onFortifyQuery(g *group, m *Message) {
 		l.markReady(g)
 		return
 	}
-	if g != nil && g.idNotDurable || l.lent(m.Range) {
+	if g != nil && g.idNotDurable || l.leaseIsLent(m.Range) {
 		return
 	}
 	l.effects.Messages = append(l.effects.Messages, Message{
@@ -137,10 +137,10 @@ func (l *Loop) onFortifyQuery(g *group, m *Message) {
 	})
 }
 
-// defortify ends the replica's promise to its leader. If forget is set, the replica also forgets its leader.
-func (l *Loop) defortify(g *group, forget bool) {
+// defortify ends the replica's promise to its leader. If forgetLeader is set, the replica also forgets its leader.
+func (l *Loop) defortify(g *group, forgetLeader bool) {
 	g.fortification.live = false
-	if !forget || g.role == raft.StateLeader {
+	if !forgetLeader || g.role == raft.StateLeader {
 		return
 	}
 	_ = g.rawNode.ForgetLeader()
@@ -153,9 +153,9 @@ func (l *Loop) defortify(g *group, forget bool) {
 	}
 }
 
-// maybePromised reports whether an earlier process of this node may have made promises for this replica that are still
-// in force.
-func (l *Loop) maybePromised(g *group) bool {
+// mayHavePriorPromise reports whether an earlier process of this node may have made promises for this replica that are
+// still in force.
+func (l *Loop) mayHavePriorPromise(g *group) bool {
 	return l.cfg.SilenceLimit > 0 && l.now <= l.silentUntil && !g.noPriorPromises && !g.soleVoter()
 }
 
@@ -163,14 +163,14 @@ func (l *Loop) maybePromised(g *group) bool {
 // request gets the vote, because that leader has relinquished its lease. A replica votes for no candidate while its own
 // lease is lent to a storage agent, or could be lent at any moment (lent.go).
 func (l *Loop) withholdsVote(g *group, m *Message) bool {
-	if g.lendable() || l.lent(g.id) {
+	if g.leaseMayBeLent() || l.leaseIsLent(g.id) {
 		return true
 	}
 	if requestedByLeader(m.Raft) {
 		g.failover = Failover{}
 		return false
 	}
-	if l.maybePromised(g) {
+	if l.mayHavePriorPromise(g) {
 		return true
 	}
 	if !g.fortification.live {
@@ -198,7 +198,7 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 	if m.Fortify.Kind == FortifyRelease {
 		// A release is valid even if its sender was removed from the range. Often the removal is why it stepped down.
 		if g = l.groupOrLoad(m.Range); g != nil && g.replica == m.ToReplica {
-			l.notifyRemoved(g, m)
+			l.rejectIfSenderRemoved(g, m)
 			l.onFortifyRelease(g, m)
 		}
 		return
@@ -207,7 +207,7 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 		l.onFortifyGrant(g, m)
 		return
 	}
-	if g = l.resolve(g, m); g != nil && m.Fortify.Kind == FortifyRequest {
+	if g = l.resolveRecipient(g, m); g != nil && m.Fortify.Kind == FortifyRequest {
 		l.onFortifyRequest(g, m)
 	}
 }
@@ -222,9 +222,9 @@ func (l *Loop) onFortifyGrant(g *group, m *Message) {
 	f := Fortification{m.FromNode, m.Fortify.Token}
 	switch {
 	case g == nil || g.replica != m.ToReplica || g.role != raft.StateLeader || g.term != m.Fortify.Term:
-		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, m.Fortify.Term, 0)
-	case removed(g.log.desc, m.FromReplica):
-		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, g.term, deadBelow(g.log.desc, m.FromNode))
+		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, m.Fortify.Term, 0 /* staleReplica */)
+	case wasRemoved(g.log.desc, m.FromReplica):
+		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, g.term, tombstoneFor(g.log.desc, m.FromNode))
 	default:
 		l.recordFortification(g, m)
 	}
@@ -235,18 +235,18 @@ func (l *Loop) onFortifyGrant(g *group, m *Message) {
 // To avoid split votes, replicas campaign in a fixed order, the takeover order. Each has a head start in which its vote
 // request can reach the next replica. The order depends on the range ID, which spreads the leaders of a failed node
 // over the other nodes. If a candidate's log is outdated, a voter that rejects it campaigns in its place
-// (campaignInstead).
+// (campaignIfLogNewer).
 //
 // When many ranges lose their leader at once, wait delays the whole election, and backlog extends each head start.
 func (l *Loop) replaceLeader(g *group, why Failover, wait, backlog time.Duration) {
 	g.failover = why
-	l.defortify(g, true)
-	if !g.voter() || g.role == raft.StateLeader {
-		l.restartElection(g)
+	l.defortify(g, true /* forgetLeader */)
+	if !g.isVoter() || g.role == raft.StateLeader {
+		l.resetElectionTimer(g)
 		return
 	}
 	g.failedElections = 0
-	step := l.takeoverStep(g) + backlog
+	step := l.takeoverHeadStart(g) + backlog
 	g.electionAt = l.now.Add(wait + time.Duration(g.takeoverOrder())*step)
 	l.updateDeadline(g)
 }

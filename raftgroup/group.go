@@ -42,7 +42,7 @@ type group struct {
 	failedElections int          // consecutive campaigns after which no leader was known
 	campaigning     bool         // counted in Loop.candidates
 	queued          bool         // in Loop.campaignQueue
-	leading         bool         // role == StateLeader as of the last roleChanged
+	leading         bool         // role == StateLeader as of the last onRoleChanged
 	countedLeader   bool         // counted in Loop.leaders
 	countedAwake    bool         // counted in Loop.awake
 	woken           bool         // recreated after hibernation, not reported yet
@@ -74,7 +74,7 @@ type group struct {
 	proposals       proposals
 	reads           reads
 	barriers        *writeBarriers    // nil unless a reader holds a write barrier
-	staged          *ReceivedSnapshot // snapshot that was stepped in this step
+	staged          *ReceivedSnapshot // snapshot that was passed to Raft during this step
 }
 
 // ballot is the part of a HardState that must be durable. The commit index can be recovered from the applied index and
@@ -145,8 +145,8 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *gr
 	var err error
 	g.rawNode, err = raft.NewRawNode(cfg)
 	invariants.Check(err == nil, "%s: invalid raft configuration: %v", id, err)
-	l.restartElection(g)
-	if step := int64(l.takeoverStep(g)); l.cfg.Supports != nil && step > 0 && g.voter() {
+	l.resetElectionTimer(g)
+	if step := int64(l.takeoverHeadStart(g)); l.cfg.Supports != nil && step > 0 && g.isVoter() {
 		// Wait only for the replicas earlier in the takeover order, and for promises that may be in force.
 		g.electionAt = l.now.Add(time.Duration(int64(g.takeoverOrder())*step + l.rand.Int63n(step)))
 	}
@@ -157,8 +157,8 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *gr
 // step, and the replica may already have voted in the new term.
 func (g *group) termChanged() bool { return g.rawNode.BasicStatus().GetTerm() != g.term }
 
-// voter reports whether this replica is a voter in the applied configuration.
-func (g *group) voter() bool {
+// isVoter reports whether this replica is a voter in the applied configuration.
+func (g *group) isVoter() bool {
 	for _, r := range g.log.desc.GetReplicas() {
 		if base.ReplicaID(r.ReplicaId) == g.replica {
 			return r.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER
@@ -167,8 +167,8 @@ func (g *group) voter() bool {
 	return false
 }
 
-// mayLead reports whether leadership can be transferred to a replica. Raft silently ignores invalid transfers.
-func (g *group) mayLead(id base.ReplicaID) bool {
+// canTransferTo reports whether leadership can be transferred to a replica. Raft silently ignores invalid transfers.
+func (g *group) canTransferTo(id base.ReplicaID) bool {
 	return id != g.replica && slices.ContainsFunc(g.log.desc.GetReplicas(), func(r *metapb.Replica) bool {
 		return base.ReplicaID(r.ReplicaId) == id && r.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	})
@@ -232,7 +232,7 @@ func (l *Loop) collectReady(g *group) {
 		more = rd.SoftState != nil // a new role can cause more work
 		if rd.SoftState != nil {
 			g.role, g.lead = rd.RaftState, base.ReplicaID(rd.Lead)
-			l.roleChanged(g)
+			l.onRoleChanged(g)
 		}
 		if !raft.IsEmptyHardState(rd.HardState) {
 			if rd.HardState.GetTerm() != g.term {
@@ -255,7 +255,7 @@ func (l *Loop) collectReady(g *group) {
 			}
 		}
 		for i := range rd.ReadStates {
-			l.readState(g, &rd.ReadStates[i])
+			l.onReadState(g, &rd.ReadStates[i])
 		}
 		more = more || g.ready || g.emitted < g.log.hardState.GetCommit()
 	}
@@ -263,8 +263,8 @@ func (l *Loop) collectReady(g *group) {
 		invariants.Check(!g.rawNode.HasReady(), "%s: Raft has a Ready that no step processes", g.id)
 	}
 	if g.fortification.live && g.term > g.fortification.term && g.lead != 0 && g.role != raft.StateLeader {
-		l.defortify(g, false) // a later leader was elected
-		l.restartElection(g)
+		l.defortify(g, false /* forgetLeader */) // a later leader was elected
+		l.resetElectionTimer(g)
 	}
 	l.reportChange(g)
 }
@@ -272,7 +272,8 @@ func (l *Loop) collectReady(g *group) {
 // emitAppend converts a MsgStorageAppend to Append effects, and keeps the responses that wait for the write.
 func (l *Loop) emitAppend(g *group, m *raftpb.Message) {
 	for _, resp := range m.GetResponses() {
-		// Record a vote before it is durable, because the follower's promise to its leader may end in the meantime.
+		// Record a vote before it is durable, so that the replica does not campaign against the candidate if its
+		// promise to the old leader ends during the sync.
 		l.recordVote(g, resp)
 	}
 	a := Append{Range: g.id}
@@ -374,8 +375,8 @@ func (l *Loop) deliverResponses(g *group, ms []*raftpb.Message) {
 	}
 }
 
-// roleChanged updates timers, lease and pending requests after a change of role or leader.
-func (l *Loop) roleChanged(g *group) {
+// onRoleChanged updates timers, lease and pending requests after a change of role or leader.
+func (l *Loop) onRoleChanged(g *group) {
 	switch {
 	case g.role == raft.StateLeader && !g.leading:
 		g.leading, g.failedElections = true, 0
@@ -386,7 +387,7 @@ func (l *Loop) roleChanged(g *group) {
 		g.leading, g.nextTick = false, base.Never
 		l.endLease(g, g.term)
 		l.failBarriers(g, g.notLeader())
-		l.restartElection(g)
+		l.resetElectionTimer(g)
 	}
 	if g.lead == 0 || g.role != raft.StateLeader {
 		l.failRounds(g)
@@ -413,8 +414,8 @@ func (l *Loop) reportChange(g *group) {
 	g.reported = change
 	change.Woken, g.woken = g.woken, false
 	if g.lead != 0 && g.term > g.fortification.term {
-		// Report a failover only if this replica voted for the new leader. Otherwise this replica, and not the old
-		// leader, may have been cut off.
+		// Report a failover only if this replica voted for the new leader. If it did not vote, it may itself have been
+		// cut off while the old leader was healthy.
 		if g.log.hardState.GetVote() == uint64(g.lead) && change.LeaderNode != g.failover.Node {
 			change.Failover = g.failover
 		}
@@ -431,7 +432,7 @@ func (g *group) roleNow() Role {
 	case raft.StateCandidate, raft.StatePreCandidate:
 		return Candidate
 	}
-	if g.log.desc != nil && !g.voter() {
+	if g.log.desc != nil && !g.isVoter() {
 		return Learner
 	}
 	return Follower

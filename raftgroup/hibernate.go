@@ -39,7 +39,7 @@ type hibernatedReplica struct {
 	fortifications  []replicaFortification // promises that a leader has received
 	nodes           []base.NodeID          // nodes of the range's other replicas
 
-	// The stored log, which is fully applied.
+	// The replica's vote, and the bounds and terms of its log, which is fully applied.
 	vote, last uint64
 	truncated  TruncatedState
 	terms      Terms
@@ -127,7 +127,7 @@ func (l *Loop) hibernate(g *group) {
 	l.endCandidacy(g)
 	l.timers.set(g, base.Never)
 	g.hibernateAt = base.Never
-	l.updateCounts(g, false)
+	l.updateCounts(g, false /* inMemory */)
 	delete(l.groups, g.id)
 	if r.leading {
 		l.leaders++
@@ -168,7 +168,7 @@ func (l *Loop) wake(id base.RangeID, r *hibernatedReplica) *group {
 func (l *Loop) resumeFollowing(g *group, r *hibernatedReplica) {
 	g.electionAt = base.Never
 	if !g.fortification.live {
-		l.restartElection(g)
+		l.resetElectionTimer(g)
 	}
 	follow(g.rawNode, r.replica, r.lead, r.term)
 	l.discardReadies(g)
@@ -191,13 +191,13 @@ func (l *Loop) resumeLeading(g *group, r *hibernatedReplica) {
 		Commit: new(g.log.hardState.GetCommit()),
 	}
 	g.term, g.role, g.lead, g.ballot = r.term, raft.StateLeader, g.replica, ballot{r.term, uint64(g.replica)}
-	l.roleChanged(g)
+	l.onRoleChanged(g)
 	for _, f := range r.fortifications {
 		g.lease.fortifications[f.id] = f.fortification
 	}
 	for _, rep := range g.log.desc.GetReplicas() {
 		if id := base.ReplicaID(rep.ReplicaId); id != g.replica {
-			g.lease.asked[id] = base.NodeID(rep.NodeId) // assume that every follower was asked before hibernation
+			g.lease.asked[id] = base.NodeID(rep.NodeId) // assume that every follower was sent a FortifyRequest
 		}
 	}
 	g.lease.everValid, g.lease.visible = true, r.leaseVisible
@@ -233,7 +233,7 @@ func (l *Loop) discardReadies(g *group) {
 func (l *Loop) hasQuorumSupport(r *hibernatedReplica) bool {
 	supporters := 1
 	for _, f := range r.fortifications {
-		if token, up := l.support(f.fortification.Node); up && token == f.fortification.Token {
+		if token, up := l.supportFrom(f.fortification.Node); up && token == f.fortification.Token {
 			supporters++
 		}
 	}
@@ -277,7 +277,7 @@ func (l *Loop) hibernatedStatus(id base.RangeID, r *hibernatedReplica) Status {
 	for _, f := range r.fortifications {
 		g.lease.fortifications[f.id] = f.fortification
 	}
-	l.leaseStatus(g, &s)
+	l.fillLeaseStatus(g, &s)
 	for _, rep := range ld.Descriptor.GetReplicas() {
 		up := base.ReplicaID(rep.ReplicaId) == r.replica || l.fortificationHolds(g, base.ReplicaID(rep.ReplicaId))
 		p := Progress{Replica: base.ReplicaID(rep.ReplicaId), State: "replicate", Recent: up}

@@ -25,7 +25,8 @@ const (
 	FortifyRequest FortifyKind = iota + 1
 	// FortifyGrant is the follower's promise. It holds under the token in the message.
 	FortifyGrant
-	// FortifyRelease tells a follower that the sender does not lead in the term, and never will again.
+	// FortifyRelease tells a follower that its promise has ended, because the sender will never again lead in that
+	// term.
 	FortifyRelease
 	// FortifyQuery asks a leader whether it still leads in the term. A follower sends it when it withholds a vote.
 	FortifyQuery
@@ -74,24 +75,25 @@ func (l *Loop) startLease(g *group) {
 		needFortify:    true,
 		startedAt:      l.now,
 	}
-	l.defortify(g, false)
+	l.defortify(g, false /* forgetLeader */)
 }
 
-// endLease ends the lease of a former leader, and releases its followers so that they need not wait.
+// endLease ends the lease of a former leader, and releases its followers from their promises, so that they can elect a
+// new leader at once.
 func (l *Loop) endLease(g *group, term uint64) {
 	if g.lease.fortifications == nil {
 		return
 	}
 	l.endLending(g)
 	for _, id := range slices.Sorted(maps.Keys(g.lease.asked)) {
-		l.enqueueRelease(g.id, g.replica, id, l.possibleFortification(g, id), term, 0)
+		l.enqueueRelease(g.id, g.replica, id, l.possibleFortification(g, id), term, 0 /* staleReplica */)
 	}
 	l.revokeLeaseView(g)
 	g.lease = lease{}
 }
 
-// possibleFortification returns the promise of a follower that was asked to fortify this leader. If its response did
-// not arrive, it may have promised under the support that its node gives now.
+// possibleFortification returns the promise of a follower that was asked to fortify this leader. If no response has
+// arrived, the follower may still have promised, so the result assumes a promise under its node's current token.
 func (l *Loop) possibleFortification(g *group, id base.ReplicaID) Fortification {
 	if f, ok := g.lease.fortifications[id]; ok {
 		return f
@@ -110,8 +112,8 @@ func (l *Loop) emitFortifyMessage(g *group, to base.ReplicaID, node base.NodeID,
 	})
 }
 
-// support returns the token of a node's current support for this node, or false if there is none.
-func (l *Loop) support(node base.NodeID) (support.Token, bool) {
+// supportFrom returns the token of a node's current support for this node, or false if there is none.
+func (l *Loop) supportFrom(node base.NodeID) (support.Token, bool) {
 	if l.cfg.Supports == nil {
 		return support.Token{}, false
 	}
@@ -131,7 +133,7 @@ func (l *Loop) fortifyFollowers(g *group) {
 		if id == g.replica {
 			continue
 		}
-		if token, ok := l.support(node); ok && g.lease.fortifications[id].Token != token {
+		if token, ok := l.supportFrom(node); ok && g.lease.fortifications[id].Token != token {
 			g.lease.asked[id] = node
 			l.emitFortifyMessage(g, id, node, FortifyMessage{
 				Kind:        FortifyRequest,
@@ -176,8 +178,8 @@ func (l *Loop) hasLease(g *group) bool {
 }
 
 // publishLeaseView publishes the lease to readers if it changed in this step. The first publication needs an applied
-// entry of this term. The lease need not be valid: readers check that themselves, because support changes without the
-// loop.
+// entry of this term. The lease need not be valid: readers check that themselves, because support can expire or be
+// extended between two steps of the loop.
 func (l *Loop) publishLeaseView(g *group) {
 	if g.role != raft.StateLeader || l.cfg.Supports == nil {
 		return
@@ -219,10 +221,10 @@ func (l *Loop) relinquishLease(g *group) {
 	g.lease.relinquished, g.lease.relinquishedAt = true, l.now
 }
 
-// checkLease makes a leader step down if it has lacked the support of a quorum for too long, or if its transfer failed.
-// Without a lease, nothing prevents the election of another replica, and a node that is unreachable or has a stalled
-// disk should not lead.
-func (l *Loop) checkLease(g *group) (steppedDown bool) {
+// maybeStepDown makes a leader step down if it has lacked the support of a quorum for too long, or if its transfer
+// failed. Without a lease, nothing prevents the election of another replica, and a node that is unreachable or has a
+// stalled disk should not lead.
+func (l *Loop) maybeStepDown(g *group) (steppedDown bool) {
 	if g.role != raft.StateLeader || l.cfg.Supports == nil {
 		return false
 	}
@@ -256,8 +258,8 @@ func (l *Loop) requestsSupport(g *group) bool {
 	return l.cfg.Supports == nil || g.soleVoter() || l.cfg.Supports.Asks()
 }
 
-// everSupported reports whether any node of the range ever supported this one. If not, the nodes may run a version
-// without support, and the range needs a leader without a lease.
+// everSupported reports whether any node of the range ever supported this one. If not, the nodes may run a version of
+// Cairn that predates store-level support, and the range needs a leader without a lease.
 func (l *Loop) everSupported(g *group) bool {
 	return slices.ContainsFunc(g.log.desc.GetReplicas(), func(r *metapb.Replica) bool {
 		token, _ := l.cfg.Supports.Support(base.NodeID(r.NodeId))
@@ -273,8 +275,8 @@ func (l *Loop) stepDown(g *group, why string) bool {
 	return g.rawNode.BasicStatus().RaftState != raft.StateLeader
 }
 
-// leaseStatus sets the lease fields of s.
-func (l *Loop) leaseStatus(g *group, s *Status) {
+// fillLeaseStatus sets the lease fields of s.
+func (l *Loop) fillLeaseStatus(g *group, s *Status) {
 	if g.fortification.live {
 		s.Fortified = g.fortification.node
 	}

@@ -23,7 +23,7 @@ type Supports interface {
 	FailoverAfter(base.KeyspaceID) time.Duration
 	// Lent returns the time until which a storage agent may act on a lease of the range.
 	Lent(base.RangeID) base.Instant
-	// EndLease revokes the lease of a range at once, so that Lent no longer grows.
+	// EndLease revokes the lease of a range at once, so that no loan of the lease is extended.
 	EndLease(base.RangeID)
 	// Detached reports whether this node's storage agent for a shard group is unreachable.
 	Detached(group string) bool

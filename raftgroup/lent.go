@@ -6,30 +6,30 @@ import "github.com/cairndb/cairn/internal/base"
 // (meta/lending). The loop can revoke a lease from local readers at once, but not from an agent. So until the loan has
 // ended, the loop does nothing that would let another replica be elected.
 
-// managed reports whether the range stands for a database shard. Only the leases of such ranges are lent.
-func (g *group) managed() bool { return g.keyspace().Managed() }
+// isShardRange reports whether the range stands for a database shard. Only the leases of such ranges are lent.
+func (g *group) isShardRange() bool { return g.keyspace().Managed() }
 
 // endLending prevents further loans of the lease.
 func (l *Loop) endLending(g *group) {
-	if l.cfg.Supports != nil && g.managed() {
+	if l.cfg.Supports != nil && g.isShardRange() {
 		l.cfg.Supports.EndLease(g.id)
 	}
 }
 
-// lent reports whether an agent may still act on a lease that this replica has or had. If so, the replica neither votes
-// nor campaigns, releases no follower, and does not transfer its leadership.
-func (l *Loop) lent(id base.RangeID) bool {
+// leaseIsLent reports whether an agent may still act on a lease that this replica has or had. If so, the replica
+// neither votes nor campaigns, releases no follower from its promise, and does not transfer its leadership.
+func (l *Loop) leaseIsLent(id base.RangeID) bool {
 	return l.cfg.Supports != nil && l.cfg.Supports.Lent(id) > l.now
 }
 
-// lendable reports whether a loan may start at any moment, even during this step.
-func (g *group) lendable() bool { return g.lease.visible && g.managed() }
+// leaseMayBeLent reports whether a loan may start at any moment, even during this step.
+func (g *group) leaseMayBeLent() bool { return g.lease.visible && g.isShardRange() }
 
 // lentBeyondLease reports whether a loan may still rely on a quorum of the previous configuration. If so, the leader
 // must not propose another configuration change, because only the quorums of consecutive configurations intersect.
 // Until the current LeaseView is published, loans are still renewed from the previous view.
 func (l *Loop) lentBeyondLease(g *group) bool {
-	if !g.managed() || !l.lent(g.id) {
+	if !g.isShardRange() || !l.leaseIsLent(g.id) {
 		return false
 	}
 	return l.cfg.Supports.Lent(g.id) > l.leaseUntil(g) || !g.lease.published
@@ -38,11 +38,11 @@ func (l *Loop) lentBeyondLease(g *group) bool {
 // deferCampaign postpones the replica's first campaign by an election timeout if this node's storage agent is
 // unreachable, so that another voter can win. It reports whether it postponed the campaign.
 func (l *Loop) deferCampaign(g *group) bool {
-	if g.failedElections > 0 || !g.managed() || g.soleVoter() || l.cfg.Supports == nil ||
+	if g.failedElections > 0 || !g.isShardRange() || g.soleVoter() || l.cfg.Supports == nil ||
 		!l.cfg.Supports.Detached(g.log.desc.GetShard().GetGroup()) {
 		return false
 	}
 	g.failedElections++
-	l.restartElection(g)
+	l.resetElectionTimer(g)
 	return true
 }

@@ -31,8 +31,8 @@ func (l *Loop) load(id base.RangeID) *group {
 		return nil
 	}
 	g := l.add(id, ld.ReplicaID, &ld)
-	if removed(ld.Descriptor, g.replica) {
-		l.destroy(g, deadBelow(ld.Descriptor, l.cfg.Node), "removed from the range before the restart")
+	if wasRemoved(ld.Descriptor, g.replica) {
+		l.destroy(g, tombstoneFor(ld.Descriptor, l.cfg.Node), "removed from the range before the restart")
 		return nil
 	}
 	return g
@@ -74,7 +74,7 @@ func (l *Loop) receive(m *Message) {
 	}
 	if m.StaleReplica != 0 {
 		// An initialized replica of a subsumed range ignores this message from other nodes. Its left neighbour may
-		// still need its data, and destroys it when applying the merge (subsume.go).
+		// still need its data, and destroys the replica when applying the merge (subsume.go).
 		awaitsMerge := m.StaleReplica == MergedTombstone && m.FromNode != l.cfg.Node && g != nil && g.log.desc != nil
 		if g != nil && g.replica == m.ToReplica && g.replica < m.StaleReplica && !awaitsMerge {
 			l.destroy(g, m.StaleReplica, "removed from the range, according to "+m.FromNode.String())
@@ -88,7 +88,7 @@ func (l *Loop) receive(m *Message) {
 	if m.Raft == nil || m.Raft.GetType() == raftpb.MsgSnap {
 		return // a snapshot is passed to Raft only when its data has arrived (Admin.Received)
 	}
-	if g = l.resolve(g, m); g == nil {
+	if g = l.resolveRecipient(g, m); g == nil {
 		return
 	}
 	l.recordContact(g, m)
@@ -98,11 +98,11 @@ func (l *Loop) receive(m *Message) {
 			return
 		}
 	case raftpb.MsgPreVoteResp:
-		l.recordVoteTrip(g)
+		l.recordVoteRoundTrip(g)
 	case raftpb.MsgTimeoutNow:
 		if m.Raft.GetTerm() == g.term && m.FromReplica == g.fortification.replica {
-			l.defortify(g, false) // the leader relinquished its lease before it sent this
-			l.restartElection(g)
+			l.defortify(g, false /* forgetLeader */) // the leader relinquished its lease before it sent this
+			l.resetElectionTimer(g)
 		}
 	case raftpb.MsgHeartbeatResp:
 		g.untagHeartbeatResponse(m.Raft)
@@ -117,17 +117,17 @@ func (l *Loop) receive(m *Message) {
 	case raftpb.MsgTransferLeader:
 		return // only the leader's node transfers leadership
 	}
-	l.step(g, m, g.withoutResponse(m.Raft))
+	l.step(g, m, g.maybeSuppressResponse(m.Raft))
 	l.markReady(g)
 	if m.Raft.GetType() == raftpb.MsgPreVote {
-		l.campaignInstead(g, m.Raft)
+		l.campaignIfLogNewer(g, m.Raft)
 	}
 }
 
-// withoutResponse converts a MsgApp that only announces a new commit index to a heartbeat that gets no response. A
-// leader sends one such message per put to each follower, and the response would contain nothing new. A MsgApp without
-// a new commit index is a probe and needs its response.
-func (g *group) withoutResponse(m *raftpb.Message) *raftpb.Message {
+// maybeSuppressResponse saves a message. If m is a MsgApp that only announces a new commit index, it returns an
+// equivalent heartbeat whose response is dropped. A leader sends one such MsgApp per put to each follower, and the
+// response would contain nothing new. A MsgApp without a new commit index is a probe and needs its response.
+func (g *group) maybeSuppressResponse(m *raftpb.Message) *raftpb.Message {
 	if m.GetType() != raftpb.MsgApp || len(m.GetEntries()) > 0 || m.GetTerm() != g.term ||
 		g.role != raft.StateFollower || g.lead != base.ReplicaID(m.GetFrom()) {
 		return m
@@ -139,15 +139,15 @@ func (g *group) withoutResponse(m *raftpb.Message) *raftpb.Message {
 	return commitHeartbeat(m, to)
 }
 
-// resolve returns the replica that a message is addressed to, and creates the replica if necessary. It returns nil if
-// the sender or the receiver was removed from the range.
-func (l *Loop) resolve(g *group, m *Message) *group {
+// resolveRecipient returns the replica that a message is addressed to, and creates the replica if necessary. It returns
+// nil if the sender or the receiver was removed from the range.
+func (l *Loop) resolveRecipient(g *group, m *Message) *group {
 	if g == nil {
 		if g = l.load(m.Range); g == nil {
 			return l.create(m)
 		}
 	}
-	if l.notifyRemoved(g, m) {
+	if l.rejectIfSenderRemoved(g, m) {
 		return nil
 	}
 	switch {
@@ -163,22 +163,22 @@ func (l *Loop) resolve(g *group, m *Message) *group {
 	return g
 }
 
-// notifyRemoved reports whether the sender was removed from the range, and if so, notifies the sender. It does this
-// even if the message is addressed to an earlier replica on this node. All replicas that the sender knows may have been
-// removed too, and then it could not learn of its removal in any other way.
-func (l *Loop) notifyRemoved(g *group, m *Message) bool {
-	if g.idNotDurable || !removed(g.log.desc, m.FromReplica) {
+// rejectIfSenderRemoved reports whether the sender was removed from the range, and if so, notifies the sender. It does
+// this even if the message is addressed to an earlier replica on this node. All replicas that the sender knows may have
+// been removed too, and then it could not learn of its removal in any other way.
+func (l *Loop) rejectIfSenderRemoved(g *group, m *Message) bool {
+	if g.idNotDurable || !wasRemoved(g.log.desc, m.FromReplica) {
 		return false
 	}
 	l.effects.Messages = append(l.effects.Messages, Message{
 		Range: m.Range, FromNode: l.cfg.Node, ToNode: m.FromNode, FromReplica: g.replica, ToReplica: m.FromReplica,
-		StaleReplica: deadBelow(g.log.desc, m.FromNode),
+		StaleReplica: tombstoneFor(g.log.desc, m.FromNode),
 	})
 	return true
 }
 
-// removed reports whether the range once had this replica and no longer has it.
-func removed(d *metapb.RangeDescriptor, id base.ReplicaID) bool {
+// wasRemoved reports whether the range once had this replica and no longer has it.
+func wasRemoved(d *metapb.RangeDescriptor, id base.ReplicaID) bool {
 	if d == nil || uint64(id) >= d.NextReplicaId {
 		return false
 	}
@@ -190,9 +190,9 @@ func removed(d *metapb.RangeDescriptor, id base.ReplicaID) bool {
 	return true
 }
 
-// deadBelow returns the ID below which all replicas of the range on a node have been removed. That is the ID of the
+// tombstoneFor returns the ID below which all replicas of the range on a node have been removed. That is the ID of the
 // node's current replica, or the next unused ID if the node has no replica.
-func deadBelow(d *metapb.RangeDescriptor, node base.NodeID) base.ReplicaID {
+func tombstoneFor(d *metapb.RangeDescriptor, node base.NodeID) base.ReplicaID {
 	for _, r := range d.Replicas {
 		if base.NodeID(r.NodeId) == node {
 			return base.ReplicaID(r.ReplicaId)
@@ -205,8 +205,10 @@ func deadBelow(d *metapb.RangeDescriptor, node base.NodeID) base.ReplicaID {
 // (deferEarlyVote), unless a tombstone prevents it.
 func (l *Loop) create(m *Message) *group {
 	ld := l.loadReplica(m.Range)
-	if !fromLeader(m.Raft) && ld.Tombstone != MergedTombstone && !l.deferEarlyVote(m) {
-		return nil
+	if !fromLeader(m.Raft) && ld.Tombstone != MergedTombstone {
+		if splitOverdue := l.deferEarlyVote(m); !splitOverdue {
+			return nil
+		}
 	}
 	if m.ToReplica < ld.Tombstone || m.ToReplica < ld.ReplicaID {
 		l.notifyMerged(m, ld.Tombstone)
@@ -259,7 +261,7 @@ func (l *Loop) destroy(g *group, tombstone base.ReplicaID, why string) {
 	delete(l.groups, g.id)
 	l.tombstones[g.id] = tombstone
 	l.effects.Failed = g.proposals.failAmbiguous(errDestroyed, l.effects.Failed)
-	l.failReads(g, func(*round) bool { return true }, true)
+	l.failReads(g, func(*round) bool { return true }, true /* alsoWaiting */)
 	l.dropStaged(g)
 	l.endLease(g, g.term)
 	l.failBarriers(g, &base.RangeMoved{Range: g.id})

@@ -9,9 +9,9 @@ const (
 	// support from its node (fortify.go).
 	TickInterval  = 100 * time.Millisecond
 	ElectionTicks = 10
-	// readRounds limits the pending ReadIndex rounds of a range. New reads rarely wait for an older round, and a loaded
-	// leader still answers many reads with each heartbeat.
-	readRounds = 4
+	// maxReadRounds limits the pending ReadIndex rounds of a range. With this many, new reads rarely have to wait for
+	// an older round, and a loaded leader still answers many reads with each heartbeat.
+	maxReadRounds = 4
 	// maxMessageBytes limits the size of the entries in one MsgApp. It is far below the size limit of a transport
 	// frame.
 	maxMessageBytes = 1 << 20
@@ -38,19 +38,19 @@ const (
 	// candidatesPerLoop limits the concurrent elections of one loop's replicas: enough to fill a disk batch and a
 	// network frame, few enough that the votes arrive before the candidates retry.
 	candidatesPerLoop = 256
-	// electionTrips is the number of round trips for which a candidate waits while other replicas queue to campaign.
-	// The pre-vote and the vote need one each. Two more allow for disk syncs and for a growing load.
-	electionTrips = 4
-	// BarrierDuration is the maximum lifetime of a barrier, in case its reader fails: many times the time needed to ask
-	// all ranges of a span, and short enough to go unnoticed by clients.
+	// electionRoundTrips is the number of round trips for which a candidate waits while other replicas queue to
+	// campaign. The pre-vote and the vote need one each. Two more allow for disk syncs and for a growing load.
+	electionRoundTrips = 4
+	// BarrierDuration is the maximum lifetime of a barrier, in case its reader fails: many times the time needed to
+	// acquire barriers on all ranges of a read, and short enough to go unnoticed by clients.
 	BarrierDuration = 500 * time.Millisecond
 	// barriersPerRange limits the active and waiting barriers of a range. Further ones are throttled.
 	barriersPerRange = 256
-	// blockedProposals and blockedBytes limit the proposals that wait for the barriers of a range. They cover what a
-	// fully loaded leader receives during the normal lifetime of a barrier, which is a few milliseconds.
-	blockedProposals = 4096
-	blockedBytes     = 8 << 20
-	// earlyVotes limits the vote requests that a loop keeps for ranges that it does not have yet: one for each range
+	// maxDeferredProposals and maxDeferredBytes limit the proposals that wait for the barriers of a range. They cover
+	// what a fully loaded leader receives during the normal lifetime of a barrier, which is a few milliseconds.
+	maxDeferredProposals = 4096
+	maxDeferredBytes     = 8 << 20
+	// maxEarlyVotes limits the vote requests that a loop keeps for ranges that it does not have yet: one for each range
 	// split off within the last second.
-	earlyVotes = 1024
+	maxEarlyVotes = 1024
 )

@@ -21,7 +21,7 @@ type logView struct {
 	desc      *metapb.RangeDescriptor
 	applied   uint64
 
-	recent recent
+	recent recentEntries
 
 	bytes uint64    // size of the entries that were appended since the replica was loaded, less the truncated ones
 	marks []logMark // how these bytes are distributed over the log, for truncation by size

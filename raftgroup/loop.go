@@ -20,7 +20,7 @@ type Loop struct {
 	store      *stepStore
 	rand       *base.Rand
 	now        base.Instant
-	groups     map[base.RangeID]*group             // iterate in sorted order if the order can reach an effect
+	groups     map[base.RangeID]*group             // iterate in sorted order if the order can change the effects
 	hibernated map[base.RangeID]*hibernatedReplica // the same rule for iteration applies
 	timers     timers
 	ready      []*group // groups whose Ready is due in this step, in the order of events
@@ -36,7 +36,7 @@ type Loop struct {
 	releases      map[releaseKey]*pendingRelease // releases of follower promises, resent until acknowledged
 	nextReleaseAt base.Instant                   // when the next release is due
 	candidates    int                            // number of groups that campaign
-	voteTrip      time.Duration                  // smoothed time until a candidate's pre-vote is answered
+	voteRoundTrip time.Duration                  // smoothed time until a candidate's pre-vote is answered
 	campaignQueue []*group                       // groups that wait to campaign
 	leaderless    []leaderlessReplica            // hibernated followers that lost their leader
 	leaseRechecks []base.RangeID                 // hibernated leaders whose lease must be rechecked
@@ -85,7 +85,7 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 	if l.store.err != nil {
 		return nil, l.store.err
 	}
-	defer l.store.rescue(&err)
+	defer l.store.recoverFailure(&err)
 	l.now = max(now, l.now)
 	l.effects.reset()
 	clear(l.tombstones)
@@ -153,7 +153,7 @@ func (l *Loop) collectReadies() {
 		l.collectReady(g)
 		l.rejectUnappended(g)
 		l.dropStaged(g)
-		l.truncate(g)
+		l.maybeTruncate(g)
 		l.grantBarriers(g)
 		if g.lease.needFortify {
 			l.fortifyFollowers(g)
@@ -225,7 +225,7 @@ func (l *Loop) onApplied(a *Applied) {
 	g.applying = slices.Delete(g.applying, 0, n)
 	l.finishReads(g)
 	if a.Removed {
-		l.destroy(g, deadBelow(g.log.desc, l.cfg.Node), "removed from the range")
+		l.destroy(g, tombstoneFor(g.log.desc, l.cfg.Node), "removed from the range")
 		return
 	}
 	l.markReady(g)
@@ -251,9 +251,9 @@ func (l *Loop) applyConfChanges(g *group, a *Applied) {
 		g.lease.everValid, g.lease.startedAt = false, l.now
 	}
 	clear(g.nodes)
-	maps.DeleteFunc(g.lastContact, func(id base.ReplicaID, _ base.Instant) bool { return removed(a.Descriptor, id) })
+	maps.DeleteFunc(g.lastContact, func(id base.ReplicaID, _ base.Instant) bool { return wasRemoved(a.Descriptor, id) })
 	if g.electionAt == base.Never && g.role != raft.StateLeader && !g.fortification.live {
-		l.restartElection(g)
+		l.resetElectionTimer(g)
 	}
 }
 
@@ -287,17 +287,17 @@ func (l *Loop) admin(a *Admin) {
 		g.lastUsed = l.now
 		return
 	case a.Sent != nil:
-		l.snapshotSent(g, a.Sent)
+		l.onSnapshotSent(g, a.Sent)
 	case a.Transfer != 0 && a.Transfer == g.replica: // start a new term
-		if g.role == raft.StateLeader && !l.lent(g.id) && !l.stepDown(g, "asked for a new term") {
-			leaveTerm(g.rawNode)
+		if g.role == raft.StateLeader && !l.leaseIsLent(g.id) && !l.stepDown(g, "asked for a new term") {
+			leaveTerm(g.rawNode) // a sole voter cannot step down within its term
 		}
 	case a.Transfer != 0:
-		if g.role == raft.StateLeader && g.mayLead(a.Transfer) && !l.lent(g.id) {
+		if g.role == raft.StateLeader && g.canTransferTo(a.Transfer) && !l.leaseIsLent(g.id) {
 			l.relinquishLease(g)
 			// A loan may have started just before the lease was relinquished. In that case there is no transfer, and
-			// checkLease makes the leader step down after a while.
-			if !l.lent(g.id) {
+			// maybeStepDown makes the leader step down after a while.
+			if !l.leaseIsLent(g.id) {
 				g.rawNode.TransferLeader(uint64(a.Transfer))
 			}
 		}
@@ -348,7 +348,7 @@ func (l *Loop) Ranges() []base.RangeID {
 // returns the error.
 func (l *Loop) Status(id base.RangeID) (s Status, ok bool) {
 	var err error
-	defer l.store.rescue(&err)
+	defer l.store.recoverFailure(&err)
 	if r := l.hibernated[id]; r != nil {
 		return l.hibernatedStatus(id, r), true
 	}
@@ -362,7 +362,7 @@ func (l *Loop) Status(id base.RangeID) (s Status, ok bool) {
 		Commit: st.GetCommit(), Applied: g.applied,
 		First: g.log.truncated.Index + 1, Last: g.log.last, Quiescent: g.quiescent(),
 	}
-	l.leaseStatus(g, &s)
+	l.fillLeaseStatus(g, &s)
 	for rid, p := range st.Progress {
 		s.Progress = append(s.Progress, Progress{
 			Replica: base.ReplicaID(rid),

@@ -299,12 +299,12 @@ func TestReadsShareConfirmations(t *testing.T) {
 			asked, last = asked+1, &Effects{Messages: slices.Clone(eff.Messages)}
 		}
 	}
-	if asked != readRounds || len(all) > 0 {
+	if asked != maxReadRounds || len(all) > 0 {
 		t.Fatalf("got %d confirmations, and responses %v", asked, all)
 	}
 	eff := l.step(ack(last))
 	all = l.answers(eff)
-	if eff = l.step(ack(eff)); len(all) != readRounds || len(eff.ReadsReady) != 100-readRounds {
+	if eff = l.step(ack(eff)); len(all) != maxReadRounds || len(eff.ReadsReady) != 100-maxReadRounds {
 		t.Fatalf("got %d, then %d of 100 responses", len(all), len(eff.ReadsReady))
 	}
 }

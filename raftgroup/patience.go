@@ -20,8 +20,8 @@ import (
 // other than silence.
 //
 // Safety does not depend on any of this. A follower that waits only withholds its vote for longer than it has promised,
-// and a lease never counts a fortification under an old token. So the nodes may disagree about the setting.
-// See docs/rfc/0020-patience.md.
+// and a lease never counts a fortification under an old token. So the nodes may disagree about the setting
+// failover_after. See docs/rfc/0020-patience.md.
 
 // Failover is the reason why a replica has given up on its leader.
 type Failover struct {
@@ -79,7 +79,7 @@ func (l *Loop) onPromised(p *Promised) {
 	for _, g := range l.groups {
 		f := &g.fortification
 		if !g.leading && !f.live && g.lead != 0 && g.nodeOf(g.lead) == p.Node { // a new leader, not fortified yet
-			l.bind(g, p.Node, g.lead)
+			l.recordPromise(g, p.Node, g.lead)
 		}
 		if f.live && f.node == p.Node {
 			f.lapse.begin(p.SilentSince)
@@ -94,12 +94,12 @@ func (l *Loop) replaceLostLeaders() {
 	l.nextLapseCheck = base.Never
 	lost := make(map[base.RangeID]Failover)
 	for id, r := range l.hibernated {
-		if why, ok := l.givesUp(&r.fortification, r.keyspace); ok {
+		if why, ok := l.shouldFailOver(&r.fortification, r.keyspace); ok {
 			lost[id] = why
 		}
 	}
 	for id, g := range l.groups {
-		if why, ok := l.givesUp(&g.fortification, g.keyspace()); ok {
+		if why, ok := l.shouldFailOver(&g.fortification, g.keyspace()); ok {
 			lost[id] = why
 		}
 	}
@@ -118,9 +118,9 @@ func (l *Loop) replaceLostLeaders() {
 	}
 }
 
-// givesUp reports whether a follower stops waiting for its leader now. If it still waits, givesUp schedules the next
-// check, which is soon enough to notice a change of the setting.
-func (l *Loop) givesUp(f *fortification, ks base.KeyspaceID) (Failover, bool) {
+// shouldFailOver reports whether a follower stops waiting for its leader now. If it still waits, shouldFailOver
+// schedules the next check, which is soon enough to notice a change of failover_after.
+func (l *Loop) shouldFailOver(f *fortification, ks base.KeyspaceID) (Failover, bool) {
 	if !f.live || !f.lapse.active {
 		return Failover{}, false
 	}
@@ -151,8 +151,8 @@ func (l *Loop) awaitsSupport(g *group) bool {
 	return limit > 0 && l.now.Sub(g.lease.lapse.since) < limit+2*l.roundTrip(g)
 }
 
-// tickRaft sends heartbeats. Raft makes a leader step down after ElectionTicks without a response from a quorum, so the
-// first FailoverAfter of such a silence is hidden from Raft's clock.
+// tickRaft sends heartbeats. Raft makes a leader step down after ElectionTicks without a response from a quorum, which
+// may be sooner than failover_after. So while no quorum responds, tickRaft stops Raft's clock for up to failover_after.
 func (l *Loop) tickRaft(g *group) {
 	switch {
 	case g.heardQuorumSince(g.lease.lastRaftTick):
@@ -166,8 +166,8 @@ func (l *Loop) tickRaft(g *group) {
 	g.rawNode.Tick()
 }
 
-// heardQuorumSince reports whether a leader has heard from most voters. It does not distinguish the halves of a joint
-// configuration, so it must only be used for timing.
+// heardQuorumSince reports whether a leader has heard from a majority of the voters. It does not distinguish the halves
+// of a joint configuration, so it must only be used for timing.
 func (g *group) heardQuorumSince(t base.Instant) bool {
 	voters, heard := 0, 0
 	for _, r := range g.log.desc.GetReplicas() {
@@ -192,7 +192,7 @@ func (l *Loop) roundTrip(g *group) time.Duration {
 	var ofSupporters, ofAll time.Duration
 	for _, r := range g.log.desc.GetReplicas() {
 		trip := l.cfg.Supports.RoundTrip(base.NodeID(r.NodeId))
-		if _, up := l.support(base.NodeID(r.NodeId)); up {
+		if _, up := l.supportFrom(base.NodeID(r.NodeId)); up {
 			ofSupporters = max(ofSupporters, trip)
 		}
 		ofAll = max(ofAll, trip)

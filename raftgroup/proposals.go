@@ -26,7 +26,8 @@ type appendedProposal struct {
 	id          ProposalID
 }
 
-// onElected assumes that the log of a new leader ends with an unapplied conf change, because it cannot tell.
+// onElected assumes that the log of a new leader ends with an unapplied conf change, because finding out would mean
+// reading the log.
 func (p *proposals) onElected(last uint64) { p.lastConfChange = last }
 
 // onAppend finds the log positions of proposals that were just passed to Raft. It returns buf for reuse.
@@ -86,7 +87,7 @@ func (p *proposals) onCommitted(
 }
 
 // onTermCommitted fails the remaining proposals of earlier terms once an entry of term is committed. They can never
-// commit, because terms never decrease along a log. onCommitted alone would not do: the commit index of an idle range
+// commit, because terms never decrease along a log. onCommitted alone is not enough: the commit index of an idle range
 // may never reach their indexes.
 func (p *proposals) onTermCommitted(term uint64, refusal func() error, failed []Failed) []Failed {
 	if term == p.committedTerm {
@@ -108,13 +109,16 @@ func (l *Loop) rejectUnappended(g *group) {
 	p := &g.proposals
 	for _, ids := range [][]ProposalID{p.dropped, p.unappended} {
 		for _, id := range ids {
-			l.fail(id, &base.Throttled{What: "membership changes of " + g.id.String(), RetryAfter: l.cfg.TickInterval})
+			l.failProposal(id, &base.Throttled{
+				What:       "membership changes of " + g.id.String(),
+				RetryAfter: l.cfg.TickInterval,
+			})
 		}
 	}
 	p.dropped, p.unappended = nil, nil
 }
 
-// failAmbiguous fails all proposals with an unknown outcome.
+// failAmbiguous fails all proposals with base.Ambiguous, because they may still take effect.
 func (p *proposals) failAmbiguous(cause error, failed []Failed) []Failed {
 	for _, x := range p.appended {
 		failed = append(failed, Failed{x.id, &base.Ambiguous{Cause: cause}})
@@ -156,14 +160,14 @@ func (l *Loop) propose(p *Proposal) {
 	g := l.group(p.Range)
 	switch {
 	case g == nil:
-		l.fail(p.ID, &base.RangeMoved{Range: p.Range})
+		l.failProposal(p.ID, &base.RangeMoved{Range: p.Range})
 		return
 	case g.role != raft.StateLeader:
-		l.fail(p.ID, g.notLeader())
+		l.failProposal(p.ID, g.notLeader())
 		return
 	case g.lease.lapse.active:
 		// The term may end soon, which would leave the outcome of a new entry unknown. A rejection is safe to retry.
-		l.fail(p.ID, g.notLeader())
+		l.failProposal(p.ID, g.notLeader())
 		return
 	case p.Barrier != nil:
 		l.proposeThroughBarrier(g, p)
@@ -229,7 +233,7 @@ func (l *Loop) rejectOtherTerms(g *group, ps []Proposal) []Proposal {
 	term, kept := g.rawNode.BasicStatus().GetTerm(), make([]Proposal, 0, len(ps))
 	for i := range ps {
 		if ps[i].Term != 0 && ps[i].Term != term {
-			l.fail(ps[i].ID, g.notLeader())
+			l.failProposal(ps[i].ID, g.notLeader())
 			continue
 		}
 		kept = append(kept, ps[i])
@@ -239,14 +243,17 @@ func (l *Loop) rejectOtherTerms(g *group, ps []Proposal) []Proposal {
 
 func (l *Loop) stepChange(g *group, p *Proposal) {
 	if g.proposals.lastConfChange > g.applied || l.lentBeyondLease(g) {
-		l.fail(p.ID, &base.Throttled{What: "membership changes of " + g.id.String(), RetryAfter: l.cfg.TickInterval})
+		l.failProposal(p.ID, &base.Throttled{
+			What:       "membership changes of " + g.id.String(),
+			RetryAfter: l.cfg.TickInterval,
+		})
 		return
 	}
 	cc := proto.CloneOf(p.Change)
 	cc.Context = EncodeProposal(p.ID, p.Data)
 	data, err := proto.Marshal(cc)
 	if err != nil {
-		l.fail(p.ID, err)
+		l.failProposal(p.ID, err)
 		return
 	}
 	l.stepEntries(g, []*raftpb.Entry{{Type: raftpb.EntryConfChangeV2.Enum(), Data: data}}, []Proposal{*p})
@@ -266,10 +273,10 @@ func (l *Loop) stepEntries(g *group, entries []*raftpb.Entry, ps []Proposal) {
 		refusal = g.notLeader()
 	}
 	for i := range ps {
-		l.fail(ps[i].ID, refusal)
+		l.failProposal(ps[i].ID, refusal)
 	}
 }
 
-func (l *Loop) fail(id ProposalID, err error) {
+func (l *Loop) failProposal(id ProposalID, err error) {
 	l.effects.Failed = append(l.effects.Failed, Failed{id, err})
 }

@@ -35,7 +35,7 @@ func (l *Loop) tick(g *group) {
 		g.nextTick = l.now.Add(l.cfg.TickInterval)
 		return
 	}
-	if l.checkLease(g) {
+	if steppedDown := l.maybeStepDown(g); steppedDown {
 		g.nextTick = base.Never
 		return
 	}
@@ -61,7 +61,8 @@ func (l *Loop) canQuiesce(g *group) bool {
 // the whole log. At worst a follower has missed the last commit index, which the next entry or heartbeat repeats.
 //
 // Reads through one follower can keep the range active indefinitely without any message to the other followers. So a
-// heartbeat is also needed if a follower has not been heard from lately. Otherwise inTouch would turn false for it.
+// heartbeat is also needed if a follower has not been heard from lately. Otherwise inTouch would report that follower
+// as unreachable.
 func (l *Loop) canSkipHeartbeat(g *group) bool {
 	return l.now.Sub(g.lastActivity) < (quiesceAfterTicks-1)*l.cfg.TickInterval &&
 		l.followersCaughtUp(g, l.now.Add(-l.cfg.electionTimeout()/2))
@@ -78,7 +79,7 @@ func (l *Loop) followersCaughtUp(g *group, since base.Instant) bool {
 	caughtUp := true
 	g.rawNode.WithProgress(func(rid uint64, _ raft.ProgressType, p tracker.Progress) {
 		id := base.ReplicaID(rid)
-		if _, up := l.support(g.nodeOf(id)); id == g.replica || !up {
+		if _, up := l.supportFrom(g.nodeOf(id)); id == g.replica || !up {
 			return
 		}
 		caughtUp = caughtUp && p.Match == g.log.last && p.State == tracker.StateReplicate &&
@@ -93,7 +94,7 @@ func (l *Loop) fortificationHolds(g *group, id base.ReplicaID) bool {
 	if !ok {
 		return false
 	}
-	token, up := l.support(f.Node)
+	token, up := l.supportFrom(f.Node)
 	return up && token == f.Token
 }
 
@@ -113,7 +114,7 @@ func (l *Loop) onSupportGained(nodes []base.NodeID) {
 }
 
 // onSupportLost handles the end of support from nodes. Leaders that are left without a lease wait or step down
-// (checkLease). The other leaders stay quiescent.
+// (maybeStepDown). The other leaders stay quiescent.
 func (l *Loop) onSupportLost(nodes []base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(l.hibernated)) {
 		if r := l.hibernated[id]; r.leading && r.hasReplicaOn(nodes) && !l.hasQuorumSupport(r) {
@@ -136,7 +137,7 @@ func (g *group) hasReplicaOn(nodes []base.NodeID) bool {
 // recheckLease makes the leader step down if it has been without a lease for too long. Otherwise the leader requests
 // fortification from its followers again.
 func (l *Loop) recheckLease(g *group) {
-	if l.checkLease(g) {
+	if steppedDown := l.maybeStepDown(g); steppedDown {
 		return
 	}
 	l.markReady(g)
@@ -145,23 +146,23 @@ func (l *Loop) recheckLease(g *group) {
 	l.updateDeadline(g)
 }
 
-// releaseRemoved releases the replicas that a new descriptor no longer lists, because no leader will contact them
-// again.
+// releaseRemoved releases removed replicas from their promise not to vote for others. No leader will contact them
+// again, so nothing else would end that promise. d is the new descriptor.
 func (l *Loop) releaseRemoved(g *group, d *metapb.RangeDescriptor) {
 	for _, id := range slices.Sorted(maps.Keys(g.lease.asked)) {
-		if removed(d, id) {
+		if wasRemoved(d, id) {
 			f := l.possibleFortification(g, id)
-			l.enqueueRelease(g.id, g.replica, id, f, g.term, deadBelow(d, f.Node))
+			l.enqueueRelease(g.id, g.replica, id, f, g.term, tombstoneFor(d, f.Node))
 			delete(g.lease.fortifications, id)
 			delete(g.lease.asked, id)
 		}
 	}
 }
 
-// campaignInstead makes this replica campaign soon if it rejected a candidate whose log is behind its own.
-func (l *Loop) campaignInstead(g *group, m *raftpb.Message) {
+// campaignIfLogNewer makes this replica campaign soon if it rejected a candidate whose log is behind its own.
+func (l *Loop) campaignIfLogNewer(g *group, m *raftpb.Message) {
 	if l.cfg.Supports == nil || g.lead != 0 || g.fortification.live ||
-		g.role != raft.StateFollower || !g.voter() || !g.hasNewerLogThan(m) {
+		g.role != raft.StateFollower || !g.isVoter() || !g.hasNewerLogThan(m) {
 		return
 	}
 	g.electionAt = min(g.electionAt, l.now.Add(l.cfg.SupportDuration/16))

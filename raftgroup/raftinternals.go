@@ -21,7 +21,8 @@ import (
 //   - Raft calls Logger.Panicf if a leader's commit index is beyond the log (Loop.step, raftPanic).
 //   - A follower that is never ticked withholds its votes until ForgetLeader is called (Loop.recordContact).
 //
-// Loop.collectReady also assumes that only some inputs make HasReady true. Builds with the tag invariants check that.
+// Loop.collectReady also assumes that, right after a Ready, only a few known conditions make HasReady true again.
+// Builds with the tag invariants check that.
 
 // requestedByLeader reports whether a vote request belongs to an election that the leader requested.
 //
@@ -81,7 +82,7 @@ func repeatCampaign(rn *raft.RawNode, term uint64) {
 	})
 }
 
-// repeatVote repeats the vote of another replica for self, which it may have sent before this process started.
+// repeatVote hands the candidate self a vote from voter, to replay an election that self won before it hibernated.
 //
 // Assumption: a candidate counts a MsgVoteResp of its term even if it has not sent the request yet.
 func repeatVote(rn *raft.RawNode, self, voter base.ReplicaID, term uint64) {

@@ -68,7 +68,8 @@ func (l *Loop) startRounds(g *group) {
 		l.updateReadExpiry(g)
 		return
 	}
-	if len(rs.waiting) == 0 || g.unansweredRounds() >= readRounds || g.role == raft.StateLeader && !g.ownTermApplied() {
+	if len(rs.waiting) == 0 || g.unansweredRounds() >= maxReadRounds ||
+		g.role == raft.StateLeader && !g.ownTermApplied() {
 		l.updateReadExpiry(g)
 		return
 	}
@@ -96,8 +97,8 @@ func (g *group) unansweredRounds() int {
 	return n
 }
 
-// readState handles Raft's response to a ReadIndex request of this replica.
-func (l *Loop) readState(g *group, rs *raft.ReadState) {
+// onReadState handles Raft's response to a ReadIndex request of this replica.
+func (l *Loop) onReadState(g *group, rs *raft.ReadState) {
 	if len(rs.RequestCtx) != 24 || binary.BigEndian.Uint64(rs.RequestCtx) != uint64(g.replica) ||
 		binary.BigEndian.Uint64(rs.RequestCtx[8:]) != uint64(l.cfg.Incarnation) {
 		return
@@ -153,8 +154,8 @@ func (l *Loop) expireReads(g *group) {
 	l.updateReadExpiry(g)
 }
 
-// failReads fails the matching rounds. If waiting is set, it also fails the reads that wait for the next round.
-func (l *Loop) failReads(g *group, matches func(*round) bool, waiting bool) {
+// failReads fails the matching rounds. If alsoWaiting is set, it also fails the reads that wait for the next round.
+func (l *Loop) failReads(g *group, matches func(*round) bool, alsoWaiting bool) {
 	rounds := g.reads.rounds[:0]
 	for _, r := range g.reads.rounds {
 		if !matches(&r) {
@@ -167,7 +168,7 @@ func (l *Loop) failReads(g *group, matches func(*round) bool, waiting bool) {
 	}
 	clear(g.reads.rounds[len(rounds):])
 	g.reads.rounds = rounds
-	if waiting {
+	if alsoWaiting {
 		for _, id := range g.reads.waiting {
 			l.readDone(id, g.notLeader())
 		}

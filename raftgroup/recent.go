@@ -5,16 +5,16 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// recent caches the tail of a log: all unapplied entries, and some applied ones for followers that are slightly behind.
-// Entries go from append to apply through this cache. Only older entries are read from the LogStore: after a restart,
-// or for a follower that was down. The cached entries are consecutive and end at the last index of the log.
-type recent struct {
+// recentEntries caches the tail of a log: all unapplied entries, and some applied ones for followers that are slightly
+// behind. Entries go from append to apply through this cache. Only older entries are read from the LogStore: after a
+// restart, or for a follower that was down. The cached entries are consecutive and end at the last index of the log.
+type recentEntries struct {
 	entries []*raftpb.Entry
 	bytes   int // total size of the entries' data
 }
 
 // append adds entries, and first removes cached entries from entries[0].Index on.
-func (r *recent) append(entries []*raftpb.Entry) {
+func (r *recentEntries) append(entries []*raftpb.Entry) {
 	first := entries[0].GetIndex()
 	if n := len(r.entries); n > 0 {
 		switch start := r.entries[0].GetIndex(); {
@@ -31,7 +31,7 @@ func (r *recent) append(entries []*raftpb.Entry) {
 }
 
 // cut keeps the first n entries.
-func (r *recent) cut(n int) {
+func (r *recentEntries) cut(n int) {
 	for _, e := range r.entries[n:] {
 		r.bytes -= len(e.GetData())
 	}
@@ -39,10 +39,10 @@ func (r *recent) cut(n int) {
 	r.entries = r.entries[:n]
 }
 
-func (r *recent) reset() { *r = recent{} }
+func (r *recentEntries) reset() { *r = recentEntries{} }
 
 // shrink drops the oldest applied entries while the cache exceeds its size limit.
-func (r *recent) shrink(applied uint64) {
+func (r *recentEntries) shrink(applied uint64) {
 	n := 0
 	for ; n < len(r.entries) && r.bytes > recentEntriesBytes && r.entries[n].GetIndex() <= applied; n++ {
 		r.bytes -= len(r.entries[n].GetData())
@@ -52,7 +52,7 @@ func (r *recent) shrink(applied uint64) {
 }
 
 // slice returns the entries [lo, hi), limited like LogStore.Entries, or nil if some are not cached.
-func (r *recent) slice(lo, hi, maxBytes uint64) []*raftpb.Entry {
+func (r *recentEntries) slice(lo, hi, maxBytes uint64) []*raftpb.Entry {
 	if len(r.entries) == 0 || lo < r.entries[0].GetIndex() ||
 		hi > r.entries[0].GetIndex()+uint64(len(r.entries)) || lo >= hi {
 		return nil

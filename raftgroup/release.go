@@ -10,8 +10,8 @@ import (
 )
 
 // A release tells a follower that its promise to a former leader has ended. Releases must be delivered reliably,
-// because a fortified follower has no election timer. If it was removed, or the next leader does not know it, then no
-// other message ends its promise. So the loop resends each release until it is acknowledged, even if the former
+// because a fortified follower has no election timer. If the follower was removed, or is unknown to the next leader,
+// then no other message ends its promise. So the loop resends each release until it is acknowledged, even if the former
 // leader's replica no longer exists. A new support token of the follower's node does not count as an acknowledgement,
 // because a follower keeps its promise through a short gap in support (patience.go).
 

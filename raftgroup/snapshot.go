@@ -14,7 +14,7 @@ import (
 // stepSnapshot passes a received snapshot to Raft. If Raft rejects it, its data is dropped.
 func (l *Loop) stepSnapshot(r *ReceivedSnapshot) {
 	m := &r.Message
-	g := l.resolve(l.group(m.Range), m)
+	g := l.resolveRecipient(l.group(m.Range), m)
 	if g == nil || g.staged != nil || m.Raft.GetType() != raftpb.MsgSnap {
 		l.effects.DropStaged = append(l.effects.DropStaged, r.Token)
 		return
@@ -27,7 +27,8 @@ func (l *Loop) stepSnapshot(r *ReceivedSnapshot) {
 
 // emitInstall emits the Append that installs the staged snapshot. The snapshot replaces all unreplicated state of the
 // replica, so the Append always contains a HardState and the ReplicaID. If entries follow the snapshot, it returns the
-// HardState to write together with them: their commit index must not be durable before they are.
+// HardState to write together with them: a commit index that covers those entries must not become durable before they
+// do.
 func (l *Loop) emitInstall(g *group, snap *raftpb.Snapshot, hard *raftpb.HardState) (rest *raftpb.HardState) {
 	meta := snap.GetMetadata()
 	invariants.Check(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
@@ -62,8 +63,8 @@ func (l *Loop) emitSnapshot(g *group, m Message) {
 	l.effects.SendSnapshot = append(l.effects.SendSnapshot, SendSnapshot{m})
 }
 
-// snapshotSent reports the result of a SendSnapshot to Raft.
-func (l *Loop) snapshotSent(g *group, s *SnapshotSent) {
+// onSnapshotSent reports the result of a SendSnapshot to Raft.
+func (l *Loop) onSnapshotSent(g *group, s *SnapshotSent) {
 	g.snapshotTargets = slices.DeleteFunc(g.snapshotTargets, func(id base.ReplicaID) bool { return id == s.To })
 	status := raft.SnapshotFailure
 	if s.OK {
@@ -80,10 +81,10 @@ func (l *Loop) dropStaged(g *group) {
 	}
 }
 
-// truncate truncates the log if it is too long. Each replica does so independently. A leader keeps the entries that
-// followers in contact still need, up to four times the normal limits. Followers that are further behind get a
+// maybeTruncate truncates the log if it is too long. Each replica does so independently. A leader keeps the entries
+// that reachable followers still need, up to four times the normal limits. Followers that are further behind get a
 // snapshot.
-func (l *Loop) truncate(g *group) {
+func (l *Loop) maybeTruncate(g *group) {
 	if g.destroyed {
 		return
 	}

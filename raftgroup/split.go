@@ -11,10 +11,10 @@ import (
 // leader. When the split is applied, that group is replaced by one with the stored state.
 //
 // Some nodes never apply the split, because a snapshot of the original range takes them past it. If the remaining nodes
-// are no quorum, the new range could not elect a leader, and only its leader would send snapshots. So if a node keeps
-// receiving vote requests for an unknown range, it creates an uninitialized replica, which votes. This is safe: the
-// replica has acknowledged nothing, so every acknowledged entry is known to another voter of each quorum that includes
-// this replica.
+// do not form a quorum, the new range is stuck: it needs the missing replicas to elect a leader, and a leader to send
+// them snapshots. So if a node keeps receiving vote requests for an unknown range, it creates an uninitialized replica,
+// which votes. This is safe: the replica has acknowledged nothing, so every acknowledged entry is known to another
+// voter of each quorum that includes this replica.
 
 // earlyVote is a vote request for a range that does not exist here yet.
 type earlyVote struct {
@@ -34,7 +34,7 @@ const (
 // deferEarlyVote keeps the last vote request for an unknown range. The split that creates the range may be about to be
 // applied, and the candidate would only retry after a timeout. It reports whether the requests have lasted so long that
 // no split will come.
-func (l *Loop) deferEarlyVote(m *Message) (expired bool) {
+func (l *Loop) deferEarlyVote(m *Message) (splitOverdue bool) {
 	if t := m.Raft.GetType(); t != raftpb.MsgPreVote && t != raftpb.MsgVote {
 		return false
 	}
@@ -42,13 +42,13 @@ func (l *Loop) deferEarlyVote(m *Message) (expired bool) {
 	if e, known := l.earlyVotes[m.Range]; known && l.now.Sub(e.last) < earlyVoteMaxGap*l.cfg.electionTimeout() {
 		since = e.first
 	}
-	if _, known := l.earlyVotes[m.Range]; !known && len(l.earlyVotes) >= earlyVotes {
+	if _, known := l.earlyVotes[m.Range]; !known && len(l.earlyVotes) >= maxEarlyVotes {
 		for id, e := range l.earlyVotes {
 			if l.now.Sub(e.last) >= deferredVoteTTL {
 				delete(l.earlyVotes, id)
 			}
 		}
-		if len(l.earlyVotes) >= earlyVotes {
+		if len(l.earlyVotes) >= maxEarlyVotes {
 			return false
 		}
 	}
@@ -74,7 +74,7 @@ func (l *Loop) onSplitApplied(a *Admin) {
 		return
 	}
 	if !g.fortification.live {
-		l.restartElection(g)
+		l.resetElectionTimer(g)
 	}
 	if e, ok := l.earlyVotes[a.Range]; ok {
 		delete(l.earlyVotes, a.Range)
@@ -102,7 +102,7 @@ func (l *Loop) reinitialize(old *group) *group {
 	l.updateDeadline(old)
 	delete(l.groups, old.id)
 	l.effects.Failed = old.proposals.failAmbiguous(old.notLeader(), l.effects.Failed)
-	l.failReads(old, func(*round) bool { return true }, true)
+	l.failReads(old, func(*round) bool { return true }, true /* alsoWaiting */)
 	l.dropStaged(old)
 	l.failBarriers(old, old.notLeader())
 	g := l.add(old.id, old.replica, &ld)

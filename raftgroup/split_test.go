@@ -87,10 +87,10 @@ func TestEarlyVoteRequestsAreLimited(t *testing.T) {
 		m.Range = id
 		l.step(Events{Messages: []Message{m}})
 	}
-	for i := range earlyVotes + 10 {
+	for i := range maxEarlyVotes + 10 {
 		ask(100 + base.RangeID(i))
 	}
-	if n := len(l.node.loop.earlyVotes); n != earlyVotes {
+	if n := len(l.node.loop.earlyVotes); n != maxEarlyVotes {
 		t.Errorf("got %d kept vote requests", n)
 	}
 	l.world.now = l.world.now.Add(deferredVoteTTL)

@@ -9,9 +9,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// stepStore reads the LogStore for a Loop. Its first error ends the step: fail panics, and Step recovers and returns
-// the error. The error cannot be returned through Raft, which would panic, or send a snapshot instead of the missing
-// entries.
+// stepStore reads the LogStore for a Loop. Its first error ends the step: the method fail panics, and Loop.Step
+// recovers and returns the error. The error cannot be returned through Raft, which would panic, or send a snapshot
+// instead of the missing entries.
 type stepStore struct {
 	store LogStore
 	err   error // the first error
@@ -54,7 +54,7 @@ func (s *stepStore) fail(err error) {
 }
 
 // rescue, when deferred, recovers the panic of fail and stores the error in *err. Other panics continue.
-func (s *stepStore) rescue(err *error) {
+func (s *stepStore) recoverFailure(err *error) {
 	if s.err != nil {
 		_ = recover()
 		*err = s.err

@@ -8,8 +8,8 @@ import (
 // When a range merges into its left neighbour, each node subsumes its replica in the batch that applies the merge. The
 // batch deletes the descriptor, assigns the keys to the neighbour, and writes a tombstone that rules out new replicas
 // of the range. This file removes what the loop still has of the replica. As for every destroyed replica, an Append
-// deletes its Raft state. If the node stops in between, it finds a replica below its tombstone at the next start and
-// deletes it then.
+// deletes its Raft state. If the node stops in between, it finds a replica whose ID is below the tombstone at the next
+// start and deletes it then.
 
 // MergedTombstone is a tombstone above all replica IDs, for ranges that were subsumed or whose keyspace was dropped.
 const MergedTombstone = base.ReplicaID(1) << 62
@@ -49,7 +49,8 @@ func (l *Loop) subsume(id base.RangeID, d *metapb.RangeDescriptor, tombstone bas
 		l.leaders--
 	}
 	l.writeTombstone(id, tombstone)
-	// Observers do not know the descriptor of a hibernated replica, so report the replica as woken before destroyed.
+	// Observers do not know the descriptor of a hibernated replica, so report the replica as woken, with its
+	// descriptor, and only then as destroyed.
 	woken := StateChange{
 		Range:      id,
 		Replica:    r.replica,

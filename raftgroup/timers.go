@@ -102,12 +102,12 @@ func (l *Loop) updateCounts(g *group, inMemory bool) {
 	}
 }
 
-// restartElection sets a random election timeout. On a learner, or a replica that waits for its first snapshot, the
+// resetElectionTimer sets a random election timeout. On a learner, or a replica that waits for its first snapshot, the
 // timer triggers probeMembership.
-func (l *Loop) restartElection(g *group) {
+func (l *Loop) resetElectionTimer(g *group) {
 	g.electionAt = base.Never
 	switch t := l.cfg.electionTimeout(); {
-	case g.voter():
+	case g.isVoter():
 		g.electionAt = l.now.Add(t + time.Duration(l.rand.Int63n(int64(t))))
 	default:
 		g.electionAt = l.now.Add(2 * t)
@@ -144,7 +144,7 @@ func (l *Loop) fireTimers() {
 }
 
 // onElectionTimeout campaigns, unless the replica heard from a leader or granted a vote since the timer was set. In
-// that case it restarts the timer from that time.
+// that case it restarts the timer, counting from that message or vote.
 func (l *Loop) onElectionTimeout(g *group) {
 	if l.endCandidacy(g) && l.now < g.campaignRetryAt {
 		g.electionAt = g.campaignRetryAt
@@ -156,19 +156,19 @@ func (l *Loop) onElectionTimeout(g *group) {
 	case g.lead != 0 && !l.supportWithdrawn(g):
 		since = max(since, g.lastHeard)
 	case l.cfg.Supports != nil:
-		t = l.campaignRetry(g, 1) // enough time for the candidate that got the vote
+		t = l.campaignBackoff(g, 1 /* failures */) // enough time for the candidate that got the vote
 	}
 	if l.now.Sub(since) < t {
 		g.electionAt = since.Add(t + time.Duration(l.rand.Int63n(int64(t))))
 		return
 	}
-	if l.maybePromised(g) {
+	if l.mayHavePriorPromise(g) {
 		g.electionAt = l.silentUntil.Add(1 + time.Duration(l.rand.Int63n(int64(t))))
 		return
 	}
-	if !g.voter() {
+	if !g.isVoter() {
 		l.probeMembership(g)
-		l.restartElection(g)
+		l.resetElectionTimer(g)
 		return
 	}
 	if !l.deferCampaign(g) {
@@ -195,11 +195,11 @@ func (l *Loop) probeMembership(g *group) {
 }
 
 // campaign starts an election, and reports whether it did. Only voters of the applied configuration campaign. A node
-// with a stalled disk does not campaign. The other replicas could elect it and commit its entries, but it would apply
-// nothing and have no support. The replica first forgets its leader, so that it can grant and receive votes.
+// with a stalled disk does not campaign either: the other replicas could elect it and commit its entries, but it would
+// apply nothing and have no support. The replica first forgets its leader, so that it can grant and receive votes.
 func (l *Loop) campaign(g *group) (started bool) {
-	if g.role == raft.StateLeader || !g.voter() || g.fortification.live ||
-		l.maybePromised(g) || !l.requestsSupport(g) || l.lent(g.id) {
+	if g.role == raft.StateLeader || !g.isVoter() || g.fortification.live ||
+		l.mayHavePriorPromise(g) || !l.requestsSupport(g) || l.leaseIsLent(g.id) {
 		return false
 	}
 	_ = g.rawNode.ForgetLeader() // no-op without a leader

@@ -4,7 +4,7 @@
 //	magic                    16 bytes
 //	blocks                   Beginning; for each keyspace: Keyspace, Leases…, Versions…, KeyspaceEnd; Ending
 //	zeros                    until the file's length is a multiple of 512
-//	SHA-256                  32 bytes, of everything before
+//	SHA-256                  32 bytes, of all preceding bytes
 //
 // A block is
 //
@@ -66,7 +66,7 @@ func (k Kind) String() string {
 
 // Damaged is the error for a corrupt file.
 type Damaged struct {
-	At  int64 // offset of the block, or of the place where it is missing
+	At  int64 // offset of the block, or where the missing data should be
 	Why string
 }
 

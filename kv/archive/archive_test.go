@@ -265,7 +265,7 @@ func FuzzBlocks(f *testing.F) {
 		b = append(b, rest...)
 		for len(b) >= 2 {
 			k, n := Kind(b[0]), min(int(b[1]), len(b)-2)
-			must(t, w.block(k, b[2:2+n]))
+			must(t, w.writeBlock(k, b[2:2+n]))
 			b = b[2+n:]
 		}
 		must(t, w.Close())

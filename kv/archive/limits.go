@@ -2,7 +2,7 @@ package archive
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// ArchivePageBytes limits the data that one request for a page of a snapshot examines.
+	// ArchivePageBytes limits the data that a node scans to produce one page of a snapshot.
 	ArchivePageBytes = 1 << 20
 	// archiveBlockBytes limits a block of the file. A block must hold a page plus one key and value of maximum size,
 	// and fit into a transport frame.

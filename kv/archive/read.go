@@ -32,20 +32,20 @@ type Summary struct {
 	SHA256 [sha256.Size]byte // the file's final hash
 }
 
-// Read reads and verifies a whole file, after which r must end. It returns a *Damaged error for a corrupt file, and a
-// *Foreign error for a file of another format. The visitor receives everything that precedes a corruption, so a caller
-// that acts on the contents should verify the file in a first pass.
+// Read reads and verifies a whole file. r must have no data after the file. It returns a *Damaged error for a corrupt
+// file, and a *Foreign error for a file of another format. The visitor receives everything that precedes a corruption,
+// so a caller that acts on the contents should verify the file in a first pass.
 func Read(r io.Reader, v *Visitor) (Summary, error) {
 	f := &reader{input: r, sum: sha256.New(), visitor: v}
 	if err := f.readMagic(); err != nil {
 		return Summary{}, err
 	}
 	for f.lastKind != Ending {
-		if err := f.block(); err != nil {
+		if err := f.readBlock(); err != nil {
 			return Summary{}, err
 		}
 	}
-	return f.tail()
+	return f.readTrailer()
 }
 
 // reader is the state of Read.
@@ -59,9 +59,9 @@ type reader struct {
 	lastKind  Kind
 	keyspace  *archivepb.Keyspace
 	names     map[string]bool
-	current   archivepb.KeyspaceEnd
+	current   archivepb.KeyspaceEnd // totals of the current keyspace
 	total     archivepb.Ending
-	order     order
+	order     orderChecker
 	lastLease uint64 // ID of the previous lease; IDs must ascend
 }
 
@@ -101,8 +101,8 @@ func (f *reader) readMagic() error {
 // boltMagic is at byte 16 of an etcd snapshot.
 const boltMagic = 0xED0CDAED
 
-// block reads a block.
-func (f *reader) block() error {
+// readBlock reads a block.
+func (f *reader) readBlock() error {
 	at := f.offset
 	h, err := f.readBytes(headerLen)
 	if err != nil {
@@ -121,15 +121,15 @@ func (f *reader) block() error {
 	if checksum(at, k, payload) != want {
 		return &Damaged{at, "block checksum mismatch"}
 	}
-	if !follows(k, f.lastKind) {
+	if !mayFollow(k, f.lastKind) {
 		return &Damaged{at, fmt.Sprintf("unexpected block of type %s", k)}
 	}
 	f.lastKind = k
 	return f.dispatch(at, k, payload)
 }
 
-// follows reports whether a block of kind k may follow one of kind last. last is 0 at the start.
-func follows(k, last Kind) bool {
+// mayFollow reports whether a block of kind k may follow one of kind last. last is 0 at the start.
+func mayFollow(k, last Kind) bool {
 	switch k {
 	case Beginning:
 		return last == 0
@@ -151,9 +151,9 @@ func (f *reader) dispatch(at int64, k Kind, payload []byte) error {
 	case Keyspace:
 		return decodeBlock(at, payload, &archivepb.Keyspace{}, f.beginKeyspace, f.visitor.Keyspace)
 	case Versions:
-		return f.versions(at, payload)
+		return f.visitVersions(at, payload)
 	case Leases:
-		return decodeBlock(at, payload, &archivepb.Leases{}, f.leases, f.visitor.Leases)
+		return decodeBlock(at, payload, &archivepb.Leases{}, f.checkLeases, f.visitor.Leases)
 	case KeyspaceEnd:
 		return decodeBlock(at, payload, &archivepb.KeyspaceEnd{}, f.endKeyspace, f.visitor.KeyspaceEnd)
 	}
@@ -182,6 +182,7 @@ func decodeBlock[M proto.Message](at int64, payload []byte, m M, check func(M) s
 	return visit(m)
 }
 
+// beginKeyspace, endKeyspace and checkLeases are checks for decodeBlock. Each describes the problem, or returns "".
 func (f *reader) beginKeyspace(k *archivepb.Keyspace) string {
 	if f.names == nil {
 		f.names = make(map[string]bool)
@@ -190,7 +191,7 @@ func (f *reader) beginKeyspace(k *archivepb.Keyspace) string {
 		return fmt.Sprintf("invalid keyspace %q at revision %d", k.Name, k.Revision)
 	}
 	f.names[k.Name] = true
-	f.keyspace, f.current, f.order, f.lastLease = k, archivepb.KeyspaceEnd{}, order{}, 0
+	f.keyspace, f.current, f.order, f.lastLease = k, archivepb.KeyspaceEnd{}, orderChecker{}, 0
 	return ""
 }
 
@@ -207,7 +208,7 @@ func (f *reader) endKeyspace(e *archivepb.KeyspaceEnd) string {
 	return ""
 }
 
-func (f *reader) leases(l *archivepb.Leases) string {
+func (f *reader) checkLeases(l *archivepb.Leases) string {
 	for _, rec := range l.Leases {
 		if uint64(rec.GetId()) <= f.lastLease || rec.GetTtl() < 1 {
 			return fmt.Sprintf("invalid or misplaced lease %x with a TTL of %d s", rec.GetId(), rec.GetTtl())
@@ -218,9 +219,9 @@ func (f *reader) leases(l *archivepb.Leases) string {
 	return ""
 }
 
-func (f *reader) versions(at int64, payload []byte) error {
+func (f *reader) visitVersions(at int64, payload []byte) error {
 	err := EachVersion(payload, func(v *Version) error {
-		if !f.order.next(v) || int64(v.Revision) > f.keyspace.Revision {
+		if !f.order.accept(v) || int64(v.Revision) > f.keyspace.Revision {
 			return &Damaged{at, fmt.Sprintf("misplaced version %d of key %q", v.Revision, v.Key)}
 		}
 		f.current.Versions++
@@ -239,8 +240,8 @@ func (f *reader) versions(at int64, payload []byte) error {
 	return err
 }
 
-// tail reads and checks the padding and the final hash.
-func (f *reader) tail() (Summary, error) {
+// readTrailer reads and checks the padding and the final hash.
+func (f *reader) readTrailer() (Summary, error) {
 	at := f.offset
 	zeros, err := f.readBytes(int(padding(at)))
 	if err != nil {

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// The payload of a Versions block, which nodes also send to each other. It has the versions of keys in key order, the
-// latest of each first:
+// The payload of a Versions block, which nodes also send to each other. Versions are sorted by key, and then from
+// newest to oldest. Each is encoded as:
 //
 //	shared    uvarint, length of the prefix shared with the previous key
 //	unshared  uvarint, length of the rest of the key
@@ -84,14 +84,14 @@ func EachVersion(payload []byte, do func(*Version) error) error {
 	return nil
 }
 
-// order checks that versions are in order.
-type order struct {
+// orderChecker checks that versions are in order.
+type orderChecker struct {
 	key      []byte
 	revision base.Revision // of the previous version; 0 if there is none
 }
 
-// next reports whether v may follow the previous version.
-func (o *order) next(v *Version) bool {
+// accept reports whether v may follow the previous version, and remembers v for the next call.
+func (o *orderChecker) accept(v *Version) bool {
 	c := bytes.Compare(o.key, v.Key)
 	ok := o.revision == 0 || c < 0 || c == 0 && v.Revision < o.revision
 	o.key, o.revision = append(o.key[:0], v.Key...), v.Revision

@@ -32,24 +32,24 @@ func NewWriter(w io.Writer, b *archivepb.Beginning) (*Writer, error) {
 	if err := f.write([]byte(magic)); err != nil {
 		return nil, err
 	}
-	return f, f.message(Beginning, b)
+	return f, f.writeMessage(Beginning, b)
 }
 
 // Keyspace starts a keyspace.
 func (f *Writer) Keyspace(k *archivepb.Keyspace) error {
 	f.current = &archivepb.KeyspaceEnd{}
-	return f.message(Keyspace, k)
+	return f.writeMessage(Keyspace, k)
 }
 
 // Versions writes a payload made by an Encoder. count is its number of versions.
 func (f *Writer) Versions(payload []byte, count uint64) error {
 	f.current.Versions += count
-	return f.block(Versions, payload)
+	return f.writeBlock(Versions, payload)
 }
 
 func (f *Writer) Leases(leases []*kvpb.LeaseRecord) error {
 	f.current.Leases += uint64(len(leases))
-	return f.message(Leases, &archivepb.Leases{Leases: leases})
+	return f.writeMessage(Leases, &archivepb.Leases{Leases: leases})
 }
 
 // EndKeyspace ends the current keyspace.
@@ -58,12 +58,12 @@ func (f *Writer) EndKeyspace(compacted base.Revision) error {
 	f.total.Keyspaces++
 	f.total.Versions += f.current.Versions
 	f.total.Leases += f.current.Leases
-	return f.message(KeyspaceEnd, f.current)
+	return f.writeMessage(KeyspaceEnd, f.current)
 }
 
 // Close writes the end of the file, which proves to a reader that the file is complete. It does not close the stream.
 func (f *Writer) Close() error {
-	if err := f.message(Ending, &f.total); err != nil {
+	if err := f.writeMessage(Ending, &f.total); err != nil {
 		return err
 	}
 	if err := f.write(make([]byte, padding(f.offset))); err != nil {
@@ -73,18 +73,18 @@ func (f *Writer) Close() error {
 	return err
 }
 
-// padding returns the number of zeros after a file of length at.
-func padding(at int64) int64 { return (sector - at%sector) % sector }
+// padding returns the number of zeros that extend a file to a multiple of the sector size.
+func padding(length int64) int64 { return (sector - length%sector) % sector }
 
-func (f *Writer) message(k Kind, m proto.Message) error {
+func (f *Writer) writeMessage(k Kind, m proto.Message) error {
 	payload, err := proto.Marshal(m)
 	if err != nil {
 		return err
 	}
-	return f.block(k, payload)
+	return f.writeBlock(k, payload)
 }
 
-func (f *Writer) block(k Kind, payload []byte) error {
+func (f *Writer) writeBlock(k Kind, payload []byte) error {
 	if len(payload) > archiveBlockBytes {
 		return fmt.Errorf("archive: block of %d bytes exceeds the maximum size", len(payload))
 	}

@@ -40,9 +40,9 @@ type IterOptions struct {
 	// MinRevision allows the engine to skip blocks of replicated data whose revisions are all lower. Keys of lower
 	// revisions may still be returned, even deleted ones. 0 disables the filter.
 	MinRevision base.Revision
-	// BelowRevision, if not nil, also allows it to skip blocks whose revisions are all at or above *BelowRevision. The
-	// user of the iterator may lower the value between two moves. Keys outside of the two limits may still be returned,
-	// even deleted ones.
+	// BelowRevision, if not nil, also allows the engine to skip blocks whose revisions are all at or above
+	// *BelowRevision. The user of the iterator may lower the value between two moves. Keys outside of the two limits
+	// may still be returned, even deleted ones.
 	BelowRevision *base.Revision
 }
 
@@ -58,7 +58,8 @@ type Iterator interface {
 	Last() bool
 	Next() bool
 	Prev() bool
-	// NextPrefix moves to the first key with another prefix. It fails if the upper bound is between versions of a key.
+	// NextPrefix moves to the first key with a different prefix. It fails if the upper bound is between versions of a
+	// key.
 	NextPrefix() bool
 	Valid() bool
 	Key() []byte
@@ -85,8 +86,8 @@ type Batch interface {
 	Empty() bool
 	// CommitNoSync makes the batch visible. A later sync makes it durable, never before an earlier batch.
 	CommitNoSync() error
-	// CommitSync makes the batch visible and returns a function that waits until it is durable and closes it. The
-	// function may be called once, from any goroutine.
+	// CommitSync makes the batch visible and returns a function. That function waits until the batch is durable, and
+	// then closes the batch. The function may be called once, from any goroutine.
 	CommitSync() (wait func() error, err error)
 	// Close discards an uncommitted batch and releases a committed one. It may be called twice.
 	Close() error
@@ -106,9 +107,9 @@ type Engine interface {
 	NewIndexedBatch() Batch
 	NewSnapshot() Snapshot
 
-	// NewTable starts a table, which holds sorted keys, and range deletions that only affect older data. The table can
-	// be ingested into this or another store. Keys must be added in ascending order. If format is 0, or newer than the
-	// store's own format, the table gets the store's format.
+	// NewTable starts an SSTable, which holds sorted keys and range deletions. The deletions affect only older data.
+	// The table can be ingested into this or another store. Keys must be added in ascending order. If format is 0, or
+	// newer than the store's own format, the table gets the store's format.
 	NewTable(w io.WriteCloser, format TableFormat) (TableWriter, error)
 	// TableFormat returns the newest table format that this store reads.
 	TableFormat() TableFormat
@@ -117,7 +118,7 @@ type Engine interface {
 	// Ingest atomically and durably ingests the tables at paths. Earlier commits become durable, too. It first deletes
 	// everything in excise, then applies the range deletions of each table, then adds the keys. The engine takes
 	// ownership of the files. Tables must not overlap. The bounds of excise must not lie between versions of a key.
-	// Commits are blocked for a shorter time if no key in the spans of excise and tables is in a memtable (see Flush).
+	// Commits are blocked for a shorter time if the memtables overlap neither excise nor the tables (see Flush).
 	Ingest(paths []string, excise Span) error
 
 	// StagingDir returns the directory for tables to be ingested, on the engine's file system. Opening the engine

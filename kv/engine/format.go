@@ -13,7 +13,8 @@ import (
 // raise. The value is the newest format of Pebble v2.1.7, which existing stores already have.
 //
 // To adopt a newer format, keep opening stores in this format, and ratchet them in store.Disk.SetClusterVersion, which
-// is called when no node can return to an older binary. Otherwise `make e2e SUITE=rollouts` fails.
+// is called when no node can return to an older binary. `make e2e SUITE=rollouts` fails if the format is raised any
+// earlier.
 const storeFormat = pebble.FormatValueSeparation
 
 // TableFormat is a version of the format of table files. A store reads all formats up to its own; 0 means unknown.
@@ -32,7 +33,7 @@ func (p *Pebble) CheckTable(path string) error {
 	if err := p.enterStaging(path); err != nil {
 		return err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	f, err := p.cfg.FS.Open(path)
 	if err != nil {
 		return err

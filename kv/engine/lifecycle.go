@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// lifecycle counts the calls inside Pebble. Pebble frees its memory manually, so it may be closed only when there are
-// none. lifecycle also stores the first fatal error, after which calls are refused.
+// lifecycle counts the calls into Pebble that are in progress. Pebble frees its memory manually, so it may be closed
+// only when there are none. lifecycle also stores the first fatal error, after which calls are refused.
 type lifecycle struct {
 	calls atomic.Int64 // active calls
 	views atomic.Int64 // open iterators and snapshots
@@ -15,7 +15,7 @@ type lifecycle struct {
 
 	idle      chan struct{} // closed when ended is set and no call is active
 	idleOnce  sync.Once
-	wasOpened atomic.Bool // opened was called
+	wasOpened atomic.Bool // markOpened was called
 	closed    atomic.Bool
 
 	failure sync.Once     // runs for the first fatal error
@@ -53,9 +53,9 @@ func (l *lifecycle) closedError() error {
 	return ErrClosed
 }
 
-// end refuses new calls and waits for the active calls. It reports whether the caller must close Pebble. It returns
-// true at most once, only if no iterator or snapshot is open, and never after a fatal error.
-func (l *lifecycle) end() (mustClose bool, err error) {
+// beginClose refuses new calls and waits for the active calls. It reports whether the caller must close Pebble. It
+// returns true at most once, only if no iterator or snapshot is open, and never after a fatal error.
+func (l *lifecycle) beginClose() (mustClose bool, err error) {
 	l.ended.Store(true)
 	if l.calls.Load() == 0 {
 		l.idleOnce.Do(func() { close(l.idle) })
@@ -73,8 +73,8 @@ func (l *lifecycle) end() (mustClose bool, err error) {
 	return !l.closed.Swap(true), nil
 }
 
-// opened sets the function that fail calls from now on. It returns the fatal error that occurred before, if any.
-func (l *lifecycle) opened(onFatal func(error)) error {
+// markOpened sets the function that fail calls from now on. It returns the fatal error that occurred before, if any.
+func (l *lifecycle) markOpened(onFatal func(error)) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.onFatal = onFatal

@@ -6,8 +6,8 @@ const (
 	openTablesMax = 1000
 	// BlockCacheBytes is the size of a node's Pebble block cache.
 	BlockCacheBytes = 32 << 20
-	// StagedWriteOut is the amount of data written to a snapshot file before its writeback to disk starts, as for
-	// Pebble's own sstables.
+	// StagedWriteOut is how much data a snapshot file accumulates before the engine starts to write it back to disk.
+	// Pebble uses the same value for its own SSTables.
 	StagedWriteOut = 512 << 10
 	// SnapshotsInFlight limits the snapshots that a node sends concurrently, and those that it receives.
 	SnapshotsInFlight = 2

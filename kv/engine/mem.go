@@ -16,7 +16,7 @@ type Mem struct {
 	mu       sync.Mutex
 	visible  *btree.BTreeG[item] // state that readers see
 	durable  *btree.BTreeG[item] // synced state
-	version  uint64              // number of changes of visible
+	version  uint64              // incremented whenever the visible tree changes
 	journal  [][]op              // committed but unsynced batches, in order
 	first    uint64              // sequence number of journal[0]
 	files    map[string]*memFile
@@ -61,7 +61,7 @@ func NewMem() *Mem {
 	}
 }
 
-// Crash returns a new engine with the state after a crash, in which the first keep unsynced batches survived. The
+// Crash returns a new engine with the state after a crash. keep is the number of unsynced batches that survive. The
 // lowest two bits of keep also select which parts of unsynced writes to log segments survive (see memSegment.crash). m
 // is unchanged.
 func (m *Mem) Crash(keep int) *Mem {
@@ -228,22 +228,22 @@ type memSnapshot struct {
 	tree   *btree.BTreeG[item] // nil if the snapshot is closed, or the engine was closed when it was made
 }
 
-// open reports whether neither the snapshot nor its engine is closed.
-func (s *memSnapshot) open() bool {
+// isOpen reports whether neither the snapshot nor its engine is closed.
+func (s *memSnapshot) isOpen() bool {
 	s.engine.mu.Lock()
 	defer s.engine.mu.Unlock()
 	return s.tree != nil && !s.engine.closed
 }
 
 func (s *memSnapshot) Get(key []byte) ([]byte, error) {
-	if !s.open() {
+	if !s.isOpen() {
 		return nil, ErrClosed
 	}
 	return treeGet(s.tree, key)
 }
 
 func (s *memSnapshot) NewIter(o IterOptions) (Iterator, error) {
-	if !s.open() {
+	if !s.isOpen() {
 		return nil, ErrClosed
 	}
 	return newMemIter(s.tree, o), nil

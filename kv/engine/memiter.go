@@ -36,8 +36,8 @@ func newMemIter(t *btree.BTreeG[item], o IterOptions) *memIter {
 	return &memIter{iter: t.Iter(), opts: o}
 }
 
-// forward updates the position after a move to higher keys, and reports whether the iterator is valid.
-func (i *memIter) forward(found bool) bool {
+// afterForwardMove updates the position after a move to higher keys, and reports whether the iterator is valid.
+func (i *memIter) afterForwardMove(found bool) bool {
 	i.position = afterAll
 	if found {
 		k := i.iter.Item().key
@@ -48,8 +48,8 @@ func (i *memIter) forward(found bool) bool {
 	return i.position == onKey
 }
 
-// backward updates the position after a move to lower keys, and reports whether the iterator is valid.
-func (i *memIter) backward(found bool) bool {
+// afterBackwardMove updates the position after a move to lower keys, and reports whether the iterator is valid.
+func (i *memIter) afterBackwardMove(found bool) bool {
 	i.position = beforeAll
 	if found && bytes.Compare(i.iter.Item().key, i.opts.Lower) >= 0 {
 		i.position = onKey
@@ -61,7 +61,7 @@ func (i *memIter) seekGE(key []byte) bool {
 	if bytes.Compare(key, i.opts.Lower) < 0 {
 		key = i.opts.Lower
 	}
-	return i.forward(i.iter.Seek(item{key: key}))
+	return i.afterForwardMove(i.iter.Seek(item{key: key}))
 }
 
 func (i *memIter) SeekGE(key []byte) bool {
@@ -86,9 +86,9 @@ func (i *memIter) SeekLT(key []byte) bool {
 		key = i.opts.Upper
 	}
 	if i.iter.Seek(item{key: key}) {
-		return i.backward(i.iter.Prev())
+		return i.afterBackwardMove(i.iter.Prev())
 	}
-	return i.backward(i.iter.Last())
+	return i.afterBackwardMove(i.iter.Last())
 }
 
 func (i *memIter) First() bool { return i.SeekGE(i.opts.Lower) }
@@ -97,7 +97,7 @@ func (i *memIter) Last() bool  { return i.SeekLT(i.opts.Upper) }
 func (i *memIter) Next() bool {
 	switch i.position {
 	case onKey:
-		return i.forward(i.iter.Next())
+		return i.afterForwardMove(i.iter.Next())
 	case beforeAll:
 		return i.First()
 	}
@@ -107,7 +107,7 @@ func (i *memIter) Next() bool {
 func (i *memIter) Prev() bool {
 	switch i.position {
 	case onKey:
-		return i.backward(i.iter.Prev())
+		return i.afterBackwardMove(i.iter.Prev())
 	case afterAll:
 		return i.Last()
 	}

@@ -28,7 +28,7 @@ type PebbleConfig struct {
 	CacheBytes int64 // size of the block cache
 	// ReadOnly opens an existing store without changing anything except its lock file. Writes fail.
 	ReadOnly bool
-	// MustExist fails if there is no store in Dir, instead of creating one. ReadOnly implies it.
+	// MustExist makes OpenPebble fail if Dir holds no store, instead of creating a store. ReadOnly implies it.
 	MustExist bool
 	Logger    *slog.Logger
 	// OnFatal is called once for a disk error or corruption after which the engine refuses all calls. A write or
@@ -70,12 +70,12 @@ func (c *PebbleConfig) Validate() error {
 
 // Pebble is an Engine on disk. Its methods are safe for concurrent use.
 type Pebble struct {
-	cfg   PebbleConfig
-	life  *lifecycle
-	db    *pebble.DB
-	cache *pebble.Cache
-	lock  *pebble.Lock
-	dir   *os.File // holds the lock of the directory itself; nil if there is none
+	cfg       PebbleConfig
+	lifecycle *lifecycle
+	db        *pebble.DB
+	cache     *pebble.Cache
+	lock      *pebble.Lock
+	dir       *os.File // holds the lock of the directory itself; nil if there is none
 
 	logs       openLogs
 	synced     syncedFile
@@ -83,8 +83,8 @@ type Pebble struct {
 
 	syncs, segmentBytes atomic.Uint64
 
-	// excising blocks new snapshots during an ingestion. Pebble determines the snapshots affected by an excision when
-	// it starts, and panics if one was made later.
+	// excising blocks new snapshots during an ingestion. Pebble lists the affected snapshots when an excision starts,
+	// and panics if a snapshot is created after that.
 	excising sync.RWMutex
 }
 
@@ -98,7 +98,7 @@ var _ Engine = (*Pebble)(nil)
 // current one is almost empty. Only the written part of a memtable takes memory.
 const (
 	memtableBytes = 8 << 20
-	memtables     = 2 + SnapshotsInFlight
+	maxMemtables  = 2 + SnapshotsInFlight
 )
 
 // Data blocks are small, because most reads are of a single key and decompress a whole block. Index blocks are large,
@@ -115,7 +115,7 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	p := &Pebble{cfg: cfg, life: newLifecycle(), logs: openLogs{onDisk: onDisk}}
+	p := &Pebble{cfg: cfg, lifecycle: newLifecycle(), logs: openLogs{onDisk: onDisk}}
 	if err := p.lockDir(); err != nil {
 		return nil, err
 	}
@@ -127,7 +127,7 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 	}
 	p.cache = pebble.NewCache(cfg.CacheBytes)
 	if err := p.openDB(); err != nil {
-		if p.life.cause() != nil {
+		if p.lifecycle.cause() != nil {
 			return nil, err // blocked goroutines still use the cache and the lock
 		}
 		p.cache.Unref()
@@ -197,8 +197,8 @@ func (p *Pebble) unlock() error {
 	return p.lock.Close()
 }
 
-// freeStagedSpace deletes the staged files of an existing store, because opening it needs disk space. The WAL never
-// refers to them: Pebble links a table into the store, durably, before it logs the ingestion.
+// freeStagedSpace deletes the staged files of an existing store, because opening the store needs disk space. The WAL
+// never refers to staged files: Pebble links a table into the store, durably, before it logs the ingestion.
 func (p *Pebble) freeStagedSpace() {
 	if store, err := pebble.Peek(p.cfg.Dir, p.cfg.FS); err == nil && store.Exists {
 		_ = p.cfg.FS.RemoveAll(p.StagingDir()) // OpenPebble repeats the removal, and reports its error
@@ -213,16 +213,16 @@ func (p *Pebble) openDB() error {
 		opts.Lock, opts.ReadOnly, opts.ErrorIfNotExists = p.lock, p.cfg.ReadOnly, p.cfg.MustExist
 		db, err := pebble.Open(p.cfg.Dir, opts)
 		p.db = db
-		opened <- markDamage(p.cfg.Dir, err)
+		opened <- markCorruption(p.cfg.Dir, err)
 	}()
 	select {
 	case err := <-opened:
 		if err == nil {
-			err = p.life.opened(p.cfg.OnFatal)
+			err = p.lifecycle.markOpened(p.cfg.OnFatal)
 		}
 		return openError(p.cfg.Dir, err)
-	case <-p.life.failed:
-		return openError(p.cfg.Dir, p.life.cause())
+	case <-p.lifecycle.failed:
+		return openError(p.cfg.Dir, p.lifecycle.cause())
 	}
 }
 
@@ -238,13 +238,13 @@ func (p *Pebble) options() *pebble.Options {
 		Logger:                  pebbleLogger{p},
 		EventListener:           p.listener(),
 
-		MemTableStopWritesThreshold: memtables,
-		// The WAL is rarely synced. Without this, the sync at its end would block commits while a whole memtable is
-		// written.
+		MemTableStopWritesThreshold: maxMemtables,
+		// The WAL is rarely synced. Without this option, the sync that closes a WAL file would write a memtable's worth
+		// of data, and block commits meanwhile.
 		WALBytesPerSync: StagedWriteOut,
 	}
 	// The default scheduler also polls ten times a second, in case the number of concurrent compactions may grow. Here
-	// it is constant, and the polling would be a third of an idle node's wake-ups.
+	// that number is constant, and the polling would be a third of an idle node's wake-ups.
 	opts.Experimental.CompactionScheduler = pebble.NewConcurrencyLimitSchedulerWithNoPeriodicGrantingForTest()
 	for i := range opts.Levels {
 		opts.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
@@ -256,39 +256,39 @@ func (p *Pebble) options() *pebble.Options {
 
 // Flush implements Engine. It returns early if the engine fails.
 func (p *Pebble) Flush() error {
-	if err := p.life.enter(); err != nil {
+	if err := p.lifecycle.enter(); err != nil {
 		return err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	flushed := make(chan error, 1)
 	go func() { flushed <- p.db.Flush() }() // never returns if Pebble cannot create a new WAL file
 	select {
 	case err := <-flushed:
 		return wrap("store", err)
-	case <-p.life.failed:
-		return p.life.cause()
+	case <-p.lifecycle.failed:
+		return p.lifecycle.cause()
 	}
 }
 
 // Compact implements Engine. It returns early if the engine fails.
 func (p *Pebble) Compact(ctx context.Context, s Span) error {
-	if err := p.life.enter(); err != nil {
+	if err := p.lifecycle.enter(); err != nil {
 		return err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
 		select {
-		case <-p.life.failed:
+		case <-p.lifecycle.failed:
 			cancel()
 		case <-ctx.Done():
 		}
 	}()
-	err := p.db.Compact(ctx, s.Start, s.End, false)
+	err := p.db.Compact(ctx, s.Start, s.End, false /* parallelize */)
 	select {
-	case <-p.life.failed:
-		return p.life.cause()
+	case <-p.lifecycle.failed:
+		return p.lifecycle.cause()
 	default:
 	}
 	if err != nil && ctx.Err() != nil {
@@ -299,20 +299,20 @@ func (p *Pebble) Compact(ctx context.Context, s Span) error {
 
 // Size implements Engine.
 func (p *Pebble) Size(s Span) (uint64, error) {
-	if err := p.life.enter(); err != nil {
+	if err := p.lifecycle.enter(); err != nil {
 		return 0, err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	n, err := p.db.EstimateDiskUsage(s.Start, s.End)
 	return n, wrap("store", err)
 }
 
 // Metrics implements Engine.
 func (p *Pebble) Metrics() Metrics {
-	if p.life.enter() != nil {
+	if p.lifecycle.enter() != nil {
 		return Metrics{}
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	m := p.db.Metrics()
 	total := m.Total()
 	disk := m.DiskSpaceUsage()
@@ -336,7 +336,7 @@ func (p *Pebble) Metrics() Metrics {
 // anything while iterators or snapshots are open, and may be called again. After a fatal error it closes nothing
 // either, because background work may be blocked; the process is expected to exit.
 func (p *Pebble) Close() error {
-	mustClose, err := p.life.end()
+	mustClose, err := p.lifecycle.beginClose()
 	if !mustClose {
 		return err
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// ErrClosed is returned by every call to a closed engine. If a fatal error stopped the engine, the returned error wraps
-// that one, too.
+// ErrClosed is returned by every call to a closed engine. If a fatal error stopped the engine, the returned error also
+// wraps the fatal error.
 var ErrClosed = errors.New("the store is closed")
 
 // ErrNewerFormat is returned on opening a store that was written by a newer version of Cairn.
@@ -21,7 +21,7 @@ var ErrNewerFormat = errors.New("the store was written by a newer version of cai
 
 var errDiskFull = errors.New("the disk is full: free disk space and restart the node; acknowledged writes are safe")
 
-// openError adds the next step for the operator to an error from opening a store.
+// openError adds advice for the operator to an error from opening a store.
 func openError(dir string, err error) error {
 	if isNewerFormat(err) {
 		return fmt.Errorf("%w (%w)", ErrNewerFormat, err)
@@ -33,10 +33,10 @@ func isNewerFormat(err error) bool {
 	return err != nil && strings.Contains(err.Error(), "unknown format major version")
 }
 
-// markDamage converts an error of pebble.Open to a *base.Corruption if its cause is the content of the directory.
+// markCorruption converts an error of pebble.Open to a *base.Corruption if its cause is the content of the directory.
 // Pebble itself marks only some such errors as corruption. An error of the operating system may be transient, so it is
 // left as it is, unless it reports a missing file.
-func markDamage(dir string, err error) error {
+func markCorruption(dir string, err error) error {
 	_, system := errors.AsType[syscall.Errno](err)
 	if err == nil || system && !isAbsent(err) || isNewerFormat(err) || errors.Is(err, pebble.ErrDBDoesNotExist) {
 		return err
@@ -85,20 +85,20 @@ func (p *Pebble) listener() *pebble.EventListener {
 // ingestion, so these are not failures.
 func (p *Pebble) onBackgroundError(err error) {
 	if !errors.Is(err, pebble.ErrCancelledCompaction) {
-		p.stop(fmt.Errorf("background work in the store: %w", err))
+		p.failAndBlock(fmt.Errorf("background work in the store: %w", err))
 	}
 }
 
 // fail stops the engine and reports the error to OnFatal.
 func (p *Pebble) fail(err error) {
-	if isAbsent(err) && p.life.running() {
+	if isAbsent(err) && p.lifecycle.running() {
 		err = fmt.Errorf("%w: %w", ErrFileGone, err)
 	}
-	p.life.fail(wrap("store", err))
+	p.lifecycle.fail(wrap("store", err))
 }
 
-// stop calls fail and blocks forever. It is for callbacks from which Pebble does not accept an error.
-func (p *Pebble) stop(err error) {
+// failAndBlock calls fail and blocks forever. It is for callbacks from which Pebble does not accept an error.
+func (p *Pebble) failAndBlock(err error) {
 	p.fail(err)
 	select {}
 }
@@ -121,7 +121,7 @@ func (l pebbleLogger) Fatalf(format string, args ...any) {
 			err.cause = cause
 		}
 	}
-	l.engine.stop(err)
+	l.engine.failAndBlock(err)
 }
 
 // fatalError is a fatal log message of Pebble. If an argument of the message is an error, fatalError wraps it, which

@@ -49,8 +49,8 @@ func (l *logFS) wrapLog(name string, f vfs.File, err error) (vfs.File, error) {
 			openLog: l.engine.logs.add(name),
 		}, nil
 	}
-	if l.engine.life.running() {
-		l.engine.stop(fmt.Errorf("cannot create a new WAL file: %w", err))
+	if l.engine.lifecycle.running() {
+		l.engine.failAndBlock(fmt.Errorf("cannot create a new WAL file: %w", err))
 	}
 	return f, err
 }
@@ -79,7 +79,7 @@ func (f *logFile) sync(do func() error) error {
 	f.engine.syncs.Add(1)
 	err := do()
 	if err == nil {
-		err = f.engine.checkSynced(f.openLog)
+		err = f.engine.checkStillPresent(f.openLog)
 	}
 	if err == nil {
 		f.engine.synced.update(func(s *syncedState) { s.WAL = max(s.WAL, f.number) })
@@ -92,8 +92,8 @@ func (f *logFile) Close() error {
 	f.openLog.remove()
 	err := f.recordError(f.File.Close())
 	// A running engine closes a WAL file only to switch to the next file. Pebble would panic on an error at that point.
-	if cause := f.failed.Load(); cause != nil && f.engine.life.running() {
-		f.engine.stop(fmt.Errorf("cannot close a WAL file: %w", *cause))
+	if cause := f.failed.Load(); cause != nil && f.engine.lifecycle.running() {
+		f.engine.failAndBlock(fmt.Errorf("cannot close a WAL file: %w", *cause))
 	}
 	return err
 }
@@ -110,6 +110,6 @@ func (f *logFile) recordError(err error) error {
 // error it panics in the next commit. That panic would also crash a database that embeds the node.
 func (p *Pebble) stopOnWALPanic() {
 	if cause := p.walFailure.Load(); cause != nil && recover() != nil {
-		p.stop(fmt.Errorf("cannot write a WAL file: %w", *cause))
+		p.failAndBlock(fmt.Errorf("cannot write a WAL file: %w", *cause))
 	}
 }

@@ -10,10 +10,10 @@ import (
 func (p *Pebble) Get(key []byte) ([]byte, error) { return p.get(p.db, key) }
 
 func (p *Pebble) get(r pebble.Reader, key []byte) ([]byte, error) {
-	if err := p.life.enter(); err != nil {
+	if err := p.lifecycle.enter(); err != nil {
 		return nil, err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	v, closer, err := r.Get(key)
 	if err != nil {
 		return nil, wrap("store", err)
@@ -26,10 +26,10 @@ func (p *Pebble) get(r pebble.Reader, key []byte) ([]byte, error) {
 func (p *Pebble) NewIter(o IterOptions) (Iterator, error) { return p.newIter(p.db, o) }
 
 func (p *Pebble) newIter(r pebble.Reader, o IterOptions) (Iterator, error) {
-	if err := p.life.enter(); err != nil {
+	if err := p.lifecycle.enter(); err != nil {
 		return nil, err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	it := &pebbleIter{
 		engine: p, opts: pebble.IterOptions{LowerBound: o.Lower, UpperBound: o.Upper, UseL6Filters: o.Prefix},
 	}
@@ -40,7 +40,7 @@ func (p *Pebble) newIter(r pebble.Reader, o IterOptions) (Iterator, error) {
 	if it.Iterator, err = r.NewIter(&it.opts); err != nil {
 		return nil, wrap("store", err)
 	}
-	p.life.views.Add(1)
+	p.lifecycle.views.Add(1)
 	return it, nil
 }
 
@@ -68,20 +68,20 @@ func (it *pebbleIter) Close() error {
 	}
 	err := it.Iterator.Close()
 	it.Iterator = nil
-	it.engine.life.views.Add(-1)
+	it.engine.lifecycle.views.Add(-1)
 	return wrap("store", err)
 }
 
 // NewSnapshot implements Engine. Plain Pebble snapshots lose excised keys. An EventuallyFileOnlySnapshot keeps them:
-// before an excision in its protected span, which is everything here, it starts to reference the existing tables.
+// it pins the existing tables before any excision in its key range. The key range here covers all keys.
 func (p *Pebble) NewSnapshot() Snapshot {
-	if p.life.enter() != nil {
+	if p.lifecycle.enter() != nil {
 		return &pebbleSnapshot{engine: p}
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	p.excising.RLock()
 	defer p.excising.RUnlock()
-	p.life.views.Add(1)
+	p.lifecycle.views.Add(1)
 	return &pebbleSnapshot{
 		engine:   p,
 		snapshot: p.db.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: []byte{0}, End: []byte{0xFF}}}),
@@ -114,7 +114,7 @@ func (s *pebbleSnapshot) Close() error {
 	}
 	err := s.snapshot.Close()
 	s.snapshot = nil
-	s.engine.life.views.Add(-1)
+	s.engine.lifecycle.views.Add(-1)
 	return wrap("store", err)
 }
 
@@ -153,20 +153,20 @@ func (b *pebbleBatch) reader() pebble.Reader {
 
 // CommitNoSync implements Batch.
 func (b *pebbleBatch) CommitNoSync() error {
-	if err := b.engine.life.enter(); err != nil {
+	if err := b.engine.lifecycle.enter(); err != nil {
 		return err
 	}
-	defer b.engine.life.leave()
+	defer b.engine.lifecycle.leave()
 	defer b.engine.stopOnWALPanic()
 	return wrap("store", b.batch.Commit(pebble.NoSync))
 }
 
 // CommitSync implements Batch.
 func (b *pebbleBatch) CommitSync() (func() error, error) {
-	if err := b.engine.life.enter(); err != nil {
+	if err := b.engine.lifecycle.enter(); err != nil {
 		return nil, err
 	}
-	defer b.engine.life.leave()
+	defer b.engine.lifecycle.leave()
 	defer b.engine.stopOnWALPanic()
 	if b.batch.Empty() {
 		// Earlier batches may not be durable yet. An empty log record is synced after them.

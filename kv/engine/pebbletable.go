@@ -15,10 +15,10 @@ import (
 
 // NewTable implements Engine.
 func (p *Pebble) NewTable(w io.WriteCloser, format TableFormat) (TableWriter, error) {
-	if err := p.life.enter(); err != nil {
+	if err := p.lifecycle.enter(); err != nil {
 		return nil, err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	f, ok := w.(*stagedFile)
 	if !ok {
 		return nil, errors.New("NewTable: the file must be created with CreateFile")
@@ -28,7 +28,7 @@ func (p *Pebble) NewTable(w io.WriteCloser, format TableFormat) (TableWriter, er
 	if format == 0 || format > p.TableFormat() {
 		format = p.TableFormat()
 	}
-	wo := o.MakeWriterOptions(6, sstable.TableFormat(format)+tableFormatOffset)
+	wo := o.MakeWriterOptions(6 /* level */, sstable.TableFormat(format)+tableFormatOffset)
 	return &pebbleTable{writer: sstable.NewWriter(objstorageprovider.NewFileWritable(f), wo)}, nil
 }
 
@@ -42,10 +42,10 @@ func (t *pebbleTable) Close() error                        { return t.writer.Clo
 // Ingest implements Engine. It syncs the log first. Pebble does not do so for tables that overlap no memtable, so a
 // crash could keep the tables and lose earlier batches.
 func (p *Pebble) Ingest(paths []string, excise Span) error {
-	if err := p.life.enter(); err != nil {
+	if err := p.lifecycle.enter(); err != nil {
 		return err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	if p.cfg.ReadOnly {
 		return pebble.ErrReadOnly
 	}
@@ -91,7 +91,7 @@ func (f *stagedFile) Write(p []byte) (int, error) {
 	if err != nil {
 		return n, err
 	}
-	return n, f.writeOut(f.end + int64(n))
+	return n, f.maybeWriteBack(f.end + int64(n))
 }
 
 // WriteAt implements File.
@@ -100,10 +100,10 @@ func (f *stagedFile) WriteAt(p []byte, off int64) (int, error) {
 	if err != nil {
 		return n, err
 	}
-	return n, f.writeOut(off + int64(n))
+	return n, f.maybeWriteBack(off + int64(n))
 }
 
-func (f *stagedFile) writeOut(end int64) error {
+func (f *stagedFile) maybeWriteBack(end int64) error {
 	if f.end = end; f.scratch || end-f.writtenBack < StagedWriteOut {
 		return nil
 	}
@@ -130,20 +130,22 @@ func (p *Pebble) enterStaging(path string) error {
 	if p.cfg.ReadOnly {
 		return pebble.ErrReadOnly
 	}
-	return p.life.enter()
+	return p.lifecycle.enter()
 }
 
 // CreateFile implements Engine.
-func (p *Pebble) CreateFile(path string) (File, error) { return p.createFile(path, false) }
+func (p *Pebble) CreateFile(path string) (File, error) { return p.createFile(path, false /* scratch */) }
 
 // CreateScratch implements Engine.
-func (p *Pebble) CreateScratch(path string) (File, error) { return p.createFile(path, true) }
+func (p *Pebble) CreateScratch(path string) (File, error) {
+	return p.createFile(path, true /* scratch */)
+}
 
 func (p *Pebble) createFile(path string, scratch bool) (File, error) {
 	if err := p.enterStaging(path); err != nil {
 		return nil, err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	if err := p.cfg.FS.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, err
 	}
@@ -159,7 +161,7 @@ func (p *Pebble) OpenFile(path string) (File, error) {
 	if err := p.enterStaging(path); err != nil {
 		return nil, err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	f, err := p.cfg.FS.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, err
@@ -172,6 +174,6 @@ func (p *Pebble) RemoveAll(path string) error {
 	if err := p.enterStaging(path); err != nil {
 		return err
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	return p.cfg.FS.RemoveAll(path)
 }

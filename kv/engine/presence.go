@@ -97,9 +97,9 @@ func isAbsent(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)
 }
 
-// checkSynced stops a running engine if a file that was just synced is gone.
-func (p *Pebble) checkSynced(l *openLog) error {
-	if !p.life.running() {
+// checkStillPresent stops a running engine if a file that was just synced is gone.
+func (p *Pebble) checkStillPresent(l *openLog) error {
+	if !p.lifecycle.running() {
 		return nil
 	}
 	err := l.check()
@@ -109,20 +109,20 @@ func (p *Pebble) checkSynced(l *openLog) error {
 	return err
 }
 
-// CheckFiles stops the engine with ErrFileGone if a file is missing that a restart would need. Call it periodically:
-// an idle store makes no syncs, and does not read its manifest and tables. It reports whether the store is in place.
+// CheckFiles stops the engine with ErrFileGone if a file needed for a restart is missing. Call it periodically:
+// an idle store makes no syncs, and does not read its manifest and tables. It reports whether all files are present.
 func (p *Pebble) CheckFiles() bool {
-	if !p.logs.onDisk || p.life.enter() != nil {
+	if !p.logs.onDisk || p.lifecycle.enter() != nil {
 		return false
 	}
-	defer p.life.leave()
+	defer p.lifecycle.leave()
 	for l := range p.logs.files.Range {
-		if p.checkSynced(l.(*openLog)) != nil {
+		if p.checkStillPresent(l.(*openLog)) != nil {
 			return false
 		}
 	}
 	// A file can appear to be missing because Pebble replaces it during the search. That cannot happen twice to the
-	// same file, so only a file that two searches miss counts.
+	// same file, so a file counts as missing only if two searches in a row fail to find it.
 	if path := p.missingFile(); path != "" && path == p.missingFile() {
 		p.fail(fmt.Errorf("%w: %s", ErrFileGone, path))
 		return false

@@ -124,7 +124,7 @@ func (f *segmentFile) Sync() error {
 	if err := f.SyncData(); err != nil {
 		return wrap("store", err)
 	}
-	return f.engine.checkSynced(f.openLog)
+	return f.engine.checkStillPresent(f.openLog)
 }
 
 func (f *segmentFile) Close() error {
@@ -186,7 +186,8 @@ func (d memSegments) Remove(n uint64) error {
 
 func (memSegments) Sync() error { return nil }
 
-// memSegment is a file whose writes are readable only after a sync, so that a missing sync shows at once.
+// memSegment is a file whose writes are readable only after a sync, so that a test fails at once if the code forgets to
+// sync.
 type memSegment struct {
 	memFile
 	engine   *Mem

@@ -89,7 +89,7 @@ func (p *Pebble) checkBeforeOpen() error {
 	hasFile := func(format string, minNumber uint64) bool {
 		return slices.ContainsFunc(names, func(name string) bool { return fileNumber(name, format) >= minNumber })
 	}
-	if !store.Exists && (hasFile(walName, 1) || hasFile(tableName, 1)) {
+	if !store.Exists && (hasFile(walName, 1 /* minNumber */) || hasFile(tableName, 1 /* minNumber */)) {
 		return &base.Corruption{Where: p.cfg.Dir, Cause: fmt.Errorf("the file %s is missing", manifestMarker)}
 	}
 	path := filepath.Join(p.cfg.Dir, syncedName)

@@ -16,20 +16,20 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// ReadCairn reads one keyspace of a Cairn snapshot. It returns an error of kv/archive if the file is damaged, or is no
-// such snapshot.
+// ReadCairn reads one keyspace of a Cairn snapshot. It returns an error of kv/archive if the file is damaged, or is not
+// a Cairn snapshot.
 func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 	var (
-		d      Data
-		names  []string
-		wanted bool
-		node   uint64 // set if the snapshot was read from this node only
-		leases = make(map[int64]bool)
+		d          Data
+		names      []string
+		inKeyspace bool
+		node       uint64 // set if the snapshot was read from this node only
+		leases     = make(map[int64]bool)
 	)
 	_, err := archive.Read(r, &archive.Visitor{
 		Beginning: func(b *archivepb.Beginning) error { node = b.OnlyNode; return nil },
 		Keyspace: func(k *archivepb.Keyspace) error {
-			if names, wanted = append(names, k.Name), k.Name == keyspace; wanted {
+			if names, inKeyspace = append(names, k.Name), k.Name == keyspace; inKeyspace {
 				if node != 0 && len(k.Replicas) == 0 {
 					return fmt.Errorf("the snapshot was read only from n%d, which had no replica of the keyspace %s",
 						node, keyspace)
@@ -40,14 +40,14 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 		},
 		Leases: func(block *archivepb.Leases) error {
 			for _, l := range block.Leases {
-				if wanted && !l.Ending {
+				if inKeyspace && !l.Ending {
 					d.leases, leases[l.Id] = append(d.leases, &kvpb.LeaseRecord{Id: l.Id, Ttl: l.Ttl}), true
 				}
 			}
 			return nil
 		},
 		Version: func(v *archive.Version, rec *eval.Record) error {
-			if !wanted {
+			if !inKeyspace {
 				return nil
 			}
 			newest := len(d.versions) == 0 || !bytes.Equal(v.Key, d.versions[len(d.versions)-1].key)
@@ -56,13 +56,13 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 			if newest && rec.Lease != 0 && !leases[rec.Lease] {
 				d.leases, leases[rec.Lease] = append(d.leases, &kvpb.LeaseRecord{Id: rec.Lease, Ttl: 1}), true
 			}
-			own := version{bytes.Clone(v.Key), *rec}
-			own.Value = bytes.Clone(rec.Value)
-			d.versions = append(d.versions, own)
+			cloned := version{bytes.Clone(v.Key), *rec}
+			cloned.Value = bytes.Clone(rec.Value)
+			d.versions = append(d.versions, cloned)
 			return nil
 		},
 		KeyspaceEnd: func(e *archivepb.KeyspaceEnd) error {
-			if wanted {
+			if inKeyspace {
 				d.compacted = base.Revision(e.Compacted)
 			}
 			return nil
@@ -126,7 +126,7 @@ func (d *Data) writeVersions(f *archive.Writer) error {
 	for i, v := range d.versions {
 		if n := len(v.key) + len(v.Value); n > eval.MaxRequestBytes {
 			return fmt.Errorf(
-				"key %q has %d bytes with its value at revision %d, and the limit is %d: delete it, and compact etcd",
+				"key %q has %d bytes including its value at revision %d, but the limit is %d: delete it, and compact etcd",
 				v.key, n, v.Mod, eval.MaxRequestBytes)
 		}
 		record := eval.AppendRecord(nil, &v.Record)

@@ -31,7 +31,7 @@ func ReadEtcd(path string) (*Data, error) {
 	}
 	db, err := bbolt.Open(path, 0, &bbolt.Options{ReadOnly: true, Timeout: lockTimeout})
 	if errors.Is(err, bolterrors.ErrTimeout) {
-		return nil, errors.New("etcd still uses the file: stop etcd, or convert a file of etcdctl snapshot save")
+		return nil, errors.New("etcd still uses the file: stop etcd, or convert the output of etcdctl snapshot save")
 	} else if err != nil {
 		return nil, fmt.Errorf("open as an etcd snapshot: %w", err)
 	}
@@ -82,19 +82,19 @@ func verify(path string) (size int64, err error) {
 	return size, err
 }
 
-func (d *Data) addVersion(at, value []byte) error {
+func (d *Data) addVersion(pos, value []byte) error {
 	var kv mvccpb.KeyValue
-	if len(at) < positionLen || proto.Unmarshal(value, &kv) != nil {
-		return fmt.Errorf("the etcd snapshot is corrupt: invalid version at position %x", at)
+	if len(pos) < positionLen || proto.Unmarshal(value, &kv) != nil {
+		return fmt.Errorf("the etcd snapshot is corrupt: invalid version at position %x", pos)
 	}
 	rec := eval.Record{
 		Create:    base.Revision(kv.CreateRevision),
-		Mod:       revisionOf(at),
+		Mod:       revisionOf(pos),
 		Version:   kv.Version,
 		Lease:     kv.Lease,
 		Value:     kv.Value,
-		Sub:       uint32(binary.BigEndian.Uint64(at[9:])),
-		Tombstone: len(at) > positionLen,
+		Sub:       uint32(binary.BigEndian.Uint64(pos[9:])),
+		Tombstone: len(pos) > positionLen,
 	}
 	d.Revision = max(d.Revision, rec.Mod)
 	if len(kv.Key) > 0 { // the empty key only raises the revision: see putVersions
@@ -116,8 +116,8 @@ func (d *Data) addLease(id, value []byte) error {
 	return nil
 }
 
-// WriteEtcd writes a snapshot for etcdutl snapshot restore to f, which must be empty and open for reading and writing.
-// It does not sync f.
+// WriteEtcd writes a snapshot that `etcdutl snapshot restore` accepts. f must be empty and open for reading and
+// writing. It does not sync f.
 func (d *Data) WriteEtcd(f *os.File) error {
 	db, err := bbolt.Open(f.Name(), 0o600, &bbolt.Options{NoSync: true, NoGrowSync: true, InitialMmapSize: mappedBytes})
 	if err != nil {

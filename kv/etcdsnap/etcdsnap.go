@@ -4,7 +4,7 @@
 // An etcd snapshot is a member's database (bbolt), followed by its SHA-256. Three of its buckets matter here:
 //
 //	key    position, and 't' for a deletion → mvccpb.KeyValue
-//	lease  id → id and TTL
+//	lease  lease ID → lease ID and TTL
 //	meta   "scheduledCompactRev", "finishedCompactRev" → position
 //
 // etcd orders versions by revision and Cairn by key, so both directions hold all versions in memory.

@@ -11,6 +11,6 @@ const (
 	mappedBytes = 16 << 30
 	// leasesPerBlock keeps a block of leases far below the limit of kv/archive: a lease has at most 40 bytes.
 	leasesPerBlock = 10_000
-	// versionOverheadBytes bounds the lengths and the revision that a block stores with each version.
+	// versionOverheadBytes is an upper bound for the header of a version in a block: three lengths and a revision.
 	versionOverheadBytes = 20
 )

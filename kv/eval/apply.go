@@ -48,8 +48,8 @@ func Apply(b engine.Batch, env *Env, cmd *kvpb.Command) (proto.Message, error) {
 	return resp, err
 }
 
-// Apply evaluates an etcd command and writes its effects. The response is nil if env does not want one. If Refused
-// holds for the error, nothing was written and env is unchanged.
+// Apply evaluates an etcd command and writes its effects. The response is nil unless env.WantResponse is set. If
+// Refused(err) is true, nothing was written and env is unchanged.
 func (p *Applier) Apply(env *Env, cmd *kvpb.Command) (proto.Message, error) {
 	env.NowMicros = cmd.GetNowMicros()
 	switch body := cmd.GetBody().(type) {
@@ -122,11 +122,11 @@ func (p *Applier) applyDeleteRange(env *Env, req *pb.DeleteRangeRequest) (*pb.De
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
 	}
-	if env.Intent != nil && (env.AtCeiling() || env.locked(req.GetKey(), req.GetRangeEnd(), true)) {
+	if env.Intent != nil && (env.AtCeiling() || env.locked(req.GetKey(), req.GetRangeEnd(), forWrite)) {
 		return nil, ErrLocked
 	}
 	w := p.begin(env)
-	if err := w.checkPrevious(req); err != nil {
+	if err := w.checkPrevKVSize(req); err != nil {
 		return nil, err
 	}
 	resp, err := w.deleteRange(req, env.WantResponse)
@@ -186,7 +186,7 @@ func (p *Applier) Put(env *Env, key, value []byte) (base.Revision, error) {
 		return 0, ErrOutOfSpan
 	}
 	w := p.begin(env)
-	_, err := w.put(&pb.PutRequest{Key: key, Value: value}, false)
+	_, err := w.put(&pb.PutRequest{Key: key, Value: value}, false /* respond */)
 	w.end()
 	return w.current, err
 }
@@ -197,7 +197,7 @@ func (p *Applier) Delete(env *Env, key []byte) error {
 		return ErrOutOfSpan
 	}
 	w := p.begin(env)
-	err := w.deletePoint(key, false, &pb.DeleteRangeResponse{})
+	err := w.deletePoint(key, false /* wantPrevKV */, &pb.DeleteRangeResponse{})
 	w.end()
 	return err
 }

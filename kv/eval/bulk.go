@@ -21,7 +21,8 @@ import (
 //
 // All tombstones of one deletion have the same Record.Sub, so that a synthesized tombstone equals the written one.
 
-// BulkDeletes are the unfinished bulk deletions of a range, ordered by revision. They are immutable; nil has none.
+// BulkDeletes are the unfinished bulk deletions of a range, ordered by revision. The list is immutable. A nil
+// *BulkDeletes is an empty list.
 type BulkDeletes struct {
 	list []bulkDelete
 }
@@ -90,7 +91,8 @@ func (b *BulkDeletes) newIter(r engine.Reader, o engine.IterOptions) (VersionIte
 	if b == nil {
 		return r.NewIter(o)
 	}
-	// A tombstone of the latest deletion may be synthesized from a version of any age.
+	// A missing tombstone is synthesized from the version that it deletes, which may be older than MinRevision. So turn
+	// the filter off if any deletion is recent enough to pass it.
 	if base.Revision(b.list[len(b.list)-1].Revision) >= o.MinRevision {
 		o.MinRevision = 0
 	}
@@ -101,7 +103,7 @@ func (b *BulkDeletes) newIter(r engine.Reader, o engine.IterOptions) (VersionIte
 	return &versionIterator{iter: it, bulk: b}, nil
 }
 
-// VersionIterator is the part of engine.Iterator that reads of versions need.
+// VersionIterator is the part of engine.Iterator that is needed to read versions.
 type VersionIterator interface {
 	First() bool
 	SeekGE(key []byte) bool
@@ -126,8 +128,8 @@ func Versions(r engine.Reader, bulk *BulkDeletes, span engine.Span) (VersionIter
 type versionIterator struct {
 	iter engine.Iterator
 	bulk *BulkDeletes
-	// synthetic is set while the current entry is a synthesized tombstone of this deletion. iter is then at the version
-	// that the tombstone deletes.
+	// synthetic is set while the current entry is a synthesized tombstone, and is the deletion to which the tombstone
+	// belongs. iter is then at the version that the tombstone deletes.
 	synthetic *bulkDelete
 	key       []byte // engine key of the synthesized tombstone; otherwise a scratch buffer
 	err       error
@@ -161,7 +163,7 @@ func (v *versionIterator) Next() bool {
 	ok := v.iter.Next()
 	if ok && samePrefix(v.key, v.iter.Key()) {
 		rev, _ := keys.DataRevision(v.key)
-		return v.synthesize(true, rev-1)
+		return v.synthesize(true /* ok */, rev-1)
 	}
 	return v.synthesize(ok, math.MaxInt64)
 }
@@ -253,14 +255,14 @@ func leaseOf(mod base.Revision, value []byte) int64 {
 	return rec.Lease
 }
 
-// deleteCost is what the deletion of one version counts against Env.DeleteBytes.
+// deleteCost returns how many bytes of the budget Env.DeleteBytes it takes to delete one version.
 func deleteCost(key, value []byte) int { return len(key) + len(value) + pairOverhead }
 
 // deferRest turns the rest of a deletion, from the key start on, into a bulk deletion.
 func (w *write) deferRest(start, end []byte, lease, deleted int64) {
 	d := &kvpb.BulkDelete{
-		Revision: int64(w.next),
-		Sub:      w.subs,
+		Revision: int64(w.revision),
+		Sub:      w.nextSub,
 		Start:    bytes.Clone(start),
 		End:      bytes.Clone(end),
 		Lease:    lease,
@@ -271,7 +273,7 @@ func (w *write) deferRest(start, end []byte, lease, deleted int64) {
 	if !w.respondNow {
 		w.env.Deferred = d
 	}
-	w.current = w.next
+	w.current = w.revision
 	w.applier.latest.forgetKeys()
 	w.finder.setBulk(w.env.Bulk)
 }
@@ -287,9 +289,9 @@ func (p *Applier) ContinueDelete(env *Env) (*kvpb.BulkDelete, error) {
 	c := continuation{applier: p, env: env, deletion: d, tombstone: old.tombstone}
 	var err error
 	if d.Lease != 0 {
-		err = c.leased(old.Start)
+		err = c.deleteLeasedKeys(old.Start)
 	} else {
-		err = c.span(old.span)
+		err = c.deleteSpan(old.span)
 	}
 	if err != nil {
 		return nil, err
@@ -315,23 +317,25 @@ type continuation struct {
 	key       []byte // scratch
 }
 
-func (c *continuation) full() bool { return c.env.DeleteBytes > 0 && c.spent >= c.env.DeleteBytes }
+func (c *continuation) budgetSpent() bool {
+	return c.env.DeleteBytes > 0 && c.spent >= c.env.DeleteBytes
+}
 
-func (c *continuation) write(prefix, key, value []byte) error {
+func (c *continuation) writeTombstone(prefix, key, value []byte) error {
 	c.spent += deleteCost(key, value)
 	c.deletion.Deleted++
 	c.key = binary.BigEndian.AppendUint64(append(c.key[:0], prefix...), ^uint64(c.deletion.Revision))
 	return c.applier.batch.Set(c.key, c.tombstone)
 }
 
-// span continues a deletion of all keys of a span.
-func (c *continuation) span(s engine.Span) (err error) {
+// deleteSpan continues a deletion of all keys of a span.
+func (c *continuation) deleteSpan(s engine.Span) (err error) {
 	it, err := c.applier.batch.NewIter(engine.IterOptions{Lower: s.Start, Upper: s.End})
 	if err != nil {
 		return err
 	}
 	for ok := it.First(); ok && err == nil && c.deletion.Start == nil; {
-		ok, err = c.spanKey(it)
+		ok, err = c.deleteCurrentKey(it)
 	}
 	if err == nil {
 		err = it.Error()
@@ -342,9 +346,9 @@ func (c *continuation) span(s engine.Span) (err error) {
 	return err
 }
 
-// spanKey writes the tombstone of the iterator's current key, if the key existed just before the deletion, and moves to
-// the next key. The iterator must be at the key's latest version.
-func (c *continuation) spanKey(it engine.Iterator) (more bool, err error) {
+// deleteCurrentKey writes the tombstone of the iterator's current key, if the key existed just before the deletion, and
+// moves to the next key. The iterator must be at the key's latest version.
+func (c *continuation) deleteCurrentKey(it engine.Iterator) (more bool, err error) {
 	at := base.Revision(c.deletion.Revision)
 	prefix, mod, err := splitVersion(it.Key())
 	if err != nil {
@@ -379,24 +383,24 @@ func (c *continuation) spanKey(it engine.Iterator) (more bool, err error) {
 	if !ok {
 		return false, corruptRecord(it.Key(), errNotData)
 	}
-	if c.full() {
+	if c.budgetSpent() {
 		c.deletion.Start = key
 		return false, nil
 	}
-	// The lease index still lists the key for this version, unless the latest version has the same lease.
+	// Remove the deleted version from the lease index, unless a newer version has the same lease and needs the entry.
 	if lease := leaseOf(mod, value); lease != 0 && lease != latestLease {
 		if err := c.applier.batch.Delete(keys.RangeLeaseKey(c.env.Range, lease, key)); err != nil {
 			return false, err
 		}
 	}
-	if err := c.write(prefix, key, value); err != nil {
+	if err := c.writeTombstone(prefix, key, value); err != nil {
 		return false, err
 	}
 	return it.NextPrefix(), nil
 }
 
-// leased continues the deletion of a lease's keys, beginning at start.
-func (c *continuation) leased(start []byte) error {
+// deleteLeasedKeys continues the deletion of a lease's keys, beginning at start.
+func (c *continuation) deleteLeasedKeys(start []byte) error {
 	f := finder{reader: c.applier.batch} // need not see the tombstones written below, because each key is visited once
 	span := keys.RangeLeaseKeySpan(c.env.Range, c.deletion.Lease, start)
 	err := walk(c.applier.batch, span, func(it engine.Iterator) (more bool, err error) {
@@ -404,7 +408,7 @@ func (c *continuation) leased(start []byte) error {
 		if len(c.deletion.End) > 0 && bytes.Compare(key, c.deletion.End) >= 0 {
 			return false, nil // these keys joined the range in a merge after the deletion
 		}
-		if c.full() {
+		if c.budgetSpent() {
 			c.deletion.Start = bytes.Clone(key)
 			return false, nil
 		}
@@ -420,7 +424,7 @@ func (c *continuation) leased(start []byte) error {
 			}
 		}
 		if ok && rec.Lease == c.deletion.Lease {
-			if err := c.write(f.key[:len(f.key)-keys.RevisionLen], key, rec.Value); err != nil {
+			if err := c.writeTombstone(f.key[:len(f.key)-keys.RevisionLen], key, rec.Value); err != nil {
 				return false, err
 			}
 		}

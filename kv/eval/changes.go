@@ -60,7 +60,7 @@ func EventBytes(ev *Event) int {
 	return n
 }
 
-// Changes returns a page of changes. At the end, its Next is the revision after the range's last. It refuses a From
+// Changes returns a page of changes. On the last page, Next is the range's current revision plus one. It refuses a From
 // below the compacted revision, because versions may be missing there. See Range for the requirements on the reader.
 //
 // Versions are stored by key and not by revision, so each page needs an iteration over the whole span. The engine skips
@@ -78,11 +78,11 @@ func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error)
 		return ChangesPage{Next: max(req.From, env.Counters.Revision+1)}, nil
 	}
 	g := collector{
-		from:     position{max(req.From, 1), req.FromSub, req.FromKey},
-		maxBytes: max(1, req.MostBytes),
-		cutAt:    2 * max(1, req.MostBytes),
-		maySplit: req.Cut,
-		next:     position{rev: env.Counters.Revision + 1},
+		from:        position{max(req.From, 1), req.FromSub, req.FromKey},
+		maxBytes:    max(1, req.MostBytes),
+		trimAtBytes: 2 * max(1, req.MostBytes),
+		maySplit:    req.Cut,
+		next:        position{rev: env.Counters.Revision + 1},
 	}
 	if len(g.from.key) > 0 {
 		// The changes of one operation are ordered by key. So a large deletion is read without iterating over the whole
@@ -103,10 +103,10 @@ func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error)
 		}
 	}
 	var err error
-	g.cut()
+	g.trimToPage()
 	if req.Prev {
 		err = g.loadPrevious(r, env)
-		g.cut()
+		g.trimToPage()
 	}
 	out := ChangesPage{Events: g.events, Next: g.next.rev, NextSub: g.next.sub, NextKey: g.next.key}
 	out.normalizeEnd(max(req.From, 1))
@@ -135,8 +135,8 @@ func (g *collector) read(r engine.Reader, env *Env, start, end []byte) error {
 	return err
 }
 
-// normalizeEnd turns an end within a revision into an end just before that revision, if the two are equivalent. They
-// are if the page has no change of the revision and does not start in it.
+// normalizeEnd clears NextSub and NextKey if the page in fact ends between two revisions. That is the case if the page
+// neither starts in the revision Next nor contains any of its changes.
 func (p *ChangesPage) normalizeEnd(from base.Revision) {
 	if n := len(p.Events); p.Next != from && (n == 0 || p.Events[n-1].Record.Mod != p.Next) {
 		p.NextSub, p.NextKey = 0, nil
@@ -167,16 +167,16 @@ func (e *Event) position() position { return position{e.Record.Mod, e.Record.Sub
 
 // collector collects the earliest changes of a span, up to the size of a page.
 type collector struct {
-	from, next position      // bounds of the page; next decreases when the page overflows
-	below      base.Revision // tells the engine that versions at or above this revision are not needed
-	maySplit   bool          // the page may end within a revision
-	inOrder    bool          // changes arrive in order, so the iteration can stop when the page is full
-	events     []Event       // with copied keys and values
-	bytes      int
-	maxBytes   int
-	cutAt      int    // size at which events are sorted and truncated
-	seek       []byte // scratch
-	key        []byte // scratch
+	from, next  position      // bounds of the page; next decreases when the page overflows
+	below       base.Revision // tells the engine that versions at or above this revision are not needed
+	maySplit    bool          // the page may end within a revision
+	inOrder     bool          // changes arrive in order, so the iteration can stop when the page is full
+	events      []Event       // with copied keys and values
+	bytes       int
+	maxBytes    int
+	trimAtBytes int    // size at which events are sorted and truncated
+	seek        []byte // scratch
+	key         []byte // scratch
 }
 
 func (g *collector) walk(it VersionIterator) error {
@@ -210,8 +210,8 @@ func (g *collector) walk(it VersionIterator) error {
 	return it.Error()
 }
 
-// complete reports whether the page is full and later keys cannot be on it, either because it ends within the operation
-// in which it starts, or because changes arrive in order.
+// complete reports whether the scan can stop, because the page is full and later keys cannot displace any of its
+// events. That holds if all its events come from one operation, or if changes arrive in order.
 func (g *collector) complete() bool {
 	return len(g.next.key) > 0 && g.next.rev == g.from.rev && g.next.sub == g.from.sub ||
 		g.inOrder && g.bytes > g.maxBytes && len(g.events) > 1
@@ -241,9 +241,9 @@ func (g *collector) add(it VersionIterator, rev base.Revision) error {
 		rec.Value = both[len(key):]
 	}
 	g.events = append(g.events, Event{Key: key, Record: rec})
-	if g.bytes += EventBytes(&g.events[len(g.events)-1]); g.bytes >= g.cutAt {
-		g.cut()
-		g.cutAt = g.bytes + g.maxBytes // avoids repeated sorting if a revision is larger than a page
+	if g.bytes += EventBytes(&g.events[len(g.events)-1]); g.bytes >= g.trimAtBytes {
+		g.trimToPage()
+		g.trimAtBytes = g.bytes + g.maxBytes // avoids repeated sorting if a revision is larger than a page
 		if g.below = g.next.rev; g.next.midRevision() {
 			g.below++
 		}
@@ -251,18 +251,18 @@ func (g *collector) add(it VersionIterator, rev base.Revision) error {
 	return nil
 }
 
-// cut sorts the events and drops those that exceed the page.
-func (g *collector) cut() {
+// trimToPage sorts the events and drops those that exceed the page.
+func (g *collector) trimToPage() {
 	slices.SortFunc(g.events, func(a, b Event) int { return a.position().compare(b.position()) })
-	n, size, next := fits(g.events, g.maxBytes, g.maySplit)
+	n, size, next := fitPage(g.events, g.maxBytes, g.maySplit)
 	if g.bytes = size; n < len(g.events) {
 		clear(g.events[n:])
 		g.events, g.next = g.events[:n], next
 	}
 }
 
-// fits returns how many of the ordered events fit on a page, their size, and where the page ends if some do not fit.
-func fits(events []Event, maxBytes int, maySplit bool) (n, size int, next position) {
+// fitPage returns how many of the ordered events fit on a page, their size, and where the page ends if some do not fit.
+func fitPage(events []Event, maxBytes int, maySplit bool) (n, size int, next position) {
 	begin, before := 0, 0 // the last index at which the page may end, and the size up to there
 	for i := range events {
 		ev := &events[i]
@@ -282,8 +282,8 @@ func fits(events []Event, maxBytes int, maySplit bool) (n, size int, next positi
 	return len(events), size, next
 }
 
-// Part returns the page for a request whose start is on p and whose span is within that of p. The result shares the
-// memory of p.
+// Part answers a request from the larger page p. The request must start within p, and p must cover its span. The result
+// shares the memory of p.
 func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
 	from := req.position()
 	i, _ := slices.BinarySearchFunc(p.Events, from, func(ev Event, at position) int {
@@ -301,7 +301,7 @@ func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
 		size += EventBytes(ev)
 	}
 	out := ChangesPage{Events: events, Next: p.Next, NextSub: p.NextSub, NextKey: p.NextKey}
-	n, _, next := fits(events, maxBytes, req.Cut)
+	n, _, next := fitPage(events, maxBytes, req.Cut)
 	if n < len(events) {
 		out.Events, out.Next, out.NextSub, out.NextKey = events[:n], next.rev, next.sub, next.key
 	} else if i < len(p.Events) {

@@ -54,7 +54,7 @@ func CheckTxn(r *pb.TxnRequest, l Limits) error {
 	if err := checkTxn(r, l.MaxTxnOps); err != nil {
 		return err
 	}
-	if countScans(r) > 3*l.MaxTxnOps { // as many as a transaction without nested ones can have
+	if countScans(r) > 3*l.MaxTxnOps { // the maximum of a flat transaction, which has three lists
 		return rpctypes.ErrGRPCTooManyOps
 	}
 	// Count the operations first, because finding overlaps costs more.

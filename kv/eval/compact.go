@@ -16,13 +16,14 @@ type Progress struct {
 	Dropped int // versions removed in this step
 }
 
-// CompactStep removes versions that no read at or above compacted can see, from a span of data (keys.DataSpan). For
-// each key it keeps the versions above compacted, and the latest at or below it unless that is a tombstone. A tombstone
-// of exactly that revision stays until the next compaction, because a watch may start there.
+// CompactStep removes obsolete versions from a span of data (keys.DataSpan). For each key, it keeps all versions above
+// the compacted revision. It also keeps the version that is visible at that revision, unless it is a tombstone. A
+// tombstone of exactly that revision stays until the next compaction, because a watch may start there.
 //
-// A step visits about budget versions and returns the cursor for the next step; a nil cursor starts from the beginning.
-// The reader of the next step must see the writes of this one. A tombstone is removed with or after all older versions
-// of its key. The removal can therefore stop after any step and restart anywhere without reviving a deleted key.
+// budget is the approximate number of versions to visit. A step returns the cursor for the next step; a nil cursor
+// starts from the beginning. The reader of the next step must see the writes of this one. A tombstone is removed with
+// or after all older versions of its key. The removal can therefore stop after any step and restart anywhere without
+// reviving a deleted key.
 func CompactStep(
 	r engine.Reader, w engine.Writer, span engine.Span, compacted base.Revision, cursor []byte, budget int,
 ) (Progress, error) {

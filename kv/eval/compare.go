@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 )
 
-// Touch returns a comparison that holds without reading anything. It only adds the keys of a request to those of a
-// transaction.
+// Touch returns a comparison that is always true and reads nothing. Its only effect is that the transaction counts as
+// accessing the given keys.
 func Touch(key, rangeEnd []byte) *pb.Compare {
 	return &pb.Compare{Key: key, RangeEnd: rangeEnd, Target: pb.Compare_VERSION, Result: resultAlways}
 }
@@ -79,8 +79,8 @@ func Holds(c *pb.Compare, result kvpb.CompareResult) bool {
 	return result == kvpb.CompareResult_COMPARE_RESULT_HOLDS
 }
 
-// compareRecord compares a version with the operand of the request. An operand of another kind than the target counts
-// as zero or empty. With an unknown target all versions are equal, and an unknown result always holds.
+// compareRecord compares a version with the operand of the request. An operand whose type does not match c.Target
+// counts as zero or empty. An unknown target compares as equal, and an unknown operator (c.Result) is always true.
 func compareRecord(c *pb.Compare, r *Record) bool {
 	d := 0
 	switch c.GetTarget() {

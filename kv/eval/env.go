@@ -22,8 +22,8 @@ var refusals = []error{
 	rpctypes.ErrGRPCRequestTooLarge,
 }
 
-// ErrOutOfSpan means that a command accesses keys outside of the range. It has no effect. The caller, which knows the
-// descriptor, converts it to a base.RangeMoved.
+// ErrOutOfSpan means that a command accesses keys outside of the range. The command had no effect. The caller, which
+// knows the descriptor, converts the error to a base.RangeMoved.
 var ErrOutOfSpan = errors.New("the command touches keys outside of the range")
 
 // Counters are a range's revisions, part of its replicated state (keys.RangeCounters).
@@ -34,7 +34,8 @@ type Counters struct {
 }
 
 // FirstCounters returns the counters of an empty range. As in etcd, the first write of a single-range keyspace gets
-// revision 2, and revision 0 can be compacted once. In a sharded keyspace the first revision is derived from the time.
+// revision 2, and Compacted starts at -1, so that a compaction at revision 0 succeeds. In a sharded keyspace the first
+// revision is derived from the time.
 func FirstCounters() Counters { return Counters{Revision: 1, Compacted: -1} }
 
 const (
@@ -78,7 +79,8 @@ type Env struct {
 	Converted  bool
 	Start, End []byte // the range's span of user keys; an empty End means the end of the keyspace
 
-	// Counters are those of the reader's state. A write with an effect raises Revision, a compaction raises Compacted.
+	// Counters are the range's revisions in the engine state that is being read. A write with an effect raises
+	// Revision, a compaction raises Compacted.
 	Counters Counters
 
 	// NowMicros is the time of the command, from which revisions of sharded keyspaces are derived. Apply copies it from
@@ -87,7 +89,8 @@ type Env struct {
 
 	// Bulk holds the range's unfinished bulk deletions in the reader's state. A command may add one.
 	Bulk *BulkDeletes
-	// Deferred is set by a command whose response must wait until this bulk deletion has finished.
+	// Deferred is the bulk deletion that the command has started, if the response must wait until that deletion
+	// finishes.
 	Deferred *kvpb.BulkDelete
 	// EventsOmitted is set by a command that added a bulk deletion: Events is then incomplete.
 	EventsOmitted bool
@@ -104,7 +107,7 @@ type Env struct {
 	ResponseTooLarge bool
 
 	// Events, if not nil, receives the changes in order: the final version of each key that a command wrote. With
-	// WantPrev each event includes the previous version, which may cost a put an engine lookup.
+	// WantPrev each event includes the previous version, for which a put may need an extra lookup in the engine.
 	Events   *[]Event
 	WantPrev bool
 }

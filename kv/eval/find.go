@@ -73,7 +73,7 @@ func (f *finder) find(ks base.KeyspaceID, key []byte, rev base.Revision) (Record
 	return rec, true, nil
 }
 
-// findLive is find, but treats a deleted key as missing.
+// findLive is like find, but treats a deleted key as missing.
 func (f *finder) findLive(ks base.KeyspaceID, key []byte, rev base.Revision) (Record, bool, error) {
 	rec, ok, err := f.find(ks, key, rev)
 	return rec, ok && !rec.Tombstone, err
@@ -86,7 +86,7 @@ func (f *finder) setBulk(bulk *BulkDeletes) {
 	}
 }
 
-// recordWrite reports that a version of the key with this prefix was written to the reader.
+// recordWrite tells the finder that a version of the key with this prefix was written to the reader.
 func (f *finder) recordWrite(prefix []byte) error {
 	switch {
 	case f.iter == nil:

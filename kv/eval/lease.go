@@ -38,7 +38,8 @@ func LeaseSpanHas(spans []*kvpb.LeaseSpan, key []byte) bool {
 	return false
 }
 
-// leaseScope is the part of a range that accepts keys of a lease: all of it if the lease is anchored there.
+// leaseScope is the set of a range's keys that may be attached to a lease. In the lease's anchor range, that is all
+// keys.
 type leaseScope struct {
 	anchored bool
 	spans    []*kvpb.LeaseSpan
@@ -46,7 +47,7 @@ type leaseScope struct {
 
 func (h leaseScope) has(key []byte) bool { return h.anchored || LeaseSpanHas(h.spans, key) }
 
-// checkLease returns ErrGRPCLeaseNotFound unless the range accepts key for the lease.
+// checkLease returns ErrGRPCLeaseNotFound unless key may be attached to the lease in this range.
 func (p *Applier) checkLease(env *Env, id int64, key []byte) error {
 	if id == 0 {
 		return nil

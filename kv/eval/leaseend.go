@@ -14,20 +14,20 @@ import (
 // those of any write. For the rest, the index and the data are iterated side by side, the index is deleted as a span,
 // and no key is cached. A key then costs a step of two iterators and a tombstone (BenchmarkRevoke of meta/apply).
 
-// maxPointDeletes is the number of lease keys that are deleted one by one. For fewer keys, a separate iterator and a
-// range deletion, which the engine keeps until it is compacted, cost more than they save.
+// maxPointDeletes is the number of lease keys that are deleted one by one. With fewer keys, it does not pay to open
+// another iterator and to leave a range tombstone in the engine.
 const maxPointDeletes = 64
 
 // DeleteLeased deletes all keys of the range that are attached to a lease, in key order and in one revision. Keys
-// beyond the limit Env.DeleteBytes become a bulk deletion, and are not counted. A former deletion of the same lease
-// must be finished (BulkDeletes.OfLease).
+// beyond the limit Env.DeleteBytes become a bulk deletion, and are not included in the returned count. Any earlier bulk
+// deletion of the same lease must be finished (BulkDeletes.OfLease).
 func (p *Applier) DeleteLeased(env *Env, id int64) (deleted int, err error) {
 	w := p.begin(env)
 	w.respondNow = true
 	span := keys.RangeLeaseKeySpan(env.Range, id, nil)
 	// The iterator does not see writes made meanwhile.
 	err = walk(p.batch, span, func(it engine.Iterator) (more bool, err error) {
-		if w.full() {
+		if w.deleteBudgetSpent() {
 			span.End = bytes.Clone(it.Key())
 			_, key, _ := keys.LeaseOf(span.End)
 			w.deferRest(key, env.End, id, int64(deleted))
@@ -115,8 +115,8 @@ type orderedFinder struct {
 	started bool
 }
 
-// seeksBeforeStep is the number of lookups that seek after a step missed the key. A useless step costs about as much as
-// a seek.
+// seeksBeforeStep is how many lookups go straight to SeekGE after NextPrefix has landed on the wrong key. A wasted
+// NextPrefix costs about as much as a seek.
 const seeksBeforeStep = 16
 
 func (a *orderedFinder) prefix() []byte { return a.key[:len(a.key)-keys.RevisionLen] }

@@ -12,8 +12,8 @@ const (
 	// before each read, so the last read may exceed it. Without a limit, a small request could ask for the same keys
 	// thousands of times. The limit affects only the response, so replicas need not agree on it.
 	MaxTxnReadBytes = 64 << 20
-	// cachedLeases limits the leases of a range whose scope is cached: about a megabyte.
-	cachedLeases = 16 << 10
+	// maxCachedLeases limits the number of leaseScopes that a range caches. They take about a megabyte.
+	maxCachedLeases = 16 << 10
 	// RevisionLead is how far the ceiling of an intent lies ahead of the clock. Revisions count microseconds, so this
 	// leaves room for a thousand other writes, and the clock has usually caught up when the client gets its response.
 	//
@@ -23,9 +23,9 @@ const (
 	// All replicas of a range must use the same values.
 	RevisionLead = 1000
 	minHeadroom  = 100
-	// leaseLocks limits how many keys a range locks individually when their lease is revoked. If the lease has more
+	// maxLeaseLocks limits how many keys a range locks individually when their lease is revoked. If the lease has more
 	// keys, one more lock covers the rest of the range.
-	leaseLocks = MaxTxnOps
+	maxLeaseLocks = MaxTxnOps
 	// deletePrevBytes limits the previous values returned by a deletion, because a response must fit into a frame. All
 	// replicas of a range must use the same limit, so changing it requires a new field in the command.
 	deletePrevBytes = base.MaxFrameBytes / 2

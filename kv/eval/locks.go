@@ -15,7 +15,7 @@ import (
 // An intent is a range's part of a prepared transaction over several ranges (RFC 18). It holds read locks and write
 // locks. A write must wait for any lock on its keys. A read of the latest state must wait only for write locks.
 
-// ErrLocked means that a command or read must wait until the range's intent is resolved. It has no effect.
+// ErrLocked means that a command or read must wait until the range's intent is resolved. The command had no effect.
 var ErrLocked = errors.New("a transaction over several ranges has locked the keys")
 
 // AtCeiling reports whether no revision is left for another write. While a range has an intent, its revision must stay
@@ -23,6 +23,12 @@ var ErrLocked = errors.New("a transaction over several ranges has locked the key
 func (e *Env) AtCeiling() bool {
 	return e.Intent != nil && int64(e.NextRevision()) >= e.Intent.Ceiling
 }
+
+// The two kinds of access to a key.
+const (
+	forRead  = false
+	forWrite = true
+)
 
 // locked reports whether an access to the keys of a request conflicts with a lock.
 func (e *Env) locked(key, rangeEnd []byte, write bool) bool {
@@ -38,14 +44,14 @@ func before(key, end []byte) bool { return len(end) == 0 || bytes.Compare(key, e
 // readLocked reports whether a read must wait. A read at an explicit revision need not wait, because the transaction
 // will commit above every revision that the range has reached.
 func (e *Env) readLocked(req *pb.RangeRequest) bool {
-	return e.Intent != nil && req.GetRevision() <= 0 && e.locked(req.GetKey(), req.GetRangeEnd(), false)
+	return e.Intent != nil && req.GetRevision() <= 0 && e.locked(req.GetKey(), req.GetRangeEnd(), forRead)
 }
 
 func (e *Env) putLocked(req *pb.PutRequest) bool {
-	return e.locked(req.GetKey(), nil, true) || e.Detaches(req.GetLease())
+	return e.locked(req.GetKey(), nil, forWrite) || e.Detaches(req.GetLease())
 }
 
-// Detaches reports whether the range's intent deletes the keys of a lease.
+// Detaches reports whether the range's intent revokes the lease, and so will delete the lease's keys.
 func (e *Env) Detaches(lease int64) bool {
 	d := e.Intent.GetPrepare().GetDetach()
 	return d != nil && d.Id == lease
@@ -53,7 +59,7 @@ func (e *Env) Detaches(lease int64) bool {
 
 // txnLocked reports whether any branch of a transaction must wait.
 func (e *Env) txnLocked(t *pb.TxnRequest) bool {
-	compareLocked := func(c *pb.Compare) bool { return e.locked(c.GetKey(), c.GetRangeEnd(), false) }
+	compareLocked := func(c *pb.Compare) bool { return e.locked(c.GetKey(), c.GetRangeEnd(), forRead) }
 	return slices.ContainsFunc(t.GetCompare(), compareLocked) || anyOp(t, func(op *pb.RequestOp) bool {
 		switch r := op.GetRequest().(type) {
 		case *pb.RequestOp_RequestRange:
@@ -61,7 +67,7 @@ func (e *Env) txnLocked(t *pb.TxnRequest) bool {
 		case *pb.RequestOp_RequestPut:
 			return e.putLocked(r.RequestPut)
 		case *pb.RequestOp_RequestDeleteRange:
-			return e.locked(r.RequestDeleteRange.GetKey(), r.RequestDeleteRange.GetRangeEnd(), true)
+			return e.locked(r.RequestDeleteRange.GetKey(), r.RequestDeleteRange.GetRangeEnd(), forWrite)
 		}
 		return slices.ContainsFunc(op.GetRequestTxn().GetCompare(), compareLocked)
 	})
@@ -87,34 +93,34 @@ func LeaseLocked(r engine.Reader, env *Env, lease int64) (locked bool, err error
 	return locked, err
 }
 
-// lock adds the locks and leases of a transaction's part to its intent.
-func lock(intent *kvpb.TxnIntent, part *pb.TxnRequest) {
+// addLocks records in the intent which keys and leases are used by part, this range's share of the transaction.
+func addLocks(intent *kvpb.TxnIntent, part *pb.TxnRequest) {
 	add := func(key, rangeEnd []byte, write bool) {
 		if start, end := Bounds(key, rangeEnd); len(key) > 0 {
 			intent.Locks = append(intent.Locks, &kvpb.TxnLock{Start: start, End: end, Write: write})
 		}
 	}
 	for _, c := range part.Compare {
-		add(c.Key, c.RangeEnd, false)
+		add(c.Key, c.RangeEnd, forRead)
 	}
 	for _, op := range part.Success {
 		switch r := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
-			add(r.RequestRange.Key, r.RequestRange.RangeEnd, false)
+			add(r.RequestRange.Key, r.RequestRange.RangeEnd, forRead)
 		case *pb.RequestOp_RequestPut:
-			add(r.RequestPut.Key, nil, true)
+			add(r.RequestPut.Key, nil, forWrite)
 			if id := r.RequestPut.Lease; id != 0 {
 				intent.Leases = append(intent.Leases, id)
 			}
 		case *pb.RequestOp_RequestDeleteRange:
-			add(r.RequestDeleteRange.Key, r.RequestDeleteRange.RangeEnd, true)
+			add(r.RequestDeleteRange.Key, r.RequestDeleteRange.RangeEnd, forWrite)
 		}
 	}
 }
 
 // lockLease adds write locks on the keys of a lease to an intent.
 func lockLease(r engine.Reader, env *Env, intent *kvpb.TxnIntent, lease int64) error {
-	attached, next, err := ReadLeaseKeys(r, env, lease, nil, leaseLocks)
+	attached, next, err := ReadLeaseKeys(r, env, lease, nil, maxLeaseLocks)
 	for _, key := range attached {
 		start, end := Bounds(key, nil)
 		intent.Locks = append(intent.Locks, &kvpb.TxnLock{Start: start, End: end, Write: true})

@@ -15,7 +15,7 @@ type writeSet struct {
 
 // checkOverlaps refuses operations that would put a key twice, or put and delete it, in one transaction. The two
 // branches of a nested transaction exclude each other, so they may write the same keys. As in etcd, the deletes of a
-// nested transaction do not conflict with puts of earlier siblings.
+// nested transaction do not conflict with the puts of earlier nested transactions in the same list.
 func checkOverlaps(ops []*pb.RequestOp) (writeSet, error) {
 	if !mayOverlap(ops) {
 		return writeSetOf(ops), nil

@@ -13,7 +13,7 @@ import (
 )
 
 // A range evaluates its part of a transaction over several ranges in two steps (RFC 18). Prepare compares and checks,
-// and Commit executes. The locks keep the results of the first step valid, so the second is never refused.
+// and Commit executes. The locks keep the results of the first step valid, so Commit is never refused.
 //
 // A part is a flattened TxnRequest: its Success lists the operations of all branches of the transaction. The
 // coordinator chooses the branches, and its outcome names the operations to execute by their positions in that list.
@@ -37,7 +37,7 @@ func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareRespons
 	}
 	env.Counters.Revision = base.Revision(revision)
 	env.Intent = &kvpb.TxnIntent{Prepare: c, Ceiling: max(revision+minHeadroom, env.NowMicros+RevisionLead)}
-	lock(env.Intent, part)
+	addLocks(env.Intent, part)
 	if c.Detach != nil {
 		if err := lockLease(p.batch, env, env.Intent, c.Detach.Id); err != nil {
 			return nil, err
@@ -85,8 +85,8 @@ func RefusalError(r *kvpb.TxnRefusal) error {
 	return errors.New(r.Message)
 }
 
-// Commit executes the operations of the outcome in env.Intent, and removes the intent. The range then has the outcome's
-// revision, even if nothing was written. The response is nil if env does not want one.
+// Commit executes those operations of env.Intent that the outcome selects, and removes the intent. The range then has
+// the outcome's revision, even if nothing was written. The response is nil unless env.WantResponse is set.
 func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnResponse, err error) {
 	c, part, chosen := env.Intent.Prepare, &pb.TxnRequest{}, &branch{}
 	if err := decode(c.Part, part); err != nil {
@@ -114,9 +114,9 @@ func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnRespon
 	return resp, err
 }
 
-// DeletesPrevious reports whether a put needs the previous version of a key that an earlier one of the operations
-// deletes. Such a transaction is refused with ErrGRPCKeyNotFound. Prepare cannot tell, because it does not know which
-// operations are executed.
+// DeletesPrevious reports whether ops delete a key and later put it with ignore_value or ignore_lease. Such a
+// transaction is refused with ErrGRPCKeyNotFound. Prepare cannot tell, because it does not know which operations are
+// executed.
 func DeletesPrevious(ops []*pb.RequestOp) bool {
 	for i, op := range ops {
 		if !needsPrevious(op.GetRequestPut()) {

@@ -127,10 +127,10 @@ func (v *view) readPoint(req *pb.RangeRequest, rev base.Revision, resp *pb.Range
 		return err
 	}
 	resp.Count = 1
-	if req.GetCountOnly() || !inBounds(req, &rec) {
+	if req.GetCountOnly() || !passesFilters(req, &rec) {
 		return nil
 	}
-	trim(req, &rec)
+	applyKeysOnly(req, &rec)
 	rec.Value = bytes.Clone(rec.Value)
 	resp.Kvs = []*mvccpb.KeyValue{rec.KeyValue(req.GetKey())}
 	return nil
@@ -184,9 +184,9 @@ func (v *view) readPage(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 	return err
 }
 
-// Arrange sorts and truncates collected pairs, and clears fields that the request excludes.
+// Arrange sorts resp.Kvs, applies the request's limit, and clears fields that the request excludes.
 func Arrange(req *pb.RangeRequest, resp *pb.RangeResponse) {
-	order(req, resp.Kvs)
+	sortPairs(req, resp.Kvs)
 	if limit := req.GetLimit(); limit > 0 && int64(len(resp.Kvs)) > limit {
 		resp.Kvs, resp.More = resp.Kvs[:limit], true
 	}
@@ -197,8 +197,8 @@ func Arrange(req *pb.RangeRequest, resp *pb.RangeResponse) {
 	}
 }
 
-// InKeyOrder reports whether the response consists of the first keys of the request's span, so that no more than its
-// limit must be collected.
+// InKeyOrder reports whether the response consists of the first keys of the request's span, so that a scan can stop
+// collecting keys at the request's limit.
 func InKeyOrder(req *pb.RangeRequest) bool {
 	return req.GetCountOnly() ||
 		req.GetSortTarget() == pb.RangeRequest_KEY && req.GetSortOrder() != pb.RangeRequest_DESCEND
@@ -226,8 +226,8 @@ func hasFilters(req *pb.RangeRequest) bool {
 		req.GetMinCreateRevision() != 0 || req.GetMaxCreateRevision() != 0
 }
 
-// inBounds applies the request's revision filters, which do not affect the count.
-func inBounds(req *pb.RangeRequest, r *Record) bool {
+// passesFilters applies the request's revision filters, which do not affect the count.
+func passesFilters(req *pb.RangeRequest, r *Record) bool {
 	within := func(rev base.Revision, least, most int64) bool {
 		return (least == 0 || int64(rev) >= least) && (most == 0 || int64(rev) <= most)
 	}
@@ -235,9 +235,9 @@ func inBounds(req *pb.RangeRequest, r *Record) bool {
 		within(r.Create, req.GetMinCreateRevision(), req.GetMaxCreateRevision())
 }
 
-// trim clears the fields that a keys_only request excludes. An order by value needs the values until the pairs are
-// sorted.
-func trim(req *pb.RangeRequest, r *Record) {
+// applyKeysOnly clears the fields that a keys_only request excludes. As in etcd, the lease is kept if the request sorts
+// by value.
+func applyKeysOnly(req *pb.RangeRequest, r *Record) {
 	if !req.GetKeysOnly() {
 		return
 	}
@@ -247,8 +247,8 @@ func trim(req *pb.RangeRequest, r *Record) {
 	}
 }
 
-// order sorts collected pairs. Equal pairs stay in key order.
-func order(req *pb.RangeRequest, kvs []*mvccpb.KeyValue) {
+// sortPairs sorts collected pairs. Equal pairs stay in key order.
+func sortPairs(req *pb.RangeRequest, kvs []*mvccpb.KeyValue) {
 	target, direction := req.GetSortTarget(), 1
 	switch req.GetSortOrder() {
 	case pb.RangeRequest_NONE, pb.RangeRequest_ASCEND:
@@ -291,11 +291,11 @@ const (
 // add appends the scanner's current version if it passes the request's filters.
 func (l *kvList) add(s *scanner, req *pb.RangeRequest) error {
 	rec, err := s.record()
-	if err != nil || !inBounds(req, &rec) {
+	if err != nil || !passesFilters(req, &rec) {
 		return err
 	}
 	if req.GetSortTarget() != pb.RangeRequest_VALUE {
-		trim(req, &rec)
+		applyKeysOnly(req, &rec)
 	}
 	return l.append(s, &rec)
 }

@@ -77,7 +77,7 @@ func AppendRecord(dst []byte, r *Record) []byte {
 var (
 	errRecordFlags  = errors.New("unknown flags in a record")
 	errRecordNumber = errors.New("a number in a record is cut off, out of bounds or not in its shortest form")
-	errRecordTail   = errors.New("a tombstone with bytes behind it")
+	errRecordTail   = errors.New("a tombstone has trailing bytes")
 )
 
 // DecodeRecord decodes a stored value. mod is the revision from its engine key. Record.Value aliases b.

@@ -16,7 +16,7 @@ import (
 var errNotReadOnly = errors.New("a transaction that may write was given to ReadTxn")
 
 // ErrResponseTooLarge is the error of a read-only transaction whose reads exceed MaxTxnReadBytes. etcd has no error for
-// a response that is too large, so this is its error for requests.
+// a response that is too large, so Cairn reuses etcd's error for a request that is too large.
 var ErrResponseTooLarge = rpctypes.ErrGRPCRequestTooLarge
 
 // ReadTxn evaluates a read-only transaction. See Range for the requirements on the reader.
@@ -32,7 +32,7 @@ func ReadTxn(r engine.Reader, env *Env, req *pb.TxnRequest) (*pb.TxnResponse, er
 	}
 	v := newView(r, env)
 	x := execution{view: &v, env: env}
-	resp, err := x.txn(req, true)
+	resp, err := x.txn(req, true /* respond */)
 	if cerr := v.finder.close(); err == nil && cerr != nil {
 		return nil, cerr
 	}
@@ -75,8 +75,8 @@ func anyOp(t *pb.TxnRequest, matches func(*pb.RequestOp) bool) bool {
 	return slices.ContainsFunc(t.GetSuccess(), found) || slices.ContainsFunc(t.GetFailure(), found)
 }
 
-// branch is the side of a transaction that its comparisons chose, with the branches of its nested transactions in
-// order.
+// branch is the Success or the Failure list of a transaction, whichever the comparisons chose. nested holds the chosen
+// branch of each nested transaction, in order.
 type branch struct {
 	succeeded bool
 	ops       []*pb.RequestOp
@@ -140,8 +140,8 @@ func (s span) has(key []byte) bool {
 	return bytes.Compare(s.key, key) <= 0 && (isUnbounded(s.end) || bytes.Compare(key, s.end) < 0)
 }
 
-// check validates each operation, in order, against the state before the transaction. It appends the spans that the
-// transaction deletes to deleted.
+// check validates each operation, in order, against the state before the transaction. deleted lists the spans that
+// earlier operations delete; check returns that list with the branch's deletions added.
 func (x *execution) check(b *branch, deleted []span) ([]span, error) {
 	nested := b.nested
 	for _, op := range b.ops {
@@ -159,7 +159,7 @@ func (x *execution) check(b *branch, deleted []span) ([]span, error) {
 			}
 		case *pb.RequestOp_RequestDeleteRange:
 			deleted = append(deleted, span{r.RequestDeleteRange.GetKey(), r.RequestDeleteRange.GetRangeEnd()})
-			err = x.write.checkPrevious(r.RequestDeleteRange)
+			err = x.write.checkPrevKVSize(r.RequestDeleteRange)
 		case *pb.RequestOp_RequestTxn:
 			deleted, err = x.check(nested[0], deleted)
 			nested = nested[1:]
@@ -171,7 +171,8 @@ func (x *execution) check(b *branch, deleted []span) ([]span, error) {
 	return deleted, nil
 }
 
-// checkRevision is stricter than a plain read: a negative revision may be compacted instead of meaning the latest.
+// checkRevision validates the revision of a read in a transaction. As in etcd, a negative revision can fail as
+// compacted here, whereas a plain read takes it to mean the latest revision.
 func (x *execution) checkRevision(req *pb.RangeRequest) error {
 	switch rev := base.Revision(req.GetRevision()); {
 	case rev == 0:

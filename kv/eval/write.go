@@ -17,10 +17,10 @@ import (
 // then includes the command's own writes.
 type write struct {
 	view
-	applier *Applier
-	env     *Env
-	next    base.Revision // revision of all writes of the command
-	subs    uint32        // number of puts and deletions so far
+	applier  *Applier
+	env      *Env
+	revision base.Revision // revision of all writes of the command
+	nextSub  uint32        // the next Record.Sub: the number of puts and deletions so far
 
 	deletedBytes int  // sum of deleteCost over the versions deleted so far
 	prevBytes    int  // size of the previous values in the response
@@ -39,9 +39,9 @@ func (p *Applier) begin(env *Env) *write {
 			current:   env.Counters.Revision,
 			compacted: env.Counters.Compacted,
 		},
-		applier: p,
-		env:     env,
-		next:    env.NextRevision(),
+		applier:  p,
+		env:      env,
+		revision: env.NextRevision(),
 	}
 }
 
@@ -50,28 +50,28 @@ func (w *write) end() { w.env.Counters.Revision = w.current }
 
 // set writes a version. prefix is the prefix of its engine key.
 func (w *write) set(prefix []byte, rec *Record) error {
-	rec.Mod, rec.Sub = w.next, w.subs
+	rec.Mod, rec.Sub = w.revision, w.nextSub
 	p := w.applier
-	p.key = binary.BigEndian.AppendUint64(append(p.key[:0], prefix...), ^uint64(w.next))
+	p.key = binary.BigEndian.AppendUint64(append(p.key[:0], prefix...), ^uint64(w.revision))
 	p.val = AppendRecord(p.val[:0], rec)
 	if err := p.batch.Set(p.key, p.val); err != nil {
 		return err
 	}
-	w.current = w.next
+	w.current = w.revision
 	switch {
 	case w.ordered != nil:
 		p.latest.drop(prefix)
 	case rec.Tombstone:
-		p.latest.put(prefix, head{})
+		p.latest.put(prefix, cachedVersion{})
 	default:
-		p.latest.put(prefix, head{Create: rec.Create, Version: rec.Version, Lease: rec.Lease})
+		p.latest.put(prefix, cachedVersion{Create: rec.Create, Version: rec.Version, Lease: rec.Lease})
 	}
 	return w.finder.recordWrite(prefix)
 }
 
-// event appends an event for a write, if events are requested. prev is the previous version, whose value must be a copy
-// if events include it.
-func (w *write) event(key []byte, rec, prev *Record, existed bool) {
+// emitEvent appends an event for a write, if events are requested. prev is the previous version, whose value the caller
+// must have copied if env.WantPrev is set.
+func (w *write) emitEvent(key []byte, rec, prev *Record, existed bool) {
 	if w.env.Events == nil {
 		return
 	}
@@ -86,8 +86,8 @@ func (w *write) event(key []byte, rec, prev *Record, existed bool) {
 // wantsPrev reports whether events include the previous version.
 func (w *write) wantsPrev() bool { return w.env.Events != nil && w.env.WantPrev }
 
-// finalEvents keeps only the last event of each key in a revision, because only that version is stored. Its previous
-// version is the one before the first event. As in etcd, a put that creates a key has none.
+// finalEvents keeps only the last event of each key in a revision, because only that version is stored. The kept event
+// inherits Prev from the key's first event. As in etcd, a put that creates a key has no Prev.
 func finalEvents(events []Event) []Event {
 	if len(events) < 2 {
 		return events
@@ -113,14 +113,14 @@ func finalEvents(events []Event) []Event {
 // put writes a new version of a key. It fails with ErrGRPCKeyNotFound if the request sets ignore_value or ignore_lease
 // and the key does not exist. The caller must have checked the lease.
 func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
-	prev, existed, err := w.previous(req, respond)
+	prev, existed, err := w.findPrevious(req, respond)
 	if err != nil {
 		return nil, err
 	}
 	if needsPrevious(req) && !existed {
 		return nil, rpctypes.ErrGRPCKeyNotFound
 	}
-	rec := Record{Create: w.next, Version: prev.Version + 1, Lease: req.GetLease(), Value: req.GetValue()}
+	rec := Record{Create: w.revision, Version: prev.Version + 1, Lease: req.GetLease(), Value: req.GetValue()}
 	if existed {
 		rec.Create = prev.Create
 	}
@@ -137,15 +137,15 @@ func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 	if respond && req.GetPrevKv() && existed {
 		prevKV = prev.KeyValue(req.GetKey())
 	}
-	n := len(w.finder.key) - keys.RevisionLen // w.previous has left the engine key in the finder
+	n := len(w.finder.key) - keys.RevisionLen // findPrevious has left the engine key in the finder
 	if err := w.set(w.finder.key[:n], &rec); err != nil {
 		return nil, err
 	}
-	w.subs++
+	w.nextSub++
 	if err := w.updateLeaseIndex(req.GetKey(), prev.Lease, rec.Lease); err != nil {
 		return nil, err
 	}
-	w.event(req.GetKey(), &rec, &prev, existed)
+	w.emitEvent(req.GetKey(), &rec, &prev, existed)
 	if !respond {
 		return nil, nil
 	}
@@ -158,9 +158,9 @@ func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 	return &out.resp, nil
 }
 
-// previous returns the version that a put replaces, without its value if nothing needs it. It leaves the put's engine
-// key in the finder.
-func (w *write) previous(req *pb.PutRequest, respond bool) (Record, bool, error) {
+// findPrevious returns the version that a put replaces, without its value if nothing needs it. It leaves the put's
+// engine key in the finder.
+func (w *write) findPrevious(req *pb.PutRequest, respond bool) (Record, bool, error) {
 	f := w.finder
 	f.key = keys.Data(f.key[:0], w.keyspace, req.GetKey(), newest)
 	prefix := f.key[:len(f.key)-keys.RevisionLen]
@@ -182,16 +182,16 @@ func (w *write) previous(req *pb.PutRequest, respond bool) (Record, bool, error)
 // deleteRange writes a tombstone for each existing key of the request's span.
 func (w *write) deleteRange(req *pb.DeleteRangeRequest, respond bool) (*pb.DeleteRangeResponse, error) {
 	resp := &pb.DeleteRangeResponse{}
-	previous := respond && req.GetPrevKv()
+	wantPrevKV := respond && req.GetPrevKv()
 	w.respondNow = w.respondNow || req.GetPrevKv()
 	var err error
 	if len(req.GetRangeEnd()) == 0 {
-		err = w.deletePoint(req.GetKey(), previous, resp)
+		err = w.deletePoint(req.GetKey(), wantPrevKV, resp)
 	} else {
-		err = w.deleteSpan(req, previous, resp)
+		err = w.deleteSpan(req, wantPrevKV, resp)
 	}
 	if resp.Deleted > 0 {
-		w.subs++
+		w.nextSub++
 	}
 	if err != nil || !respond {
 		return nil, err
@@ -200,8 +200,8 @@ func (w *write) deleteRange(req *pb.DeleteRangeRequest, respond bool) (*pb.Delet
 	return resp, nil
 }
 
-// checkPrevious refuses a span deletion whose previous values do not fit into a response.
-func (w *write) checkPrevious(req *pb.DeleteRangeRequest) error {
+// checkPrevKVSize refuses a span deletion whose previous values do not fit into a response.
+func (w *write) checkPrevKVSize(req *pb.DeleteRangeRequest) error {
 	if w.env.DeleteBytes == 0 || !req.GetPrevKv() || len(req.GetRangeEnd()) == 0 {
 		return nil
 	}
@@ -218,18 +218,20 @@ func (w *write) checkPrevious(req *pb.DeleteRangeRequest) error {
 	return err
 }
 
-// full reports whether the rest of a deletion has to be deferred.
-func (w *write) full() bool { return w.env.DeleteBytes > 0 && w.deletedBytes >= w.env.DeleteBytes }
+// deleteBudgetSpent reports whether the rest of a deletion has to be deferred.
+func (w *write) deleteBudgetSpent() bool {
+	return w.env.DeleteBytes > 0 && w.deletedBytes >= w.env.DeleteBytes
+}
 
-func (w *write) deletePoint(key []byte, previous bool, resp *pb.DeleteRangeResponse) error {
+func (w *write) deletePoint(key []byte, wantPrevKV bool, resp *pb.DeleteRangeResponse) error {
 	prev, existed, err := w.finder.findLive(w.keyspace, key, newest)
 	if err != nil || !existed {
 		return err
 	}
-	if previous || w.wantsPrev() {
+	if wantPrevKV || w.wantsPrev() {
 		prev.Value = bytes.Clone(prev.Value)
 	}
-	if previous {
+	if wantPrevKV {
 		resp.PrevKvs = []*mvccpb.KeyValue{prev.KeyValue(key)}
 	}
 	resp.Deleted = 1
@@ -243,16 +245,16 @@ func (w *write) writeTombstone(key, prefix []byte, prev *Record) error {
 	if err := w.set(prefix, &tombstone); err != nil {
 		return err
 	}
-	w.event(key, &tombstone, prev, true)
+	w.emitEvent(key, &tombstone, prev, true /* existed */)
 	if w.ordered != nil {
 		return nil // the whole index of the lease is deleted at the end
 	}
-	return w.updateLeaseIndex(key, prev.Lease, 0)
+	return w.updateLeaseIndex(key, prev.Lease, 0 /* newLease */)
 }
 
-// deleteSpan deletes the keys of a span. Keys beyond the limit Env.DeleteBytes become a bulk deletion, and are only
-// counted if w.respondNow. The scan does not see the tombstones written meanwhile.
-func (w *write) deleteSpan(req *pb.DeleteRangeRequest, previous bool, resp *pb.DeleteRangeResponse) error {
+// deleteSpan deletes the keys of a span. Keys beyond the limit Env.DeleteBytes become a bulk deletion, and count in
+// resp.Deleted only if w.respondNow is set. The scan does not see the tombstones written meanwhile.
+func (w *write) deleteSpan(req *pb.DeleteRangeRequest, wantPrevKV bool, resp *pb.DeleteRangeResponse) error {
 	s, err := w.scan(req.GetKey(), req.GetRangeEnd(), newest)
 	if err != nil {
 		return err
@@ -260,17 +262,17 @@ func (w *write) deleteSpan(req *pb.DeleteRangeRequest, previous bool, resp *pb.D
 	var found kvList
 	deferred := false
 	for err == nil && s.next() {
-		if !deferred && w.full() {
+		if !deferred && w.deleteBudgetSpent() {
 			if err = w.deferSpan(s, req, resp.Deleted); err != nil || !w.respondNow {
 				break
 			}
 			deferred = true
 		}
 		switch {
-		case !deferred || s.mod == w.next: // a bulk deletion spares keys that this command has put
+		case !deferred || s.mod == w.revision: // a bulk deletion spares keys that this command has put
 			w.deletedBytes += deleteCost(s.key, s.value)
-			err = w.deleteScanned(s, previous, &found)
-		case previous:
+			err = w.deleteScanned(s, wantPrevKV, &found)
+		case wantPrevKV:
 			var rec Record
 			if rec, err = s.record(); err == nil {
 				err = found.append(s, &rec)
@@ -291,20 +293,20 @@ func (w *write) deferSpan(s *scanner, req *pb.DeleteRangeRequest, deleted int64)
 	if err != nil {
 		return err
 	}
-	w.deferRest(key, upperBound(req.GetRangeEnd()), 0, deleted)
+	w.deferRest(key, upperBound(req.GetRangeEnd()), 0 /* lease */, deleted)
 	return nil
 }
 
-func (w *write) deleteScanned(s *scanner, previous bool, found *kvList) error {
+func (w *write) deleteScanned(s *scanner, wantPrevKV bool, found *kvList) error {
 	var prev Record
 	var err error
 	leased := hasLease(s.value)
-	if previous || leased || w.wantsPrev() {
+	if wantPrevKV || leased || w.wantsPrev() {
 		if prev, err = s.record(); err != nil {
 			return err
 		}
 	}
-	if previous {
+	if wantPrevKV {
 		if err := found.append(s, &prev); err != nil { // this makes prev.Value a copy
 			return err
 		}

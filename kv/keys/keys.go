@@ -57,7 +57,7 @@ func StoreIncarnation() []byte { return []byte{prefixStore, storeIncarnation} }
 // StoreAddressBook is the key of the store's metapb.AddressBook.
 func StoreAddressBook() []byte { return []byte{prefixStore, storeAddressBook} }
 
-// StoreConsent is the key of the request to found a cluster to which this node has consented.
+// StoreConsent is the key under which this node records which node it has agreed to as the founder of its cluster.
 func StoreConsent() []byte { return []byte{prefixStore, storeConsent} }
 
 // StoreLineage is the key of the store's metapb.Lineage.
@@ -66,10 +66,10 @@ func StoreLineage() []byte { return []byte{prefixStore, storeLineage} }
 // StoreOutdated is the key that marks the store as an old copy, which must not be used. Its value is the reason.
 func StoreOutdated() []byte { return []byte{prefixStore, storeOutdated} }
 
-// StoreSegments is the key of the numbers of the first and the last log segment.
+// StoreSegments is the key that stores the numbers of the first and the last log segment.
 func StoreSegments() []byte { return []byte{prefixStore, storeSegments} }
 
-// StoreSeen is the key of the latest metapb.Start of another node that connected to this one.
+// StoreSeen is the key that stores the latest process start (metapb.Start) that this node has seen of peer n.
 func StoreSeen(n base.NodeID) []byte {
 	return binary.BigEndian.AppendUint64([]byte{prefixStore, storeSeen}, uint64(n))
 }
@@ -87,6 +87,7 @@ func StoreSeenSpan() Span {
 	return Span{[]byte{prefixStore, storeSeen}, []byte{prefixStore, storeSeen + 1}}
 }
 
+// raftKey returns the prefix of a range's unreplicated keys of one kind, with capacity for extra more bytes.
 func raftKey(sub byte, r base.RangeID, extra int) []byte {
 	k := make([]byte, 2, 10+extra)
 	k[0], k[1] = prefixRaft, sub
@@ -129,7 +130,7 @@ func UnreplicatedSpan(r base.RangeID) Span {
 // the tombstone, it outlives the replica.
 func RaftDiscarded(r base.RangeID) []byte { return raftKey(raftDiscarded, r, 0) }
 
-// RaftReplicaID is the key of the id of the range's replica in this store.
+// RaftReplicaID is the key that stores the ID of the range's local replica.
 func RaftReplicaID(r base.RangeID) []byte { return raftKey(raftReplicaID, r, 0) }
 
 // RaftReplicaIDSpan contains the ids of all replicas of this store, ordered by range.
@@ -161,6 +162,7 @@ func IsRaftTombstone(k []byte) bool {
 	return len(k) == 10 && k[0] == prefixRaft && k[1] == raftTombstone
 }
 
+// rangeKey returns the prefix of a range's replicated keys, with capacity for extra more bytes.
 func rangeKey(r base.RangeID, extra int) []byte {
 	k := make([]byte, 1, 9+extra)
 	k[0] = prefixReplicated

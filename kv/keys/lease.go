@@ -50,7 +50,7 @@ func RangeLeaseKeySpan(r base.RangeID, lease int64, from []byte) Span {
 // RangeLeaseKeysSpan contains the index entries of all leases.
 func RangeLeaseKeysSpan(r base.RangeID) Span { return subSpan(r, rangeLeaseKey) }
 
-// LeaseOf decodes a key of RangeLease, RangeLeaseAttachment or RangeLeaseKey. For the latter, key is the user key,
+// LeaseOf decodes a key of RangeLease, RangeLeaseAttachment or RangeLeaseKey. For a RangeLeaseKey, key is the user key,
 // which aliases k.
 func LeaseOf(k []byte) (lease int64, key []byte, ok bool) {
 	if len(k) < leaseKeyLen || k[0] != prefixReplicated {
@@ -68,14 +68,14 @@ func LeaseOf(k []byte) (lease int64, key []byte, ok bool) {
 	return int64(binary.BigEndian.Uint64(k[10:])), k[leaseKeyLen:], true
 }
 
-// RangeLeaseDetached is the key of the revision at which the range last detached a lease of a group. Leases are divided
-// into groups by their IDs (leaseGroup in meta/apply), so that this state has a bounded size.
+// RangeLeaseDetached is the key that stores the revision at which the range last detached a lease. There is one key per
+// group of lease IDs (leaseGroup in meta/apply), so that this state has a bounded size.
 func RangeLeaseDetached(r base.RangeID, group byte) []byte {
 	return append(rangeKey(r, 2), rangeLeaseDetached, group)
 }
 
-// RangeLeaseDetachedSpan contains the latest LeaseDetach of all groups.
+// RangeLeaseDetachedSpan contains the RangeLeaseDetached keys of all groups.
 func RangeLeaseDetachedSpan(r base.RangeID) Span { return subSpan(r, rangeLeaseDetached) }
 
-// RangeLeaseGrants is the key of the sequence number of the last grant.
+// RangeLeaseGrants is the key that stores the sequence number of the range's last lease grant.
 func RangeLeaseGrants(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeLeaseGrants) }

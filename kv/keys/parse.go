@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Parse parses the format of Pretty.
+// Parse converts the output of Pretty back to an engine key.
 func Parse(s string) ([]byte, error) {
 	if s == "(empty)" {
 		return []byte{}, nil
@@ -62,7 +62,7 @@ func parseRaft(s string) []byte {
 	r := base.RangeID(n)
 	switch {
 	case !hasSuffix:
-		return raftKey(raftLocal, r, 0)
+		return raftKey(raftLocal, r, 0 /* spare capacity */)
 	case name == "replica":
 		return RaftReplicaID(r)
 	case name == "discarded":
@@ -79,7 +79,7 @@ func parseRaft(s string) []byte {
 		return nil
 	}
 	if b, ok := byteNamed(localName, name); ok {
-		return append(raftKey(raftLocal, r, 1), b)
+		return append(raftKey(raftLocal, r, 1 /* spare capacity */), b)
 	}
 	return nil
 }
@@ -91,7 +91,7 @@ func parseRange(s string) []byte {
 		return nil
 	}
 	if !hasSuffix {
-		return rangeKey(base.RangeID(r), 0)
+		return rangeKey(base.RangeID(r), 0 /* spare capacity */)
 	}
 	name, rest, more := strings.Cut(name, "/")
 	b, ok := byteNamed(rangeName, name)
@@ -99,7 +99,7 @@ func parseRange(s string) []byte {
 	case !ok:
 		return nil
 	case !more:
-		return append(rangeKey(base.RangeID(r), 1), b)
+		return append(rangeKey(base.RangeID(r), 1 /* spare capacity */), b)
 	}
 	return parseLease(base.RangeID(r), b, rest)
 }
@@ -119,7 +119,7 @@ func parseLease(r base.RangeID, sub byte, s string) []byte {
 	}
 	switch sub {
 	case rangeLease, rangeLeaseAttachment:
-		return leaseKey(r, sub, int64(id), 0)
+		return leaseKey(r, sub, int64(id), 0 /* spare capacity */)
 	case rangeLeaseKey:
 		if key, err := strconv.Unquote(quoted); err == nil && quoted[0] == '"' {
 			return RangeLeaseKey(r, int64(id), []byte(key))

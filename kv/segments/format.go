@@ -44,7 +44,7 @@ const (
 )
 
 var (
-	order      = binary.BigEndian
+	byteOrder  = binary.BigEndian
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 )
 
@@ -56,9 +56,9 @@ type header struct {
 }
 
 func (h header) encode() []byte {
-	b := order.AppendUint64(order.AppendUint64([]byte(magic), h.number), h.salt)
-	b = order.AppendUint32(b, uint32(h.previousLen))
-	return order.AppendUint32(b, checksum(b))
+	b := byteOrder.AppendUint64(byteOrder.AppendUint64([]byte(magic), h.number), h.salt)
+	b = byteOrder.AppendUint32(b, uint32(h.previousLen))
+	return byteOrder.AppendUint32(b, checksum(b))
 }
 
 func decodeHeader(b []byte) (h header, ok bool) {
@@ -66,24 +66,24 @@ func decodeHeader(b []byte) (h header, ok bool) {
 		return h, false
 	}
 	fields := b[len(magic):]
-	h = header{order.Uint64(fields), order.Uint64(fields[8:]), int(order.Uint32(fields[16:]))}
+	h = header{byteOrder.Uint64(fields), byteOrder.Uint64(fields[8:]), int(byteOrder.Uint32(fields[16:]))}
 	return h, bytes.HasPrefix(b, h.encode())
 }
 
 // sealFrame fills in the header of a frame. The first frameHeaderLen bytes of frame must be reserved for the header.
 func sealFrame(frame []byte, salt uint64) {
-	order.PutUint64(frame, salt)
-	order.PutUint32(frame[12:], uint32(len(frame)-frameHeaderLen))
-	order.PutUint32(frame[8:], checksum(frame[12:]))
+	byteOrder.PutUint64(frame, salt)
+	byteOrder.PutUint32(frame[12:], uint32(len(frame)-frameHeaderLen))
+	byteOrder.PutUint32(frame[8:], checksum(frame[12:]))
 }
 
 // frameLen returns the length of the frame at the start of b, or 0 if there is no valid one.
 func frameLen(b []byte, salt uint64) int {
-	if len(b) < frameHeaderLen || order.Uint64(b) != salt {
+	if len(b) < frameHeaderLen || byteOrder.Uint64(b) != salt {
 		return 0
 	}
-	n := frameHeaderLen + int(order.Uint32(b[12:]))
-	if n > len(b) || order.Uint32(b[8:]) != checksum(b[12:n]) {
+	n := frameHeaderLen + int(byteOrder.Uint32(b[12:]))
+	if n > len(b) || byteOrder.Uint32(b[8:]) != checksum(b[12:n]) {
 		return 0
 	}
 	return n
@@ -91,7 +91,7 @@ func frameLen(b []byte, salt uint64) int {
 
 // containsFrame reports whether a valid frame begins anywhere in b.
 func containsFrame(b []byte, salt uint64) bool {
-	for mark := order.AppendUint64(nil, salt); ; b = b[1:] {
+	for mark := byteOrder.AppendUint64(nil, salt); ; b = b[1:] {
 		i := bytes.Index(b, mark)
 		if i < 0 {
 			return false
@@ -108,10 +108,10 @@ func scanFrames(b []byte, from Position, salt uint64, visit func(Ref, []byte) er
 	for n := frameLen(b, salt); n > 0; n = frameLen(b[end:], salt) {
 		at := end + frameHeaderLen
 		for end += n; at < end; {
-			if end-at < recordHeaderLen || int(order.Uint32(b[at:])) > end-at-recordHeaderLen {
+			if end-at < recordHeaderLen || int(byteOrder.Uint32(b[at:])) > end-at-recordHeaderLen {
 				return 0, corrupt(from.Segment(), "the record at offset %d exceeds its frame", from.offset()+at)
 			}
-			record := b[at+recordHeaderLen:][:order.Uint32(b[at:])]
+			record := b[at+recordHeaderLen:][:byteOrder.Uint32(b[at:])]
 			if err := visit(refOf(from+Position(at+recordHeaderLen), record), record); err != nil {
 				return 0, err
 			}
@@ -183,9 +183,9 @@ func readBounds(r engine.Reader) (bounds, error) {
 			Cause: errors.New("not two numbers"),
 		}
 	}
-	return bounds{order.Uint64(v), order.Uint64(v[8:])}, nil
+	return bounds{byteOrder.Uint64(v), byteOrder.Uint64(v[8:])}, nil
 }
 
 func (b bounds) write(w engine.Writer) error {
-	return w.Set(keys.StoreSegments(), order.AppendUint64(order.AppendUint64(nil, b.first), b.last))
+	return w.Set(keys.StoreSegments(), byteOrder.AppendUint64(byteOrder.AppendUint64(nil, b.first), b.last))
 }

@@ -7,8 +7,9 @@ const (
 	// before their segment is released.
 	segmentBytes = 8 << 20
 	keepSegments = 6
-	// growBytes is the step in which a new file is extended with zeros. A sync within the file's size needs no update
-	// of its metadata, and writes about half as much. Larger steps would waste space in small stores.
+	// growBytes is the step in which a new file is extended with zeros. If a write does not grow the file, its sync
+	// need not update the file's metadata, which halves the bytes written. Larger steps would waste space in small
+	// stores.
 	growBytes = 256 << 10
 	pageBytes = 4 << 10
 	// spareBufferBytes limits the write buffer that is kept for reuse: several times what a node at full load appends

@@ -40,7 +40,7 @@ type Log struct {
 	// writeMu is held during all writes to the disk. It is locked before mu.
 	writeMu sync.Mutex
 	active  activeSegment
-	free    []uint64 // released files
+	free    []uint64 // numbers of released segments, whose files can be reused
 	err     error
 }
 
@@ -49,7 +49,7 @@ type frame struct {
 	data     []byte
 }
 
-// activeSegment is the newest segment. It has no file if an earlier process wrote it.
+// activeSegment is the newest segment. Its file field is nil if an earlier process wrote the segment.
 type activeSegment struct {
 	header
 	file      engine.File
@@ -150,7 +150,7 @@ func (l *Log) Append(record []byte, prerequisite func() error) Ref {
 		l.end, l.spare = l.end+frameHeaderLen, nil
 	}
 	f := &l.pending[len(l.pending)-1]
-	f.data = append(order.AppendUint32(f.data, uint32(len(record))), record...)
+	f.data = append(byteOrder.AppendUint32(f.data, uint32(len(record))), record...)
 	ref := refOf(l.end+recordHeaderLen, record)
 	l.end = ref.End()
 	return ref
@@ -185,7 +185,7 @@ func (l *Log) flush() error {
 	}
 	for _, f := range frames {
 		if n := f.position.Segment(); n != l.active.number {
-			if err := l.begin(n); err != nil {
+			if err := l.beginSegment(n); err != nil {
 				return err
 			}
 		}
@@ -223,9 +223,10 @@ func (l *Log) write(frame []byte) error {
 	return a.file.Sync()
 }
 
-// begin creates a segment, in a free file if there is one. The file gets its name only when the header is durable.
-func (l *Log) begin(n uint64) error {
-	var from uint64 // 0 is below the number of every segment
+// beginSegment creates a segment, in a free file if there is one. The file gets its name only when the header is
+// durable.
+func (l *Log) beginSegment(n uint64) error {
+	var from uint64 // a new file gets the temporary number 0, which no segment has
 	if len(l.free) > 0 {
 		from, l.free = l.free[0], l.free[1:]
 	}
@@ -307,10 +308,10 @@ func (l *Log) Expired() uint64 {
 	return 0
 }
 
-// Release drops the segment that Expired returns. Before that, it makes everything durable that was appended to the log
-// or committed to the engine.
+// Release drops the segment that Expired returns. Before that, it syncs all earlier appends to the log and all earlier
+// commits to the engine.
 func (l *Log) Release() error {
-	n, wait, err := l.advance()
+	n, wait, err := l.advanceFirst()
 	if err == nil {
 		err = wait()
 	}
@@ -323,8 +324,8 @@ func (l *Log) Release() error {
 	return l.err
 }
 
-// advance commits the bounds without the oldest segment, whose number it returns.
-func (l *Log) advance() (n uint64, wait func() error, err error) {
+// advanceFirst records in the engine that the oldest segment is no longer part of the log, and returns its number.
+func (l *Log) advanceFirst() (n uint64, wait func() error, err error) {
 	l.writeMu.Lock()
 	defer l.writeMu.Unlock()
 	if l.err == nil {

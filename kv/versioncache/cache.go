@@ -35,7 +35,7 @@ type Cache struct {
 // Each shard has its own lock, and grows on its own, which keeps the pauses short.
 const (
 	shards      = 64
-	ways        = 8
+	ways        = 8 // entries per bucket
 	bucketBytes = ways * 32
 )
 
@@ -51,6 +51,7 @@ type bucket struct {
 	entries [ways]entry
 }
 
+// entry is a cached version. The key's hash is split in two: 64 bits are the tag in the bucket, and 32 more are check.
 type entry struct {
 	check, version uint32
 	create         base.Revision

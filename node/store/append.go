@@ -33,7 +33,7 @@ func (a *appender) write(b engine.Writer, appends []raftgroup.Append) (mustSync 
 		ap := &appends[i]
 		if ap.HardState != nil {
 			// The HardState becomes durable before the entries, so its commit index could refer to entries that a crash
-			// loses. The replica can learn the commit index again.
+			// loses. So omit the commit index, which the replica can learn again from the leader.
 			ap.HardState = &raftpb.HardState{Term: ap.HardState.Term, Vote: ap.HardState.Vote}
 		}
 		s, err := a.writeOne(b, ap)
@@ -50,7 +50,7 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 		return true, a.destroy(b, ap)
 	}
 	if ap.ReplicaID != 0 {
-		if err := b.Set(keys.RaftReplicaID(ap.Range), uintBytes(nil, uint64(ap.ReplicaID))); err != nil {
+		if err := b.Set(keys.RaftReplicaID(ap.Range), appendUint64(nil, uint64(ap.ReplicaID))); err != nil {
 			return false, err
 		}
 		mustSync = true
@@ -73,7 +73,7 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 		mustSync = mustSync || needed
 	}
 	if t := ap.Truncate; t != nil {
-		if err := b.Set(keys.RaftTruncated(ap.Range), uintBytes(uintBytes(nil, t.Index), t.Term)); err != nil {
+		if err := b.Set(keys.RaftTruncated(ap.Range), appendUint64(appendUint64(nil, t.Index), t.Term)); err != nil {
 			return false, err
 		}
 		if err := a.truncateEntries(b, ap); err != nil {
@@ -150,7 +150,8 @@ func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
 	if err := b.Delete(keys.RaftReplicaID(ap.Range)); err != nil {
 		return err
 	}
-	// Use the engine's descriptor, because the loop's may predate a split that gave some keys to another range.
+	// Use the engine's descriptor, because the loop's descriptor may predate a split that gave some keys to another
+	// range.
 	stored, err := apply.LoadDescriptor(a.eng, ap.Range)
 	if err != nil {
 		return err
@@ -164,7 +165,7 @@ func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
 			return err
 		}
 	}
-	return b.Set(keys.RaftTombstone(ap.Range), uintBytes(nil, uint64(ap.Destroy)))
+	return b.Set(keys.RaftTombstone(ap.Range), appendUint64(nil, uint64(ap.Destroy)))
 }
 
 func (a *appender) setProto(b engine.Writer, key []byte, m proto.Message) error {
@@ -184,11 +185,11 @@ func writeReplica(b engine.Writer, id base.RangeID, replica base.ReplicaID, inde
 	}
 	// Write the key directly, because Append.Truncate would add a range tombstone. Each new range tombstone makes
 	// Pebble's next read sort all range tombstones of the memtable again.
-	return b.Set(keys.RaftTruncated(id), uintBytes(uintBytes(nil, index), term))
+	return b.Set(keys.RaftTruncated(id), appendUint64(appendUint64(nil, index), term))
 }
 
-// uintBytes appends v as eight bytes, big-endian.
-func uintBytes(b []byte, v uint64) []byte { return binary.BigEndian.AppendUint64(b, v) }
+// appendUint64 appends v as eight bytes, big-endian.
+func appendUint64(b []byte, v uint64) []byte { return binary.BigEndian.AppendUint64(b, v) }
 
 func cutUint(b []byte) (v uint64, rest []byte, ok bool) {
 	if len(b) < 8 {

@@ -93,7 +93,7 @@ func (a *applier) run() {
 	}
 }
 
-// applyQueued applies everything that is queued. Stepped calls it instead of run.
+// applyQueued applies everything that is queued. The simulator (Stepped) calls it in place of the goroutine.
 func (a *applier) applyQueued() {
 	a.mu.Lock()
 	queue, requests := a.queue, a.publisher.requests
@@ -143,7 +143,7 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 		return err
 	}
 	a.store.commits.Record(a.store.Now().Sub(began))
-	if err := a.syncSmallConfigs(a.results[:len(queue)]); err != nil {
+	if err := a.syncIfFewVoters(a.results[:len(queue)]); err != nil {
 		return err
 	}
 	a.store.proposals.applied.Add(countEntries(queue))
@@ -160,7 +160,7 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 			}
 			result := &a.results[i]
 			a.store.notifyApplied(Applied{queue[i].Range, result.Leases, result.LeasesMoved, result.IndexChanges})
-			a.store.polls.check(a.store, queue[i].Range)
+			a.store.polls.resolveReady(a.store, queue[i].Range)
 		}
 	}
 	a.publishEvents(queue, a.results)
@@ -171,7 +171,7 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	})
 	for i := range queue {
 		a.store.startSplitReplicas(queue[i].Range, a.results[i].Splits)
-		a.store.endAllSubsumed(a.results[i].Merges)
+		a.store.destroyAllSubsumed(a.results[i].Merges)
 	}
 	for i := range queue {
 		a.answer(queue[i].Range, a.results[i].Outcomes)
@@ -179,16 +179,16 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	return nil
 }
 
-// syncSmallConfigs makes a pass durable if it has changed the replicas of a range that now has fewer than three voters.
+// syncIfFewVoters makes a pass durable if it has changed the replicas of a range that now has fewer than three voters.
 // Otherwise a crash could undo the change on this node. The range would then need the vote of the removed replica,
 // which may have destroyed itself in the meantime. If three voters remain, they form a majority without that replica.
-func (a *applier) syncSmallConfigs(results []apply.Result) error {
+func (a *applier) syncIfFewVoters(results []apply.Result) error {
 	for i := range results {
 		applied := &results[i].Applied
 		if len(applied.Changes) == 0 || len(raftgroup.ConfState(applied.Descriptor).Voters) >= 3 {
 			continue
 		}
-		wait, err := a.store.rewriteIncarnation()
+		wait, err := a.store.commitNoOpWrite()
 		if err != nil {
 			return err
 		}
@@ -276,5 +276,5 @@ func (a *applier) commit(b engine.Batch, results []apply.Result, splitsOrMerges 
 		return err
 	}
 	a.store.hideAllSubsumed(results)
-	return a.store.showSplitReplicas(created)
+	return a.store.publishSplitReplicas(created)
 }

@@ -22,7 +22,7 @@ func (s *Store) BlockWrites(
 	}
 	full := false
 	ok := s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
-		if full = len(ev.Barriers) >= mailboxReads; !full {
+		if full = len(ev.Barriers) >= maxMailboxReads; !full {
 			ev.Barriers = append(ev.Barriers, raftgroup.Barrier{Range: id, ID: barrier, Waiter: raftgroup.ReadID(seq)})
 		}
 	})
@@ -36,12 +36,12 @@ func (s *Store) BlockWrites(
 
 // UnblockWrites releases a barrier. If the request is lost, the barrier expires.
 func (s *Store) UnblockWrites(id base.RangeID, barrier raftgroup.BarrierID) {
-	s.unblock(id, barrier, 0)
+	s.unblock(id, barrier, 0 /* all waiters */)
 }
 
 func (s *Store) unblock(id base.RangeID, barrier raftgroup.BarrierID, waiter raftgroup.ReadID) {
 	s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
-		if len(ev.Barriers) < mailboxReads {
+		if len(ev.Barriers) < maxMailboxReads {
 			ev.Barriers = append(ev.Barriers, raftgroup.Barrier{Range: id, ID: barrier, Waiter: waiter, End: true})
 		}
 	})
@@ -74,7 +74,7 @@ func (w *worker) onBarrierReady(x *raftgroup.BarrierReady) {
 			Descriptors: []*metapb.RangeDescriptor{v.Descriptor},
 		})
 	case desc.IsFrozen(v.Descriptor):
-		// The left neighbor decides whether the merge completes, and a barrier here would block it.
+		// The left neighbor decides whether the merge completes, and a barrier here would block the merge.
 		w.store.unblock(x.Range, x.ID, x.Waiter)
 		w.store.waiters.resolve(uint64(x.Waiter), nil, &base.Throttled{
 			What:       "write barriers of " + x.Range.String() + " during a merge",

@@ -51,8 +51,8 @@ func (s *Store) Wait(ctx context.Context, start func(deadline base.Instant, done
 	}
 }
 
-// AwaitRead returns when the local replica has applied everything that a linearizable read must see if it starts now.
-// A follower with a stalled disk applies nothing, so it returns a *base.NotLeader at once.
+// AwaitRead returns when the local replica is up to date for a linearizable read that starts now.
+// A follower with a stalled disk applies nothing, so on such a follower AwaitRead returns a *base.NotLeader at once.
 func (s *Store) AwaitRead(ctx context.Context, id base.RangeID) error {
 	if s.DiskStalled() {
 		if st, ok := s.State(id); ok && st.Role != raftgroup.Leader {

@@ -30,10 +30,11 @@ func Bootstrap(eng engine.Engine, id *metapb.StoreIdentity, self *metapb.NodeRec
 type NewRange struct {
 	Descriptor *metapb.RangeDescriptor
 	Counters   eval.Counters
-	Grants     int64 // highest number of a lease grant
+	Grants     int64 // sequence number of the last grant of a client lease
 }
 
-// BootstrapRanges is like Bootstrap, for ranges that may contain data. self may be empty.
+// BootstrapRanges is like Bootstrap, for ranges that may contain data. self is the initial address book, and may be
+// empty.
 func BootstrapRanges(eng engine.Engine, id *metapb.StoreIdentity, self []*metapb.NodeRecord, ranges []NewRange) error {
 	b := eng.NewBatch()
 	defer b.Close()
@@ -68,12 +69,12 @@ func WriteReplica(w engine.Writer, d *metapb.RangeDescriptor, replica base.Repli
 // CreateReplicas creates this node's replicas of new ranges in a running store. Every node in a descriptor must do the
 // same. It is idempotent: it neither changes an existing replica nor restores a destroyed one.
 func (s *Store) CreateReplicas(ds ...*metapb.RangeDescriptor) error {
-	return s.createReplicas(ds, true)
+	return s.createReplicas(ds, true /* mayCampaign */)
 }
 
 // CreateFollowers is like CreateReplicas, but the replicas campaign only after an election timeout.
 func (s *Store) CreateFollowers(ds ...*metapb.RangeDescriptor) error {
-	return s.createReplicas(ds, false)
+	return s.createReplicas(ds, false /* mayCampaign */)
 }
 
 func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) error {
@@ -86,7 +87,7 @@ func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) e
 			// If there are many ranges, only the first replica of each campaigns. First replicas are spread evenly over
 			// the nodes, so the leaders will be too.
 			campaign := len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node
-			s.admin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: mayCampaign && campaign})
+			s.sendAdmin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: mayCampaign && campaign})
 		}
 	}()
 	for batch := range slices.Chunk(ds, createBatch) {
@@ -162,7 +163,7 @@ func (s *Store) SyncRemovals(ctx context.Context) error {
 	}
 }
 
-// FirstDescriptors returns the ranges of a new cluster: one for each keyspace, which spans all of it.
+// FirstDescriptors returns the ranges of a new cluster: each built-in keyspace gets a single range.
 func FirstDescriptors(node base.NodeID) []*metapb.RangeDescriptor {
 	var out []*metapb.RangeDescriptor
 	for _, r := range []struct {

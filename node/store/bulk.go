@@ -15,9 +15,9 @@ import (
 )
 
 // bulkDeletes drives the bulk deletions of the ranges that this node leads. A bulk deletion is too large for one log
-// entry, and proceeds in many (docs/rfc/0008-bulk-deletions.md). After an entry is applied, the leader pauses for as
-// long as that entry took, and then proposes the next. So other writes get at least half of the range's time, however
-// slow the disks are.
+// entry, so it is spread over many entries (docs/rfc/0008-bulk-deletions.md). After an entry is applied, the leader
+// pauses for as long as that entry took, and then proposes the next. So other writes get at least half of the range's
+// time, however slow the disks are.
 //
 // A new leader finds the deletion in the replicated state and continues it. Late and duplicate entries are rejected
 // when they are applied.
@@ -26,11 +26,11 @@ type bulkDeletes struct {
 	wake    chan struct{} // signaled when a pause ends; capacity 1
 	count   atomic.Int64  // len(byRange), so that appliers can skip the lock while it is 0
 	mu      sync.Mutex
-	byRange map[base.RangeID]*bulkDelete // ranges with an unfinished deletion, led here or not
+	byRange map[base.RangeID]*bulkDeleteStep // ranges with an unfinished deletion, led here or not
 }
 
-// bulkDelete is the next entry of a range's deletion.
-type bulkDelete struct {
+// bulkDeleteStep is the next log entry to propose for a range's bulk deletion.
+type bulkDeleteStep struct {
 	revision   int64
 	start      string
 	command    []byte
@@ -61,7 +61,7 @@ func (b *bulkDeletes) track(id base.RangeID, v *apply.View) {
 			return
 		}
 		former := next
-		next = &bulkDelete{revision: d.Revision, start: string(d.Start), command: data}
+		next = &bulkDeleteStep{revision: d.Revision, start: string(d.Start), command: data}
 		if former != nil && former.proposedAt != 0 {
 			now := b.store.Now()
 			pause := now.Sub(former.proposedAt)
@@ -84,8 +84,8 @@ func (b *bulkDeletes) signal() {
 }
 
 // propose proposes the next entry, if this node leads the range, the pause is over, and the entry is not proposed yet.
-// retry repeats failed proposals.
-func (b *bulkDeletes) propose(id base.RangeID, next *bulkDelete) {
+// If the proposal fails, the retry method repeats it.
+func (b *bulkDeletes) propose(id base.RangeID, next *bulkDeleteStep) {
 	if st, ok := b.store.State(id); !ok || st.LeaderNode != b.store.node {
 		return
 	}
@@ -106,7 +106,7 @@ func (b *bulkDeletes) propose(id base.RangeID, next *bulkDelete) {
 	})
 }
 
-// retry proposes entries that failed, that were paused, or that the previous leader left.
+// retry proposes entries that failed, that were paused, or that the previous leader never proposed.
 func (b *bulkDeletes) retry() {
 	b.mu.Lock()
 	deletions := maps.Clone(b.byRange)

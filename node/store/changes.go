@@ -87,6 +87,7 @@ func pollIsReady(v *apply.View, req *rangepb.ChangesRequest) bool {
 		len(d.End) > 0 && desc.EndAfter(req.End, d.End) {
 		return true
 	}
+	// Known is the newest revision that the caller has seen. Mark is a compaction revision for which it waits.
 	return rev >= req.From || req.Known != 0 && rev > req.Known ||
 		req.Mark != 0 && int64(v.Counters.Compacted) >= req.Mark
 }
@@ -104,7 +105,7 @@ func (s *Store) AwaitChanges(id base.RangeID, req *rangepb.ChangesRequest, deadl
 		ended(nil, base.ErrStopped)
 		return
 	}
-	s.polls.check(s, id) // the revision may have been reached before the request was registered
+	s.polls.resolveReady(s, id) // the revision may have been reached before the request was registered
 }
 
 func (p *polls) add(id base.RangeID, seq uint64, req *rangepb.ChangesRequest) {
@@ -132,8 +133,8 @@ func (p *polls) drop(id base.RangeID, seq uint64) {
 	p.count.Add(-1)
 }
 
-// check ends the requests for a range that can be answered now.
-func (p *polls) check(s *Store, id base.RangeID) {
+// resolveReady ends the requests for a range that can be answered now.
+func (p *polls) resolveReady(s *Store, id base.RangeID) {
 	if p.count.Load() == 0 {
 		return
 	}

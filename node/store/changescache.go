@@ -29,8 +29,8 @@ type cachedPage struct {
 	lastUsed base.Instant
 }
 
-// has reports whether the cached page contains the start of a requested one.
-func (r *cachedPage) has(ks base.KeyspaceID, req *eval.ChangesRequest) bool {
+// canAnswer reports whether the cached page contains the start of a requested one.
+func (r *cachedPage) canAnswer(ks base.KeyspaceID, req *eval.ChangesRequest) bool {
 	whole := r.page.NextSub == 0 && r.page.NextKey == nil
 	return r.keyspace == ks && r.req.Prev == req.Prev && r.page.Answers(&r.req, req) && (req.Cut || whole) &&
 		bytes.Compare(r.req.Start, req.Start) <= 0 &&
@@ -58,7 +58,7 @@ func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest
 	}
 	page := r.page.Part(req)
 	if page.Next < r.page.Next && s.readIsValid(env.Range, from, view) {
-		s.changesCache.keep(r)
+		s.changesCache.add(r)
 	}
 	return page, nil
 }
@@ -70,7 +70,7 @@ func (x *changesCache) find(
 	defer x.mu.Unlock()
 	for i, r := range x.pages {
 		// Skip a page that is ahead of the replica. It was read from an earlier replica of the range on this node.
-		if r.has(ks, req) && r.page.Next <= revision+1 {
+		if r.canAnswer(ks, req) && r.page.Next <= revision+1 {
 			r.lastUsed = now
 			x.pages = append(slices.Delete(x.pages, i, i+1), r)
 			return r
@@ -79,7 +79,7 @@ func (x *changesCache) find(
 	return nil
 }
 
-func (x *changesCache) keep(r *cachedPage) {
+func (x *changesCache) add(r *cachedPage) {
 	size := 0
 	for i := range r.page.Events {
 		size += eval.EventBytes(&r.page.Events[i])

@@ -11,8 +11,9 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// Checksum hashes a page of the versions in the local replica. To compare replicas, call ReadIndex first. pace is
-// called with the size of each part before it is read. With revision 0, Checksum returns only the state of the range.
+// Checksum hashes a page of the versions in the local replica. To compare replicas, call ReadIndex first. pace is a
+// rate limiter, which is called before each chunk is read. If req.Revision is 0, Checksum hashes nothing, and returns
+// only the range's descriptor and revisions.
 func (s *Store) Checksum(
 	id base.RangeID, req *rangepb.ChecksumRequest, pace func(bytes int) error,
 ) (*rangepb.ChecksumResponse, error) {

@@ -7,7 +7,7 @@ import (
 )
 
 // The functions below read client leases (docs/rfc/0006-client-leases.md) from the local replica, in its current state.
-// Callers ensure that it is fresh enough.
+// The caller must ensure that the replica is up to date, for example with ReadIndex.
 
 // ClientLease returns a lease that is stored in a range, or nil.
 func (s *Store) ClientLease(id base.RangeID, lease int64) (*kvpb.LeaseRecord, error) {

@@ -14,10 +14,10 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// compactor removes the versions below the compaction mark in the background, in small steps. Each replica does this
-// independently, because no command or read can see these versions. The progress of a range is stored with its Raft
-// state, so a restart does not repeat the work. An installed snapshot may contain such versions and resets the
-// progress.
+// compactor removes the versions below a range's compaction mark (its compacted revision) in the background, in small
+// steps. Each replica does this independently, because no command or read can see these versions. The progress of a
+// range is stored with its Raft state, so a restart does not repeat the work. An installed snapshot may contain such
+// versions and resets the progress.
 type compactor struct {
 	store *Store
 	// stepMu is held while a compaction step reads and commits, and while a snapshot is ingested. A snapshot can bring
@@ -119,7 +119,7 @@ func (c *compactor) compact(id base.RangeID) error {
 }
 
 // stepOne does one compaction step. It reports stale if the replica was removed or replaced by a snapshot, or if its
-// span or compaction mark differs from start. The compaction of the range then begins again.
+// span or compaction mark has changed since the view start was taken. The compaction of the range then begins again.
 func (c *compactor) stepOne(
 	id base.RangeID, r *replica, start *apply.View, cursor []byte,
 ) (p eval.Progress, stale bool, err error) {
@@ -140,7 +140,7 @@ func (c *compactor) stepOne(
 	defer b.Close()
 	p, err = eval.CompactStep(c.store.eng, b, span, mark, cursor, compactionStep)
 	if err == nil && p.Done {
-		err = b.Set(keys.RaftCompacted(id), uintBytes(nil, uint64(mark)))
+		err = b.Set(keys.RaftCompacted(id), appendUint64(nil, uint64(mark)))
 	}
 	if err == nil {
 		err = b.CommitNoSync()

@@ -25,7 +25,8 @@ type Disk struct {
 	identity *metapb.StoreIdentity
 }
 
-// OpenDisk reads the identity of a store and records one more start. A new store gets an identity without a cluster.
+// OpenDisk reads the identity of a store and records this process start. A new store gets an identity without a
+// cluster.
 func OpenDisk(eng engine.Engine) (*Disk, error) {
 	id, l, err := OpenIdentity(eng)
 	if err != nil {
@@ -45,7 +46,7 @@ func (d *Disk) Lineage() *metapb.Lineage { return d.lineage }
 // Start returns the lineage's record of the current process start.
 func (d *Disk) Start() *metapb.Start { return lineage.Newest(d.lineage) }
 
-// Incarnation returns the number of the current start.
+// Incarnation returns how often a process has started on this store, including this one.
 func (d *Disk) Incarnation() base.Incarnation { return base.Incarnation(d.lineage.Count) }
 
 // Identity returns the identity, which must not be modified. Its cluster id is 0 before the node has joined a cluster.
@@ -100,7 +101,7 @@ func (d *Disk) update(f func(*metapb.StoreIdentity)) error {
 	return nil
 }
 
-// Consent returns the candidate that this node has consented to as the founder of its cluster, or nil.
+// Consent returns the candidate that this node has accepted as the founder of its cluster, or nil.
 func (d *Disk) Consent() (*clusterpb.ConsentRequest, error) { return ReadConsent(d.Engine) }
 
 // SetConsent replaces the consent.

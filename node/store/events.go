@@ -55,7 +55,7 @@ func (s *Store) onReplicaReplaced(id base.RangeID) {
 	if a := s.worker(id).applier; a.watched.Load() > 0 {
 		a.requestWatch(watchRequest{id: id})
 	}
-	s.polls.check(s, id)
+	s.polls.resolveReady(s, id)
 }
 
 func (a *applier) requestWatch(q watchRequest) {

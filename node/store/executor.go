@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// executor runs the background work of a Store. A real node uses goroutineExecutor. Simulators use a Stepped, which
-// runs the same work in the order that its caller chooses.
+// executor runs the background work of a Store. A real node uses goroutineExecutor. Simulators use the type Stepped,
+// which runs the same work in the order that its caller chooses.
 type executor interface {
 	// start runs the loops, syncers, appliers and housekeeping until the store stops.
 	start()

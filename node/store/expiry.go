@@ -50,22 +50,22 @@ func (w *worker) truncateSegment(n uint64) (ids []base.RangeID) {
 	slices.Sort(ids)
 	w.mailbox.put(func(ev *raftgroup.Events) {
 		for _, id := range ids {
-			ev.Admin = append(ev.Admin, raftgroup.Admin{Range: id, Truncate: w.tails.byRange[id].lastIn(n)})
+			ev.Admin = append(ev.Admin, raftgroup.Admin{Range: id, Truncate: w.tails.byRange[id].lastIndexUpTo(n)})
 		}
 	})
 	return ids
 }
 
-// lastIn returns the index of the last entry in the segments up to n, or 0.
-func (t *tail) lastIn(n uint64) (index uint64) {
+// lastIndexUpTo returns the index of the last entry in the segments up to n, or 0.
+func (t *tail) lastIndexUpTo(n uint64) (index uint64) {
 	for i := 0; i < len(t.records) && t.records[i].ref.At.Segment() <= n; i++ {
-		index = t.records[i].last
+		index = t.records[i].lastIndex
 	}
 	return index
 }
 
-// moveEntries moves some entries from the expired segment to the engine. They need no sync, because the segment stays
-// until they are durable.
+// moveEntries moves some entries from the expired segment to the engine. They need no sync, because the segment is not
+// released until the engine has made them durable.
 func (w *worker) moveEntries(x *expiry) error {
 	b := w.store.eng.NewBatch()
 	defer b.Close()
@@ -83,7 +83,7 @@ func (w *worker) moveEntries(x *expiry) error {
 		if err != nil {
 			return err
 		}
-		w.tails.dropUpTo(id, t.records[0].last)
+		w.tails.dropUpTo(id, t.records[0].lastIndex)
 	}
 	if b.Empty() {
 		return nil

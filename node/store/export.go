@@ -44,8 +44,9 @@ func (s *Store) Export(
 	return export(snap, id, req, pace)
 }
 
-// ExportLeases reads a page of a range's leases for a backup, as eval.ReadLeases does. It omits their spans, which
-// would make the page too large. A restored keyspace has one range, and does not need them.
+// ExportLeases reads a page of a range's leases for a backup, as eval.ReadLeases does. It omits LeaseRecord.Spans,
+// which would make the page too large. The spans locate a lease's keys in other ranges, and a restored keyspace has
+// only one range.
 func ExportLeases(r engine.Reader, id base.RangeID, from int64) (leases []*kvpb.LeaseRecord, next int64, err error) {
 	leases, next, err = eval.ReadLeases(r, id, from, ArchiveLeases)
 	for _, l := range leases {

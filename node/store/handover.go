@@ -32,8 +32,8 @@ func (h *handover) onLeadershipLost(id base.RangeID) {
 }
 
 // HandOver transfers the leadership of every range that this node leads to the reachable voter with the longest log. It
-// returns when ctx ends, or when the node leads only ranges that have no such voter. The loops do no work for ranges
-// that other nodes lead.
+// returns when ctx ends, or when the node leads only ranges that have no such voter. Its cost depends only on the
+// number of ranges that this node leads.
 func (s *Store) HandOver(ctx context.Context) {
 	defer s.handover.Store(nil)
 	for ctx.Err() == nil {
@@ -101,8 +101,8 @@ func successorsOf(l *raftgroup.Loop, ids []base.RangeID) map[base.RangeID]base.R
 func successor(st *raftgroup.Status) base.ReplicaID {
 	var best raftgroup.Progress
 	for _, p := range st.Progress {
-		inNew, _ := desc.Votes(desc.Replica(st.Descriptor, p.Replica).GetRole())
-		if p.Replica != st.Replica && p.Recent && inNew && (best.Replica == 0 || p.Match > best.Match) {
+		votesInNewConfig, _ := desc.Votes(desc.Replica(st.Descriptor, p.Replica).GetRole())
+		if p.Replica != st.Replica && p.Recent && votesInNewConfig && (best.Replica == 0 || p.Match > best.Match) {
 			best = p
 		}
 	}

@@ -69,7 +69,8 @@ func RandomID() uint64 {
 	return max(1, binary.BigEndian.Uint64(b[:]))
 }
 
-// RecordStart counts a start and adds its ID, a random number other than 0, to the store's lineage.
+// RecordStart increments the incarnation, and adds this process start to the store's lineage. id must be random and not
+// 0.
 func RecordStart(r engine.Reader, w engine.Writer, id uint64) (*metapb.Lineage, error) {
 	count, err := readUint(r, keys.StoreIncarnation())
 	if err != nil {
@@ -80,7 +81,7 @@ func RecordStart(r engine.Reader, w engine.Writer, id uint64) (*metapb.Lineage, 
 		return nil, err
 	}
 	l = lineage.Extend(l, count, id)
-	if err := w.Set(keys.StoreIncarnation(), uintBytes(nil, l.Count)); err != nil {
+	if err := w.Set(keys.StoreIncarnation(), appendUint64(nil, l.Count)); err != nil {
 		return nil, err
 	}
 	return l, setProto(w, keys.StoreLineage(), l)
@@ -142,7 +143,7 @@ func WriteAddressBook(eng engine.Engine, book *metapb.AddressBook) error {
 	return b.CommitNoSync()
 }
 
-// ReadConsent returns the request for founding a cluster to which this store consented, or nil if there is none.
+// ReadConsent returns the request of the node that this node has accepted as the founder of its cluster, or nil.
 func ReadConsent(r engine.Reader) (*clusterpb.ConsentRequest, error) {
 	c := &clusterpb.ConsentRequest{}
 	if known, err := getProto(r, keys.StoreConsent(), c); err != nil || !known {

@@ -32,7 +32,8 @@ func (l Lease) Valid() bool {
 	return view != nil && view.Term == l.term && l.store.Now() < view.Until(l.store.supports)
 }
 
-// CountRequests counts requests of the range that this node served under the lease without reading the engine.
+// CountRequests adds n requests to the range's load. It is for requests that were served under the lease without a call
+// of Store.Read, which counts its own.
 func (l Lease) CountRequests(id base.RangeID, n uint64) {
 	l.store.loadStats(id, l.replica).requests.Add(n)
 }

@@ -56,7 +56,8 @@ func (l *Lender) Grant(id base.RangeID, right lending.Right) {
 // Revoke ends a Grant.
 func (l *Lender) Revoke(id base.RangeID) { l.update(func() { l.core.Revoke(id) }) }
 
-// Next returns the next request, with a deadline on the store's clock, and the time until the following renewal.
+// Next returns the next request to send to the agent, with a deadline on the store's clock, and the time until the
+// following renewal.
 func (l *Lender) Next() (req *agentpb.LendRequest, renewIn time.Duration) {
 	now, renew := l.store.Now(), base.Never
 	l.update(func() { req, renew = l.core.Next(now, l.store.supports) })
@@ -95,7 +96,7 @@ func (l *Lender) signal() {
 
 func (l *Lender) onLease(id base.RangeID, view *raftgroup.LeaseView) {
 	if view == nil {
-		l.core.OnLease(id, 0, nil)
+		l.core.OnLease(id, 0 /* term */, nil /* no lease */)
 	} else {
 		l.core.OnLease(id, view.Term, view)
 	}

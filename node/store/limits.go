@@ -12,10 +12,11 @@ const (
 	// HibernateAfter is the idle time after which a replica hibernates: all but a small record of it is dropped from
 	// memory. Ranges that are used every few seconds stay in memory.
 	HibernateAfter = 20 * time.Second
-	// hungSync is how long a single sync may take before the disk counts as stalled, even if other syncs succeed. It is
-	// long, so that a node does not lose its leases because its disk is merely busy.
-	hungSync = 5 * time.Second
-	// maxRoundTrip limits a sample of Store.RoundTrip. A longer delay is a pause or a fault, not a distance.
+	// hungSyncTimeout is how long a single sync may take before the disk counts as stalled, even if other syncs
+	// succeed. It is long, so that a node does not lose its leases because its disk is merely busy.
+	hungSyncTimeout = 5 * time.Second
+	// maxRoundTrip limits a sample of Store.RoundTrip. A longer delay comes from a pause or a fault, and not from
+	// network latency.
 	maxRoundTrip = 300 * time.Millisecond
 	// keptFailovers limits the failovers that each heartbeat reports. The cluster keeps leaders off a node for longer
 	// with each of its failovers, and that penalty reaches its maximum at six.
@@ -35,7 +36,8 @@ const (
 	// splitKeyBytes limits the length of a split key that FindSplitKey chooses in a user's keyspace. Split keys are
 	// part of descriptors, and a page of 1,000 descriptors must fit into one frame.
 	splitKeyBytes = 1 << 10
-	// createBatch limits the new replicas that share a sync, during which no other replica is created or destroyed.
+	// createBatch limits how many replicas are created with one sync. The batch blocks all other creations and removals
+	// of replicas.
 	createBatch = 256
 	// LoadInterval is the interval at which a node evaluates the rates of active ranges.
 	LoadInterval = time.Second
@@ -46,13 +48,14 @@ const (
 	// mailboxBytes limits the queued messages and proposals of a loop. Above that, messages are dropped and proposals
 	// rejected. It is eight times what a loop handles in one pass at full load.
 	mailboxBytes = 64 << 20
-	// mailboxReads limits the queued linearizable reads of a loop. Further ones are rejected.
-	mailboxReads = 100_000
+	// maxMailboxReads limits the queued linearizable reads of a loop. Further ones are rejected.
+	maxMailboxReads = 100_000
 	// ExpireInterval is the interval at which waiting requests are checked for expired deadlines. It limits how long a
 	// request outlives its caller.
 	ExpireInterval = 500 * time.Millisecond
 	// parkTime limits how long a request waits in the store for a transaction's locks (parked.go). The request then
-	// fails, so that its sender can try another replica. Queued transactions are exempt, so that they keep their place.
+	// fails, so that its sender can try another replica. Queued transactions are exempt, so that they keep their place
+	// in the queue.
 	parkTime = 250 * time.Millisecond
 	// handOverRetry is the interval at which a stopping node retries its remaining leadership transfers. Raft aborts a
 	// transfer after an election timeout. handOverBatch limits the ranges that a loop handles at once: a millisecond of

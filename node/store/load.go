@@ -19,7 +19,8 @@ import (
 
 // This file measures the load of each range: local reads, and applied commands that were proposed on this node. A
 // request costs one atomic addition. Keys are sampled only for hot ranges that this node leads, at most
-// load.LoadTouchesPerSecond. Only active ranges have loadStats; Loads removes those of idle ones.
+// load.LoadTouchesPerSecond times a second. Only active ranges have loadStats, which are dropped when the range becomes
+// idle.
 
 // loadStats measures the load of one range.
 type loadStats struct {
@@ -78,7 +79,7 @@ func (s *Store) countRead(id base.RangeID, r *replica, req, resp proto.Message) 
 	}
 }
 
-// countApplied counts n commands of this node among applied entries.
+// countApplied adds applied commands to the range's load. n is how many of the commands in entries this node proposed.
 func (s *Store) countApplied(id base.RangeID, r *replica, entries []*raftpb.Entry, n int) {
 	if v := r.view.Load(); v != nil && v.Descriptor.Shard != nil {
 		return // a shard's load is the database's traffic, not Cairn's commands
@@ -220,15 +221,15 @@ func (s *Store) dropLoadStats(id base.RangeID, t *loadStats) {
 // measure updates the stats with the requests since the previous call. It resets them after a change of the range's
 // span, or when this node becomes the leader. d is nil for a hibernated replica, which can still serve reads.
 func (t *loadStats) measure(
-	s *Store, id base.RangeID, d *metapb.RangeDescriptor, led bool, threshold float64,
+	s *Store, id base.RangeID, d *metapb.RangeDescriptor, isLeader bool, threshold float64,
 ) load.Observation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if d != nil && t.descriptor != nil && (led && !t.wasLeader || !desc.SameSpan(t.descriptor, d)) {
+	if d != nil && t.descriptor != nil && (isLeader && !t.wasLeader || !desc.SameSpan(t.descriptor, d)) {
 		t.restart(s, id)
 	}
-	t.descriptor, t.wasLeader = d, led
-	if !led || !desc.Splits(d) {
+	t.descriptor, t.wasLeader = d, isLeader
+	if !isLeader || !desc.Splits(d) {
 		threshold = 0
 	}
 	wasHot := t.meter.Hot()

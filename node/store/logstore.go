@@ -17,7 +17,7 @@ import (
 )
 
 // logStore implements raftgroup.LogStore: it reads Raft logs from the engine and the log segments, through a cache.
-// Writes leave a loop as Append effects (append.go).
+// It never writes: a loop emits its writes as Append effects (append.go).
 type logStore struct {
 	eng   engine.Reader
 	tails *Tails
@@ -87,7 +87,7 @@ func (s *logStore) load(id base.RangeID) (raftgroup.Loaded, error) {
 func (s *logStore) commitConfChanges(id base.RangeID, l *raftgroup.Loaded) error {
 	var previous uint64
 	for next := max(l.Applied, l.Truncated.Index) + 1; next <= l.LastIndex; {
-		entries, err := s.readEntries(id, next, l.LastIndex+1, PageBytes, 0, nil)
+		entries, err := s.readEntries(id, next, l.LastIndex+1, PageBytes, 0 /* usedBytes */, nil)
 		if err != nil {
 			return err
 		}
@@ -108,7 +108,7 @@ func (s *logStore) Descriptor(id base.RangeID) (*metapb.RangeDescriptor, error) 
 
 func (s *logStore) lastIndex(id base.RangeID, truncated uint64) (uint64, error) {
 	if t := s.tails.get(id); t != nil {
-		return max(truncated, t.last().last), nil
+		return max(truncated, t.lastRecord().lastIndex), nil
 	}
 	span := keys.RaftLogSpan(id)
 	it, err := s.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
@@ -222,14 +222,14 @@ func decodeEntry(it engine.Iterator, id base.RangeID, want uint64) (*raftpb.Entr
 
 // Term implements raftgroup.LogStore.
 func (s *logStore) Term(id base.RangeID, index uint64) (uint64, error) {
-	es, err := s.readEntries(id, index, index+1, 1, 0, nil)
+	es, err := s.readEntries(id, index, index+1, 1 /* maxBytes */, 0 /* usedBytes */, nil)
 	if err != nil {
 		return 0, err
 	}
 	return es[0].GetTerm(), nil
 }
 
-// readUint reads a number written by uintBytes, or 0 if there is none.
+// readUint reads a number written by appendUint64, or 0 if there is none.
 func readUint(r engine.Reader, key []byte) (uint64, error) {
 	v, err := r.Get(key)
 	if errors.Is(err, engine.ErrNotFound) {

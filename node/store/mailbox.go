@@ -55,7 +55,8 @@ func (m *mailbox) propose(p raftgroup.Proposal) error {
 	return nil
 }
 
-// receive queues Raft messages of size bytes. It drops them if the mailbox is full, because Raft resends them.
+// receive queues Raft messages, whose total size in bytes is given. It drops them if the mailbox is full, because Raft
+// resends them.
 func (m *mailbox) receive(ms []raftgroup.Message, size int) (taken bool) {
 	m.mu.Lock()
 	if m.closed || m.bytes > mailboxBytes {

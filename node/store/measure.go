@@ -19,8 +19,8 @@ type proposalCounts struct{ committed, applied, failed atomic.Uint64 }
 type ProposalCounts struct {
 	Committed uint64 // entries that replicas of this node learned to be committed
 	Applied   uint64 // committed entries that were applied
-	Failed    uint64 // proposals of this node without a known outcome
-	Pending   int    // proposals of this node with a pending outcome
+	Failed    uint64 // proposals of this node that ended with base.Ambiguous
+	Pending   int    // proposals of this node that are still in progress
 }
 
 // Proposals returns the counts.
@@ -30,7 +30,7 @@ func (s *Store) Proposals() ProposalCounts {
 		Committed: s.proposals.committed.Load(),
 		Applied:   applied,
 		Failed:    s.proposals.failed.Load(),
-		Pending:   s.waiters.writes(),
+		Pending:   s.waiters.pendingWrites(),
 	}
 }
 
@@ -61,8 +61,8 @@ func (s *Store) withMetrics(done Done) Done {
 // Writes returns the latency of the writes led by this node, from the proposal until it is applied.
 func (s *Store) Writes() *histogram.Histogram { return &s.writes }
 
-// writes returns the number of pending proposals.
-func (w *waiters) writes() (n int) {
+// pendingWrites returns the number of pending proposals.
+func (w *waiters) pendingWrites() (n int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, x := range w.waiting {
@@ -76,7 +76,7 @@ func (w *waiters) writes() (n int) {
 // Commits returns the latency of writing applied entries to the engine.
 func (s *Store) Commits() *histogram.Histogram { return &s.commits }
 
-// RoundTrips returns the latency of support requests to another node, until their answer.
+// RoundTrips returns the round-trip times of support requests to another node.
 func (s *Store) RoundTrips(node base.NodeID) histogram.Totals {
 	s.supports.mu.Lock()
 	h := s.supports.roundTrips[node]

@@ -26,7 +26,7 @@ const MergedTombstone = raftgroup.MergedTombstone
 
 var errUnconfirmed = errors.New("a merge subsumes a range whose local replica is incomplete")
 
-// subsume writes tombstones for the right ranges of a pass's merges to the batch of that pass. The caller holds
+// subsume adds a tombstone to b for the right-hand range of each merge in results. The caller holds
 // s.lifecycleMu until the batch is visible and hideAllSubsumed has returned.
 func (s *Store) subsume(b engine.Batch, results []apply.Result) error {
 	for i := range results {
@@ -61,12 +61,12 @@ func (s *Store) subsumeOne(b engine.Batch, left base.RangeID, right *kvpb.Frozen
 				errUnconfirmed, stored.AppliedIndex, right.AppliedIndex, desc.Format(stored.Descriptor)),
 		}
 	}
-	// The right range may have contributed versions below a compaction mark that the left one had already reached, so
-	// compact again.
+	// The right range may still hold versions below the revision up to which the left range has been compacted. Reset
+	// the compactor's progress, so that it removes them.
 	if err := b.Delete(keys.RaftCompacted(left)); err != nil {
 		return err
 	}
-	return b.Set(keys.RaftTombstone(id), uintBytes(nil, uint64(MergedTombstone)))
+	return b.Set(keys.RaftTombstone(id), appendUint64(nil, uint64(MergedTombstone)))
 }
 
 // hideAllSubsumed stops publishing the replicas that were merged in a pass. Call it before the new spans of the left
@@ -97,16 +97,19 @@ func (s *Store) isSubsumed(id base.RangeID) bool {
 	return ok
 }
 
-// endAllSubsumed tells the loops to destroy the replicas of the merged ranges.
-func (s *Store) endAllSubsumed(merges []*kvpb.FrozenRange) {
+// destroyAllSubsumed tells the loops to destroy the replicas of the merged ranges.
+func (s *Store) destroyAllSubsumed(merges []*kvpb.FrozenRange) {
 	for _, right := range merges {
-		s.endSubsumed(right.Descriptor_)
+		s.destroySubsumed(right.Descriptor_)
 	}
 }
 
-func (s *Store) endSubsumed(d *metapb.RangeDescriptor) {
+func (s *Store) destroySubsumed(d *metapb.RangeDescriptor) {
 	id := base.RangeID(d.RangeId)
-	s.admin(id, raftgroup.Admin{Range: id, Subsumed: &raftgroup.Subsumed{Descriptor: d, Tombstone: MergedTombstone}})
+	s.sendAdmin(id, raftgroup.Admin{
+		Range:    id,
+		Subsumed: &raftgroup.Subsumed{Descriptor: d, Tombstone: MergedTombstone},
+	})
 }
 
 // AwaitGeneration calls done when the local replica has applied everything committed so far, and that state is durable.
@@ -132,17 +135,17 @@ func (s *Store) AwaitGeneration(id base.RangeID, generation base.Generation, dea
 func (s *Store) syncWrite(p pendingSync) {
 	var err error
 	p.began = s.Now()
-	if p.wait, err = s.rewriteIncarnation(); err != nil {
+	if p.wait, err = s.commitNoOpWrite(); err != nil {
 		s.fatal(err)
 		return
 	}
 	s.workers[0].syncer.put(p)
 }
 
-// rewriteIncarnation commits a write that changes nothing. The caller must call wait, which returns when it is durable.
-func (s *Store) rewriteIncarnation() (wait func() error, err error) {
+// commitNoOpWrite commits a write that changes nothing. The caller must call wait, which returns when it is durable.
+func (s *Store) commitNoOpWrite() (wait func() error, err error) {
 	b := s.eng.NewBatch()
-	if err = b.Set(keys.StoreIncarnation(), uintBytes(nil, uint64(s.cfg.Incarnation))); err == nil {
+	if err = b.Set(keys.StoreIncarnation(), appendUint64(nil, uint64(s.cfg.Incarnation))); err == nil {
 		wait, err = b.CommitSync()
 	}
 	if err != nil {

@@ -364,7 +364,7 @@ func TestConfirmedGenerationIsDurable(t *testing.T) {
 		t.Errorf("future generation: got a response %t, error %v; want NotLeader", *answered, *err)
 	}
 	b := n.eng.NewBatch() // a write that is not synced
-	must(t, b.Set(keys.RaftCompacted(99), uintBytes(nil, 1)))
+	must(t, b.Set(keys.RaftCompacted(99), appendUint64(nil, 1)))
 	must(t, b.CommitNoSync())
 	must(t, b.Close())
 	answered, err = confirm(right.Descriptor_.Generation)
@@ -490,7 +490,7 @@ func (b *laggingNode) offer(d *metapb.RangeDescriptor) (*SnapshotPackage, error)
 	b.t.Helper()
 	w := b.ahead.eng.NewBatch()
 	must(b.t, WriteReplica(w, d, 2))
-	must(b.t, w.Set(keys.RangeApplied(base.RangeID(d.RangeId)), uintBytes(uintBytes(nil, 50), 9)))
+	must(b.t, w.Set(keys.RangeApplied(base.RangeID(d.RangeId)), appendUint64(appendUint64(nil, 50), 9)))
 	must(b.t, w.CommitNoSync())
 	must(b.t, w.Close())
 	must(b.t, b.ahead.store.load(base.RangeID(d.RangeId)))

@@ -53,7 +53,7 @@ type EventObserver interface {
 	OnReplicaRemoved(base.RangeID)
 }
 
-// GossipObserver gets other nodes' gossip about all nodes, which is sent with support messages.
+// GossipObserver receives the gossip that peers send in support frames.
 type GossipObserver interface {
 	OnGossip(from base.NodeID, g *rangepb.Gossip) error
 }

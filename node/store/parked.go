@@ -31,8 +31,8 @@ type parkedWaiter struct {
 	dismissed bool // set by DismissTxns: the request fails instead of being retried
 }
 
-// AwaitUnlocked calls done when a read that failed with locked should be retried. If the lock is not released in time,
-// done gets locked as its error.
+// AwaitUnlocked takes the error of a read that hit a lock, and calls done when the read should be retried. If the lock
+// is not released in time, done gets that same error.
 func (s *Store) AwaitUnlocked(locked *apply.Locked, deadline base.Instant, done Done) {
 	s.park(waiter{done: done, deadline: deadline}, locked)
 	s.unpark(locked.Range) // the lock may be gone already
@@ -51,7 +51,7 @@ func (s *Store) DismissTxns(coordinator base.NodeID) {
 	s.unparkAll()
 }
 
-// park adds a waiter. A call of unpark must follow.
+// park adds a waiter. The caller must then call unpark, because the lock may be gone already.
 func (s *Store) park(w waiter, locked *apply.Locked) {
 	w.parkedAt = cmp.Or(w.parkedAt, s.Now())
 	p := &s.parked
@@ -66,7 +66,7 @@ func (s *Store) park(w waiter, locked *apply.Locked) {
 	p.count.Store(int64(len(p.byRange)))
 }
 
-// unpark continues the waiters of a range whose lock is gone, and refuses those that have waited for too long.
+// unpark retries the range's waiters that are no longer blocked, and fails those that have waited for too long.
 func (s *Store) unpark(id base.RangeID) {
 	if s.parked.count.Load() == 0 {
 		return
@@ -96,7 +96,7 @@ func (s *Store) takeParked(id base.RangeID) (ready, expired []parkedWaiter) {
 	if v := s.View(id); v != nil && v.Intent != nil {
 		holder = v.Intent.Prepare.Id
 	}
-	var next []parkedWaiter
+	var nextTxn []parkedWaiter
 	now, stopped := s.Now(), s.stopping()
 	st, _ := s.State(id)
 	p.byRange[id] = slices.DeleteFunc(p.byRange[id], func(w parkedWaiter) bool {
@@ -106,8 +106,8 @@ func (s *Store) takeParked(id base.RangeID) (ready, expired []parkedWaiter) {
 			expired = append(expired, w)
 		case !queued && !proto.Equal(w.By, holder):
 			ready = append(ready, w)
-		case queued && holder == nil && next == nil:
-			next = append(next, w)
+		case queued && holder == nil && nextTxn == nil:
+			nextTxn = append(nextTxn, w)
 		default:
 			return false
 		}
@@ -117,7 +117,7 @@ func (s *Store) takeParked(id base.RangeID) (ready, expired []parkedWaiter) {
 		delete(p.byRange, id)
 		p.count.Store(int64(len(p.byRange)))
 	}
-	return append(ready, next...), expired
+	return append(ready, nextTxn...), expired
 }
 
 // unparkAll calls unpark for all ranges, so that waiters expire even in ranges that apply no entries.

@@ -74,7 +74,7 @@ func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool 
 }
 
 func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
-	if stale, ok := req.(*pb.RangeRequest); desc.IsFrozen(view.Descriptor) && !(ok && stale.Serializable) {
+	if rangeReq, ok := req.(*pb.RangeRequest); desc.IsFrozen(view.Descriptor) && !(ok && rangeReq.Serializable) {
 		// A merge may complete at any moment, and the keys then get writes in another range.
 		return desc.FrozenError(view.Descriptor)
 	}

@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file reads and rewrites replicas without their quorum, for snapshots of a single store and for ranges that lost
-// their quorum permanently (meta/recovery).
+// This file reads and rewrites replicas without going through Raft. It is used to take a backup from a single store,
+// and to recover ranges that have lost their quorum permanently (meta/recovery).
 
 // lastWriteEntries limits how many entries at the end of a log are searched for the time of the last write. Few are
 // needed, because nearly all entries carry a time. The empty first entry of a leader does not.
@@ -75,7 +75,7 @@ func (s *logStore) describe(stored *raftgroup.Loaded, createdMicros int64) (*rec
 func (s *logStore) eachUnapplied(replica *recoverypb.Replica, visit func(*raftpb.Entry)) error {
 	id := base.RangeID(replica.Descriptor_.RangeId)
 	for next := replica.AppliedIndex + 1; next <= replica.LastIndex; {
-		entries, err := s.readEntries(id, next, replica.LastIndex+1, scanBytes, 0, nil)
+		entries, err := s.readEntries(id, next, replica.LastIndex+1, scanBytes, 0 /* usedBytes */, nil)
 		if err != nil {
 			return err
 		}
@@ -110,7 +110,8 @@ func commandsOf(e *raftpb.Entry) (all []*kvpb.Command) {
 	return all
 }
 
-// LastAppliedWrite is like the replica's LastWriteUnixMicros, but leaves out the entries that were not applied.
+// LastAppliedWrite returns when the replica's last applied command was proposed. Unlike Replica.LastWriteUnixMicros, it
+// ignores unapplied entries.
 func LastAppliedWrite(
 	r engine.Reader, tails *Tails, replica *recoverypb.Replica, createdMicros int64,
 ) (unixMicros int64, err error) {
@@ -129,7 +130,8 @@ func LastAppliedWrite(
 // describeTail sets the term of the last entry, and the time at which the newest command was proposed.
 func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, createdMicros int64) error {
 	for i := out.LastIndex; i > truncated && i+lastWriteEntries > out.LastIndex; i-- {
-		entries, err := s.readEntries(base.RangeID(out.Descriptor_.RangeId), i, i+1, 1, 0, nil)
+		entries, err := s.readEntries(base.RangeID(out.Descriptor_.RangeId),
+			i, i+1, 1 /* maxBytes */, 0 /* usedBytes */, nil)
 		if err != nil {
 			return err
 		}
@@ -197,7 +199,7 @@ func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.Loade
 		if stored.Descriptor == nil {
 			return changed
 		}
-		current, err := s.describe(stored, 0)
+		current, err := s.describe(stored, 0 /* createdMicros */)
 		if err == nil && (current.ReplicaId != source.ReplicaId || current.LastIndex != source.LastIndex ||
 			current.LastTerm != source.LastTerm ||
 			current.Descriptor_.Generation != source.Descriptor_.Generation) {
@@ -235,7 +237,7 @@ func (s *logStore) recoverReplica(
 ) error {
 	next := step.Descriptor_
 	id := base.RangeID(next.RangeId)
-	entries, err := s.readEntries(id, stored.Applied+1, stored.LastIndex+1, math.MaxUint64, 0, nil)
+	entries, err := s.readEntries(id, stored.Applied+1, stored.LastIndex+1, math.MaxUint64, 0 /* usedBytes */, nil)
 	if err != nil {
 		return err
 	}
@@ -284,7 +286,8 @@ func applyEntries(b engine.Batch, id base.RangeID, entries []*raftpb.Entry) (n i
 	defer func() { err = errors.Join(err, data.Close()) }()
 	var result apply.Result
 	for n = range entries {
-		if err := r.Apply(data, entries[n:n+1], 0, &result); err != nil || result.Applied.Descriptor != nil {
+		err := r.Apply(data, entries[n:n+1], 0 /* no node awaits outcomes */, &result)
+		if err != nil || result.Applied.Descriptor != nil {
 			return n, err
 		}
 	}

@@ -24,10 +24,10 @@ type replica struct {
 	view     atomic.Pointer[apply.View] // state at some applied index, all of it visible in the engine
 	// lease is set while the replica is a leader that may serve reads without contacting its followers.
 	lease atomic.Pointer[raftgroup.LeaseView]
-	// committed is the commit index that a leader with a lease knows: no follower can have applied more.
+	// committed is the commit index while the replica is a leader with a lease. No follower can have applied more.
 	committed atomic.Uint64
 	load      atomic.Pointer[loadStats] // nil while the range is idle
-	revision  atomic.Int64              // of view, kept while the replica is hibernated
+	revision  atomic.Int64              // the revision in view; kept while the replica is hibernated
 	// replacing is set before a snapshot is ingested: from then on, view may not match the engine. The channel is
 	// closed when the next replica is published, or the installation has failed.
 	replacing atomic.Pointer[chan struct{}]
@@ -83,7 +83,7 @@ func (s *Store) load(id base.RangeID) error {
 	return nil
 }
 
-func (s *Store) forget(id base.RangeID) {
+func (s *Store) unpublishReplica(id base.RangeID) {
 	s.mu.Lock()
 	delete(s.replicas, id)
 	delete(s.subsumed, id)
@@ -97,8 +97,8 @@ func (s *Store) replica(id base.RangeID) *replica {
 	return s.replicas[id]
 }
 
-// onlyVoter reports whether this node holds the range's only voter. It can then campaign without an election timeout.
-func (s *Store) onlyVoter(id base.RangeID) bool {
+// isSoleVoter reports whether this node holds the range's only voter. It can then campaign without an election timeout.
+func (s *Store) isSoleVoter(id base.RangeID) bool {
 	r := s.replica(id)
 	if r == nil {
 		return false
@@ -148,7 +148,7 @@ func (s *Store) viewOf(id base.RangeID, r *replica) *apply.View {
 	return &v
 }
 
-// hibernate frees the memory of a replica. Its entries are all applied, and the applier holds none.
+// hibernate frees the memory of a replica. Its entries are all applied, and none is queued in the applier.
 func (s *Store) hibernate(id base.RangeID) {
 	r := s.replica(id)
 	if r == nil {
@@ -230,7 +230,7 @@ func (s *Store) State(id base.RangeID) (raftgroup.StateChange, bool) {
 	return st, ok
 }
 
-// onStateChange stores a state change and passes it on.
+// onStateChange stores a state change and notifies the observers.
 func (s *Store) onStateChange(c *raftgroup.StateChange) {
 	s.mu.Lock()
 	before, after := s.statuses[c.Range].Descriptor, c.Descriptor

@@ -25,7 +25,7 @@ func TestViewsSkipsRemovedReplica(t *testing.T) {
 			t.Fatalf("view of removed replica of %s is nil, want it skipped", id)
 		}
 		seen = append(seen, id)
-		s.forget(ids[1])
+		s.unpublishReplica(ids[1])
 	}
 	if want := slices.Delete(ids, 1, 2); !slices.Equal(seen, want) {
 		t.Errorf("got views of %v, want %v", seen, want)

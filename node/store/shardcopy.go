@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// ShardCopies returns the records of all copies of shards. It may be called before Start.
+// ShardCopies returns a record for each database shard of which this node has a copy. It may be called before Start.
 func (s *Store) ShardCopies() (out []*metapb.ShardCopy, err error) {
 	span := keys.RaftShardCopySpan()
 	it, err := s.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
@@ -31,7 +31,8 @@ func (s *Store) ShardCopies() (out []*metapb.ShardCopy, err error) {
 	return out, it.Error()
 }
 
-// SetShardCopy durably stores the record of a range's copy, or deletes it if c is nil.
+// SetShardCopy durably stores the record of this node's copy of the shard that the range stands for, or deletes it if c
+// is nil.
 func (s *Store) SetShardCopy(id base.RangeID, c *metapb.ShardCopy) error {
 	raw, err := proto.Marshal(c)
 	if err != nil {

@@ -161,7 +161,7 @@ func (n *simNode) start() {
 	ids, err := n.store.open(simTransport{n})
 	must(t, err)
 	for _, id := range ids {
-		n.store.admin(id, raftgroup.Admin{Range: id, Start: true})
+		n.store.sendAdmin(id, raftgroup.Admin{Range: id, Start: true})
 	}
 	for _, id := range n.cluster.ranges {
 		checker.subscribe(id, n.id == 1)
@@ -353,7 +353,7 @@ func (n *simNode) sendSnapshots() {
 	for _, m := range n.sends {
 		err := n.sendSnapshot(m)
 		n.cluster.logf("%s sends a snapshot of %s to %s: %v", n.id, m.Range, m.ToNode, err == nil)
-		n.store.admin(m.Range, raftgroup.Admin{
+		n.store.sendAdmin(m.Range, raftgroup.Admin{
 			Range: m.Range,
 			Sent:  &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil},
 		})
@@ -368,7 +368,7 @@ func (n *simNode) sendSnapshot(m raftgroup.Message) error {
 	}
 	token := fmt.Sprintf("%d-%d-%d", n.id, m.Range, n.store.nextID.Add(1))
 	dir := n.eng.StagingDir() + "/out-" + token
-	defer n.store.snapshots.remove(dir)
+	defer n.store.snapshots.removeDir(dir)
 	offer, files, err := n.store.snapshots.prepare(m, token, dir, n.eng.TableFormat())
 	if err != nil {
 		return err

@@ -45,14 +45,15 @@ func (s *Store) SizeBelow(ctx context.Context, d *metapb.RangeDescriptor, limit 
 	return true, it.Error()
 }
 
-// sampleBytes is the distance between the keys that FindSplitKey samples. FindSplitKey and SizeBelow check their
-// context as often.
+// sampleBytes is the distance between the keys that FindSplitKey samples. FindSplitKey and SizeBelow also check for
+// cancellation at this interval.
 const sampleBytes = 64 << 10
 
 var errNoKey = errors.New("not a data key")
 
-// FindSplitKey returns a key that splits the range into two parts of similar size, or nil if there is no such key after
-// the first one. It reads the whole range. User keys that share their first splitKeyBytes bytes stay in one range.
+// FindSplitKey returns a key that splits the range into two parts of similar size, or nil if it finds no candidate
+// other than the range's first key. It reads the whole range. User keys that share their first splitKeyBytes bytes stay
+// in one range.
 func (s *Store) FindSplitKey(ctx context.Context, d *metapb.RangeDescriptor) ([]byte, error) {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	span := keys.DataSpan(ks, d.Start, d.End)

@@ -56,8 +56,8 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 		return errors.New("too many snapshots are being received")
 	}
 	defer sn.receiveSlots.Release(1)
-	sn.count(func(c *SnapshotStats) { c.Receiving++ })
-	defer sn.count(func(c *SnapshotStats) { c.Receiving-- })
+	sn.updateStats(func(c *SnapshotStats) { c.Receiving++ })
+	defer sn.updateStats(func(c *SnapshotStats) { c.Receiving-- })
 	st, err := sn.stage(offer)
 	var refused *refusedError
 	if errors.As(err, &refused) {
@@ -84,12 +84,12 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 		sn.release(st)
 		return rerr
 	}
-	sn.count(func(c *SnapshotStats) { c.Received++ })
-	s.admin(m.Range, raftgroup.Admin{
+	sn.updateStats(func(c *SnapshotStats) { c.Received++ })
+	s.sendAdmin(m.Range, raftgroup.Admin{
 		Range:    m.Range,
 		Received: &raftgroup.ReceivedSnapshot{Message: m, Token: st.token},
 	})
-	return sendMsg(bs, doneMsg(""))
+	return sendMsg(bs, doneMsg("" /* no error */))
 }
 
 // checkOffer returns an error if the snapshot cannot be installed here, regardless of its files.
@@ -163,7 +163,7 @@ func (sn *snapshots) stage(o *rangepb.SnapshotOffer) (*staged, error) {
 			}
 		case !old.busy && (old.id == base.RangeID(o.RangeId) || desc.Overlap(old.desc, o.Range)):
 			delete(sn.staged, t)
-			sn.remove(old.dir)
+			sn.removeDir(old.dir)
 		}
 	}
 	// Check the replicas after the staged snapshots, because a snapshot may have become a replica in the meantime.
@@ -208,7 +208,7 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 			return err
 		}
 		if c.File != openFile {
-			if f, err = sn.openPart(f, st, c.File); err != nil {
+			if f, err = sn.switchFile(f, st, c.File); err != nil {
 				return err
 			}
 			openFile = c.File
@@ -217,7 +217,7 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 			return err
 		}
 		n := uint64(len(c.Data))
-		sn.count(func(s *SnapshotStats) { s.BytesReceived += n })
+		sn.updateStats(func(s *SnapshotStats) { s.BytesReceived += n })
 		st.file, st.offset = c.File, c.Offset+n
 		if unacked += n; unacked >= snapshotCreditBytes/2 {
 			ack := &rangepb.SnapshotMessage{
@@ -239,10 +239,11 @@ func (st *staged) checkChunk(c *rangepb.SnapshotChunk) error {
 	case c == nil:
 		return errors.New("unexpected message: want a chunk or the end of the stream")
 	case c.File >= uint64(len(st.offer.Files)):
-		return fmt.Errorf("chunk of file %d of %d", c.File, len(st.offer.Files))
+		return fmt.Errorf("received a chunk of file %d, but only %d files were offered", c.File, len(st.offer.Files))
 	case c.File == st.file && c.Offset != st.offset,
 		c.File != st.file && (c.Offset != 0 || c.File != st.file+1 || st.offset != st.offer.Files[st.file].Size):
-		return fmt.Errorf("chunk %d/%d received, want %d/%d", c.File, c.Offset, st.file, st.offset)
+		return fmt.Errorf("received a chunk of file %d at offset %d, want file %d at offset %d",
+			c.File, c.Offset, st.file, st.offset)
 	case c.Offset+uint64(len(c.Data)) > st.offer.Files[c.File].Size:
 		return fmt.Errorf("file %d is longer than offered", c.File)
 	case xxhash.Sum64(c.Data) != c.Checksum:
@@ -254,7 +255,7 @@ func (st *staged) checkChunk(c *rangepb.SnapshotChunk) error {
 	return nil
 }
 
-func (sn *snapshots) openPart(old engine.File, st *staged, file uint64) (engine.File, error) {
+func (sn *snapshots) switchFile(old engine.File, st *staged, file uint64) (engine.File, error) {
 	if old != nil {
 		if err := old.Sync(); err != nil {
 			return old, err
@@ -270,8 +271,8 @@ func (sn *snapshots) openPart(old engine.File, st *staged, file uint64) (engine.
 }
 
 // verify compares the files with the offer. A damaged file is received again from its start. If a file is intact but
-// the engine cannot ingest it, verify returns *refusedError. Such a snapshot must not reach Raft, which could not
-// return to the replica's previous state.
+// the engine cannot ingest it, verify returns *refusedError. The check must come first, because Raft cannot go back to
+// the replica's previous state once it has accepted a snapshot.
 func (sn *snapshots) verify(st *staged) error {
 	for i, p := range st.paths {
 		f, err := sn.store.eng.OpenFile(p)
@@ -311,7 +312,7 @@ func (sn *snapshots) expire(now base.Instant) {
 	for token, st := range sn.staged {
 		if !st.busy && now.Sub(st.brokenAt) >= snapshotResumeWithin {
 			delete(sn.staged, token)
-			sn.remove(st.dir)
+			sn.removeDir(st.dir)
 		}
 	}
 }
@@ -331,11 +332,11 @@ func (sn *snapshots) drop(token string) {
 	delete(sn.staged, token)
 	sn.mu.Unlock()
 	if st != nil {
-		sn.remove(st.dir)
+		sn.removeDir(st.dir)
 	}
 }
 
-func (sn *snapshots) remove(dir string) {
+func (sn *snapshots) removeDir(dir string) {
 	if err := sn.store.eng.RemoveAll(dir); err != nil {
 		sn.store.cfg.Logger.Warn("staged snapshot not deleted; the next start deletes it", "dir", dir, "error", err)
 	}

@@ -39,14 +39,14 @@ func (sn *snapshots) send(m raftgroup.Message) {
 		delete(sn.sending, key)
 		sn.mu.Unlock()
 		if err != nil {
-			sn.count(func(c *SnapshotStats) { c.SendFailed++ })
+			sn.updateStats(func(c *SnapshotStats) { c.SendFailed++ })
 			sn.warn.Do(func() {
 				sn.store.cfg.Logger.Warn("snapshot not sent", "range", m.Range, "to", m.ToNode, "error", err)
 			})
 		} else {
-			sn.count(func(c *SnapshotStats) { c.Sent++ })
+			sn.updateStats(func(c *SnapshotStats) { c.Sent++ })
 		}
-		sn.store.admin(m.Range, raftgroup.Admin{
+		sn.store.sendAdmin(m.Range, raftgroup.Admin{
 			Range: m.Range,
 			Sent:  &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil},
 		})
@@ -125,7 +125,8 @@ func (sn *snapshots) checkReceiver(m raftgroup.Message, p *sendProgress) error {
 	return nil
 }
 
-// formatFor returns the newest table format that this node and, as far as known, the other one can read.
+// formatFor returns the newest table format that both nodes can read. If the peer's format is unknown, it returns this
+// node's format.
 func (sn *snapshots) formatFor(node base.NodeID) engine.TableFormat {
 	own := sn.store.eng.TableFormat()
 	sn.mu.Lock()
@@ -142,7 +143,7 @@ func (sn *snapshots) sendAs(
 ) error {
 	token := fmt.Sprintf("%d-%d-%d", sn.store.node, m.Range, sn.store.nextID.Add(1))
 	dir := filepath.Join(sn.store.eng.StagingDir(), "out-"+token)
-	defer sn.remove(dir)
+	defer sn.removeDir(dir)
 	offer, files, err := sn.prepare(m, token, dir, format)
 	if err != nil {
 		return err
@@ -320,7 +321,7 @@ func (sn *snapshots) transfer(
 		return err
 	}
 	bs.limit += time.Duration(p.sent.Load()/snapshotVerifyBytesPerSecond) * time.Second
-	if err := sendMsg(bs, doneMsg("")); err != nil {
+	if err := sendMsg(bs, doneMsg("" /* no error */)); err != nil {
 		return err
 	}
 	for {
@@ -388,7 +389,7 @@ func (c *chunker) run(ctx context.Context) error {
 		if err := sendMsg(c.stream, msg); err != nil {
 			return err
 		}
-		c.snapshots.count(func(s *SnapshotStats) { s.BytesSent += n })
+		c.snapshots.updateStats(func(s *SnapshotStats) { s.BytesSent += n })
 		c.progress.sent.Add(n)
 		c.offset += n
 		c.credits -= n

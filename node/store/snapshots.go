@@ -127,7 +127,7 @@ func (s *Store) SnapshotStats() SnapshotStats {
 	return stats
 }
 
-func (sn *snapshots) count(f func(*SnapshotStats)) {
+func (sn *snapshots) updateStats(f func(*SnapshotStats)) {
 	sn.mu.Lock()
 	f(&sn.stats)
 	sn.mu.Unlock()
@@ -148,12 +148,12 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 	if view == nil {
 		return nil
 	}
-	sn.count(func(c *SnapshotStats) { c.Installed++ })
+	sn.updateStats(func(c *SnapshotStats) { c.Installed++ })
 	sn.store.cfg.Logger.Info("snapshot installed", "range", ap.Range, "index", ap.Snapshot.GetIndex())
 	sn.store.notifyApplied(Applied{Range: ap.Range})
 	sn.store.compactor.signal()
 	for _, d := range subsumedReplicas {
-		sn.store.endSubsumed(d)
+		sn.store.destroySubsumed(d)
 	}
 	sn.store.worker(ap.Range).mailbox.put(func(ev *raftgroup.Events) {
 		ev.Applied = append(ev.Applied, raftgroup.Applied{
@@ -239,7 +239,7 @@ func (sn *snapshots) writeRaftTables(
 	}
 	for _, d := range subsumedReplicas {
 		if err == nil {
-			err = raft.Set(keys.RaftTombstone(base.RangeID(d.RangeId)), uintBytes(nil, uint64(MergedTombstone)))
+			err = raft.Set(keys.RaftTombstone(base.RangeID(d.RangeId)), appendUint64(nil, uint64(MergedTombstone)))
 		}
 	}
 	if err == nil {
@@ -261,7 +261,7 @@ func (sn *snapshots) writeTable(path string, clear engine.Span, b tableBuffer) e
 	if err != nil {
 		return err
 	}
-	tw, err := sn.store.eng.NewTable(f, 0)
+	tw, err := sn.store.eng.NewTable(f, 0 /* the store's format */)
 	if err != nil {
 		f.Close()
 		return err
@@ -289,7 +289,7 @@ func (sn *snapshots) export(
 	}
 	local := keys.RangeLocalSpan(base.RangeID(view.Descriptor.RangeId))
 	for _, span := range apply.Spans(view.Descriptor) {
-		// Ingestion excises the data span. The range's local span is deleted by its table.
+		// Ingestion excises the data span. The range-local span is not excised, so its table carries a range deletion.
 		if err := e.writeSpan(r, span, string(span.Start) == string(local.Start)); err != nil {
 			e.abandon()
 			return nil, err
@@ -348,7 +348,8 @@ func (e *exporter) writeSpan(r engine.Reader, span engine.Span, clear bool) erro
 	return e.finish()
 }
 
-// throttle waits until the bytes read so far are within the rate. A value may exceed the burst size.
+// throttle waits until the bytes read so far are within the rate. It waits in several steps, because a single value may
+// exceed the limiter's burst size.
 func (e *exporter) throttle() error {
 	for e.unpaced > 0 {
 		n := min(e.unpaced, snapshotBurstBytes)
@@ -397,7 +398,7 @@ func (e *exporter) abandon() {
 	}
 }
 
-// tableBuffer collects the few entries of a Raft table, to write them in order.
+// tableBuffer collects the few keys of a replica's Raft state, because an SSTable needs them sorted.
 type tableBuffer struct{ kvs []kv }
 
 type kv struct{ key, value []byte }

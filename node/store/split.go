@@ -18,7 +18,7 @@ import (
 var errInitializedTwice = errors.New("a split created the range, but its replica already has a log")
 
 // initSplitReplicas writes the Raft state of all ranges created in a pass to its batch, and returns those that have a
-// replica here. The caller holds s.lifecycleMu until the batch is visible and showSplitReplicas has returned.
+// replica here. The caller holds s.lifecycleMu until the batch is visible and publishSplitReplicas has returned.
 func (s *Store) initSplitReplicas(
 	b engine.Batch, results []apply.Result,
 ) (created []*metapb.RangeDescriptor, err error) {
@@ -72,8 +72,8 @@ func (s *Store) initSplitReplica(b engine.Batch, right *metapb.RangeDescriptor) 
 	return err == nil, err
 }
 
-// showSplitReplicas publishes the ranges that were created in a pass, after its batch is visible.
-func (s *Store) showSplitReplicas(created []*metapb.RangeDescriptor) error {
+// publishSplitReplicas publishes the ranges that were created in a pass, after its batch is visible.
+func (s *Store) publishSplitReplicas(created []*metapb.RangeDescriptor) error {
 	for _, d := range created {
 		if err := s.load(base.RangeID(d.RangeId)); err != nil {
 			return err
@@ -82,13 +82,13 @@ func (s *Store) showSplitReplicas(created []*metapb.RangeDescriptor) error {
 	return nil
 }
 
-// startSplitReplicas starts the replicas that a split of a range created, in their loops. If this node leads that
-// range, they campaign at once.
+// startSplitReplicas tells the loops to start the replicas that a split has created. If this node leads the original
+// range, the new replicas campaign at once.
 func (s *Store) startSplitReplicas(from base.RangeID, created []*metapb.RangeDescriptor) {
 	st, ok := s.State(from)
 	for _, d := range created {
 		id := base.RangeID(d.RangeId)
-		s.admin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: ok && st.Role == raftgroup.Leader})
+		s.sendAdmin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: ok && st.Role == raftgroup.Leader})
 	}
 }
 

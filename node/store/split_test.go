@@ -183,14 +183,15 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 	}{
 		{"no state", func(engine.Writer) {}, true, 5},
 		{"vote", func(b engine.Writer) {
-			must(t, b.Set(keys.RaftReplicaID(rightRange), uintBytes(nil, 1)))
+			must(t, b.Set(keys.RaftReplicaID(rightRange), appendUint64(nil, 1)))
 			must(t, b.Set(keys.RaftHardState(rightRange), body(t, vote)))
 		}, true, 9},
 		{"tombstone of earlier replicas",
-			func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), uintBytes(nil, 1))) }, true, 5},
-		{"tombstone", func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), uintBytes(nil, 2))) },
+			func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), appendUint64(nil, 1))) }, true, 5},
+		{"tombstone", func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), appendUint64(nil, 2))) },
 			false, 0},
-		{"newer replica", func(b engine.Writer) { must(t, b.Set(keys.RaftReplicaID(rightRange), uintBytes(nil, 3))) },
+		{"newer replica",
+			func(b engine.Writer) { must(t, b.Set(keys.RaftReplicaID(rightRange), appendUint64(nil, 3))) },
 			false, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {

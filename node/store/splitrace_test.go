@@ -33,7 +33,7 @@ func (n *splitNode) commitOnly(id base.RangeID, cmd proto.Message) *applier {
 func TestRightReplicaIsRemovedDuringSplit(t *testing.T) {
 	h := &hookedEngine{key: keys.RaftTombstone(rightRange)}
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(b engine.Writer) {
-		must(t, b.Set(keys.RaftReplicaID(rightRange), uintBytes(nil, 1)))
+		must(t, b.Set(keys.RaftReplicaID(rightRange), appendUint64(nil, 1)))
 	})
 	n.store.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
 	cmd, err := apply.Split(n.store.View(leftRange).Descriptor, []byte("m"), rightRange)

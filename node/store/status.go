@@ -57,7 +57,7 @@ func (s *Store) LocalReplicas(ctx context.Context, rangeID base.RangeID) ([]*clu
 func leaderLease(st *raftgroup.Status) *clusterpb.Lease {
 	l := &clusterpb.Lease{LeftMicros: st.LeaseLeft.Microseconds(), Resting: st.Quiescent}
 	if st.LeasePermanent {
-		l.LeftMicros = -1
+		l.LeftMicros = -1 // the lease of a sole voter never expires
 	}
 	for _, n := range st.Supporters {
 		l.Supporters = append(l.Supporters, uint64(n))

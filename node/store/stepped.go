@@ -19,7 +19,7 @@ import (
 )
 
 // Stepped runs a store's background work step by step: loop passes, syncs, applies and snapshots, in any order and at
-// any time. It has no goroutines, and is not safe for concurrent use.
+// any time. Simulators use it. It has no goroutines, and is not safe for concurrent use.
 type Stepped struct {
 	store *Store
 	sends []raftgroup.Message
@@ -62,9 +62,9 @@ func (h *Stepped) Due(now base.Instant) bool {
 	return false
 }
 
-// Pass steps each loop that is due once. watch sees the effects before they are carried out. Pass returns the time of
-// the next pass if no event arrives earlier.
-func (h *Stepped) Pass(watch func(*raftgroup.Effects)) (wake base.Instant, err error) {
+// Pass runs one step of each loop that is due. The function inspect sees the effects before they are carried out. Pass
+// returns the time of the next pass if no event arrives earlier.
+func (h *Stepped) Pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	wake = base.Never
 	for i, w := range h.store.workers {
 		due := h.wake[i] <= h.store.Now()
@@ -74,7 +74,7 @@ func (h *Stepped) Pass(watch func(*raftgroup.Effects)) (wake base.Instant, err e
 		default:
 		}
 		if due {
-			if h.wake[i], err = w.pass(watch); err != nil {
+			if h.wake[i], err = w.pass(inspect); err != nil {
 				h.store.fatal(err)
 				return base.Never, err
 			}
@@ -110,7 +110,7 @@ func (h *Stepped) Synced(y *Sync) error {
 			h.store.fatal(err)
 			return err
 		}
-		h.store.supports.synced(y.began, y.probe)
+		h.store.supports.onSynced(y.began, y.probe)
 	}
 	if y.onDurable != nil {
 		y.onDurable()
@@ -139,7 +139,7 @@ func (h *Stepped) Apply() {
 	}
 }
 
-// Support requests and withdraws store-level support as far as that is due. It returns when to call it again.
+// Support sends the support requests that are due, and withdraws expired support. It returns when to call it again.
 func (h *Stepped) Support() (next base.Instant) {
 	select {
 	case <-h.store.supports.wake:
@@ -199,7 +199,7 @@ func (h *Stepped) Sends() []raftgroup.Message {
 
 // Sent reports the outcome of sending a snapshot to its loop.
 func (h *Stepped) Sent(m raftgroup.Message, ok bool) {
-	h.store.admin(m.Range, raftgroup.Admin{Range: m.Range, Sent: &raftgroup.SnapshotSent{To: m.ToReplica, OK: ok}})
+	h.store.sendAdmin(m.Range, raftgroup.Admin{Range: m.Range, Sent: &raftgroup.SnapshotSent{To: m.ToReplica, OK: ok}})
 }
 
 // SnapshotPackage is a snapshot as it is sent: an offer and the contents of its files.
@@ -221,7 +221,7 @@ func (p *SnapshotPackage) Bytes() (n int) {
 func (h *Stepped) Pack(m raftgroup.Message) (*SnapshotPackage, error) {
 	token := fmt.Sprintf("%d-%d-%d", h.store.node, m.Range, h.store.nextID.Add(1))
 	dir := filepath.Join(h.store.eng.StagingDir(), "out-"+token)
-	defer h.store.snapshots.remove(dir)
+	defer h.store.snapshots.removeDir(dir)
 	offer, files, err := h.store.snapshots.prepare(m, token, dir, h.store.eng.TableFormat())
 	if err != nil {
 		return nil, err

@@ -189,7 +189,7 @@ func New(cfg Config) (*Store, error) {
 	s.SetClusterVersion(cfg.ClusterVersion)
 	s.exec = &goroutineExecutor{store: s}
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
-	s.bulk = bulkDeletes{store: s, wake: make(chan struct{}, 1), byRange: make(map[base.RangeID]*bulkDelete)}
+	s.bulk = bulkDeletes{store: s, wake: make(chan struct{}, 1), byRange: make(map[base.RangeID]*bulkDeleteStep)}
 	s.txns = unfinishedTxns{byRange: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
 	s.parked.byRange = make(map[base.RangeID][]parkedWaiter)
 	if s.supports, err = newSupports(s); err != nil {
@@ -217,7 +217,8 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	}
 }
 
-// AllowsLeadDelays reports whether the cluster version has reached base.VersionLeadDelays.
+// AllowsLeadDelays reports whether the cluster version has reached base.VersionLeadDelays. From that version on, a
+// shard may prefer as its leader the copy that can start serving first.
 func (s *Store) AllowsLeadDelays() bool { return s.allowsLeadDelays.Load() }
 
 // Syncs returns the latency from the commit of a batch until it is durable.
@@ -228,7 +229,7 @@ func (s *Store) Syncs() *histogram.Histogram { return &s.syncs }
 // lower bits start at a random value.
 func (s *Store) FirstID() uint64 { return uint64(s.cfg.Incarnation)<<40 | s.cfg.Seed>>25 }
 
-// Incarnation returns the number of this start of the node.
+// Incarnation returns how often the node has started, including this time.
 func (s *Store) Incarnation() base.Incarnation { return s.cfg.Incarnation }
 
 func (s *Store) newWorker(i int) (*worker, error) {
@@ -298,10 +299,10 @@ func (s *Store) open(t transport.Transport) ([]base.RangeID, error) {
 // startReplicas starts replicas in their loops. A replica that is its range's only voter campaigns at once.
 func (s *Store) startReplicas(ids []base.RangeID) {
 	for _, id := range ids {
-		alone := s.onlyVoter(id)
-		s.admin(id, raftgroup.Admin{Range: id, Start: true})
+		alone := s.isSoleVoter(id)
+		s.sendAdmin(id, raftgroup.Admin{Range: id, Start: true})
 		if alone {
-			s.admin(id, raftgroup.Admin{Range: id, Campaign: true})
+			s.sendAdmin(id, raftgroup.Admin{Range: id, Campaign: true})
 		}
 	}
 }
@@ -373,7 +374,7 @@ func (s *Store) fatal(err error) {
 
 func (s *Store) worker(id base.RangeID) *worker { return s.workers[uint64(id)%uint64(len(s.workers))] }
 
-func (s *Store) admin(id base.RangeID, a raftgroup.Admin) {
+func (s *Store) sendAdmin(id base.RangeID, a raftgroup.Admin) {
 	s.worker(id).mailbox.put(func(ev *raftgroup.Events) { ev.Admin = append(ev.Admin, a) })
 }
 
@@ -394,8 +395,7 @@ func (s *Store) enqueue(w waiter) {
 	}
 }
 
-// ReadIndex calls done when the local replica has applied everything that a linearizable read must see if it starts
-// now.
+// ReadIndex calls done when the local replica is up to date for a linearizable read that starts now.
 func (s *Store) ReadIndex(id base.RangeID, deadline base.Instant, done Done) {
 	seq := s.nextID.Add(1)
 	if !s.waiters.add(seq, waiter{done: done, deadline: deadline}) {
@@ -404,7 +404,7 @@ func (s *Store) ReadIndex(id base.RangeID, deadline base.Instant, done Done) {
 	}
 	full := false
 	ok := s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
-		if full = len(ev.Reads) >= mailboxReads; !full {
+		if full = len(ev.Reads) >= maxMailboxReads; !full {
 			ev.Reads = append(ev.Reads, raftgroup.Read{Range: id, ID: raftgroup.ReadID(seq)})
 		}
 	})
@@ -420,7 +420,7 @@ func (s *Store) ReadIndex(id base.RangeID, deadline base.Instant, done Done) {
 func (s *Store) Leaders() (leaders, quiescent int) {
 	for _, w := range s.workers {
 		n := int(w.leaders.Load())
-		leaders, quiescent = leaders+n, quiescent+n-int(w.awake.Load())
+		leaders, quiescent = leaders+n, quiescent+n-int(w.awakeLeaders.Load())
 	}
 	return leaders, quiescent
 }
@@ -435,16 +435,18 @@ func (s *Store) Passes() (n uint64) {
 
 // Transfer transfers leadership of a range to another replica, if the leader is local. See raftgroup.Admin.Transfer.
 func (s *Store) Transfer(id base.RangeID, to base.ReplicaID) {
-	s.admin(id, raftgroup.Admin{Range: id, Transfer: to})
+	s.sendAdmin(id, raftgroup.Admin{Range: id, Transfer: to})
 }
 
 // KeepAwake keeps a local replica from hibernating for a while, and wakes it if it is hibernated.
-func (s *Store) KeepAwake(id base.RangeID) { s.admin(id, raftgroup.Admin{Range: id, KeepAwake: true}) }
+func (s *Store) KeepAwake(id base.RangeID) {
+	s.sendAdmin(id, raftgroup.Admin{Range: id, KeepAwake: true})
+}
 
-// Removed destroys a local replica that the index no longer lists. A tombstone prevents new local replicas with IDs
-// below the given one. Removed has no effect if the local replica has a different ID.
-func (s *Store) Removed(id base.RangeID, replica, below base.ReplicaID) {
-	m := raftgroup.Message{Range: id, FromNode: s.node, ToNode: s.node, ToReplica: replica, StaleReplica: below}
+// Removed destroys a local replica that the range index no longer lists. Replicas with IDs below tombstone can then
+// never be created here. Removed has no effect if the local replica has a different ID.
+func (s *Store) Removed(id base.RangeID, replica, tombstone base.ReplicaID) {
+	m := raftgroup.Message{Range: id, FromNode: s.node, ToNode: s.node, ToReplica: replica, StaleReplica: tombstone}
 	s.worker(id).mailbox.put(func(ev *raftgroup.Events) { ev.Messages = append(ev.Messages, m) })
 }
 

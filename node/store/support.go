@@ -122,8 +122,8 @@ func (p *supports) run(stop <-chan struct{}) {
 	}
 }
 
-// SetInUse tells the store that leases of this node are in use although their ranges are quiescent. Its failure is then
-// detected as early as that of a node with active ranges.
+// SetInUse tells the store whether this node's leases are in use although their ranges are quiescent. If so, the node
+// requests short support like a busy node, so that its peers detect its failure quickly.
 func (s *Store) SetInUse(inUse bool) {
 	if s.inUse.Swap(inUse) != inUse {
 		s.supports.signal()
@@ -136,9 +136,9 @@ func (s *Store) SupportedBy(n base.NodeID) bool {
 	return n == s.node || until > s.Now()
 }
 
-// busy reports whether any loop has a leader that is not quiescent, or leases are in use otherwise.
+// busy reports whether any loop has a leader that is not quiescent, or SetInUse has marked the leases as in use.
 func (s *Store) busy() bool {
-	return s.inUse.Load() || slices.ContainsFunc(s.workers, func(w *worker) bool { return w.awake.Load() > 0 })
+	return s.inUse.Load() || slices.ContainsFunc(s.workers, func(w *worker) bool { return w.awakeLeaders.Load() > 0 })
 }
 
 func (p *supports) signal() {
@@ -168,7 +168,7 @@ func (p *supports) pass() (next base.Instant) {
 	}
 	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.requester.DiskStale(now))
 	next = min(next, lossAt, p.supporter.NextEnd())
-	p.notifyLoops(endedPromises(ended), nil, lost)
+	p.notifyLoops(endedPromises(ended), nil /* supported */, lost)
 	probe := false
 	if len(p.sharedReplicas) > 0 {
 		due, at := p.requester.Probe(now)
@@ -268,7 +268,7 @@ func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 			Live:        true,
 		})
 	}
-	p.notifyLoops(promised, nil, nil)
+	p.notifyLoops(promised, nil /* supported */, nil /* lost */)
 	p.mu.Unlock()
 	if err != nil {
 		return err
@@ -304,7 +304,7 @@ func (p *supports) onAnswer(from base.NodeID, a support.Answer) {
 		c.(*supportCell).current.Store(&peerSupport{token, until, p.requester.RoundTrip(from)})
 	}
 	if fresh {
-		p.notifyLoops(nil, []base.NodeID{from}, nil)
+		p.notifyLoops(nil /* promised */, []base.NodeID{from}, nil /* lost */)
 		p.store.notifySupportGained()
 		p.signal()
 	}
@@ -342,7 +342,7 @@ func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 	}
 }
 
-// Replicas returns, for this node and for each peer, how many ranges with a replica on this node also have one there.
+// Replicas returns how many ranges this node shares with each peer. The entry for this node is its number of replicas.
 func (s *Store) Replicas() map[base.NodeID]int {
 	s.mu.RLock()
 	own := len(s.replicas)
@@ -363,8 +363,8 @@ func (p *supports) nodes() []base.NodeID {
 	return nodes
 }
 
-// synced records that a batch written at began is durable.
-func (p *supports) synced(began base.Instant, probe bool) {
+// onSynced records that a batch is durable. began is when the batch was written.
+func (p *supports) onSynced(began base.Instant, probe bool) {
 	p.syncTook.Store(int64(p.store.Now().Sub(began)))
 	for {
 		old := p.lastDurableWrite.Load()

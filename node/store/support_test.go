@@ -134,7 +134,7 @@ func TestOneHungSyncIsStalledDisk(t *testing.T) {
 		return s.DiskStalled()
 	}
 	s.workers[0].syncer.waitingSince.Store(int64(*now))
-	slow, hung := stalledAfter(hungSync), stalledAfter(2*time.Second)
+	slow, hung := stalledAfter(hungSyncTimeout), stalledAfter(2*time.Second)
 	s.workers[0].syncer.waitingSince.Store(0)
 	if ended := stalledAfter(time.Second); slow || !hung || ended {
 		t.Errorf("stalled when slow, hung, and done: got %t %t %t, want false true false", slow, hung, ended)

@@ -55,7 +55,8 @@ func (y *syncer) stop() {
 	y.cond.Signal()
 }
 
-// run is the syncer's goroutine. After stop it still waits for the queued batches, to release them.
+// run is the syncer's goroutine. After a call of stop, it still waits for the queued batches, because waiting is what
+// closes them.
 func (y *syncer) run() {
 	var spare []pendingSync
 	for {
@@ -70,8 +71,8 @@ func (y *syncer) run() {
 		queue := y.queue
 		y.queue = spare[:0]
 		y.mu.Unlock()
-		// Each wait is reported when it ends, so that the entries of the first batch do not wait for the sync of the
-		// last.
+		// Report each batch as soon as it is durable, so that the entries of the first batch do not wait for the sync
+		// of the last.
 		for i, p := range queue {
 			if p.wait != nil {
 				y.waitingSince.Store(int64(p.began))
@@ -81,7 +82,7 @@ func (y *syncer) run() {
 				}
 				y.waitingSince.Store(0)
 				y.store.syncs.Record(y.store.Now().Sub(p.began))
-				y.store.supports.synced(p.began, p.probe)
+				y.store.supports.onSynced(p.began, p.probe)
 			}
 			if p.onDurable != nil {
 				p.onDurable()
@@ -98,11 +99,11 @@ func (y *syncer) run() {
 	}
 }
 
-// syncHangs reports whether any loop has been waiting for a single sync for at least hungSync. Syncs of other files may
-// succeed meanwhile, but the ranges of that loop apply nothing.
+// syncHangs reports whether any loop has been waiting for a single sync for at least hungSyncTimeout. Syncs of other
+// files may succeed meanwhile, but the ranges of that loop apply nothing.
 func (s *Store) syncHangs(now base.Instant) bool {
 	for _, w := range s.workers {
-		if since := base.Instant(w.syncer.waitingSince.Load()); since != 0 && now.Sub(since) >= hungSync {
+		if since := base.Instant(w.syncer.waitingSince.Load()); since != 0 && now.Sub(since) >= hungSyncTimeout {
 			return true
 		}
 	}

@@ -43,15 +43,15 @@ type tail struct {
 // record locates the entries of one append in the segments. It covers the indexes (previous.last, last], or
 // [tail.first, last] if it is the first record. Any other entries of that append were truncated or overwritten.
 type record struct {
-	last uint64
-	ref  segments.Ref
+	lastIndex uint64
+	ref       segments.Ref
 }
 
-func (t *tail) last() record { return t.records[len(t.records)-1] }
+func (t *tail) lastRecord() record { return t.records[len(t.records)-1] }
 
 // find returns the position of the first record that ends at or after index.
 func (t *tail) find(index uint64) int {
-	return sort.Search(len(t.records), func(i int) bool { return t.records[i].last >= index })
+	return sort.Search(len(t.records), func(i int) bool { return t.records[i].lastIndex >= index })
 }
 
 func (ts *Tails) get(id base.RangeID) *tail {
@@ -61,18 +61,19 @@ func (ts *Tails) get(id base.RangeID) *tail {
 	return ts.byRange[id]
 }
 
-// add records an append of the entries first to last, which replaces all entries from first on.
+// add records an append of the entries [first, last]. They replace all existing entries with an index of at least
+// first.
 func (ts *Tails) add(id base.RangeID, first, last uint64, ref segments.Ref) error {
 	t := ts.byRange[id]
 	switch {
 	case t == nil || first <= t.first:
 		t = &tail{first: first}
 		ts.byRange[id] = t
-	case first > t.last().last+1:
-		return missingEntry(id, t.last().last+1)
+	case first > t.lastRecord().lastIndex+1:
+		return missingEntry(id, t.lastRecord().lastIndex+1)
 	default:
 		t.records = t.records[:t.find(first-1)+1]
-		t.records[len(t.records)-1].last = first - 1
+		t.records[len(t.records)-1].lastIndex = first - 1
 	}
 	t.records = append(t.records, record{last, ref})
 	return nil
@@ -82,7 +83,7 @@ func (ts *Tails) add(id base.RangeID, first, last uint64, ref segments.Ref) erro
 func (ts *Tails) dropUpTo(id base.RangeID, index uint64) {
 	switch t := ts.get(id); {
 	case t == nil || index < t.first:
-	case index >= t.last().last:
+	case index >= t.lastRecord().lastIndex:
 		delete(ts.byRange, id)
 	default:
 		t.first, t.records = index+1, t.records[t.find(index+1):]
@@ -96,14 +97,15 @@ func (ts *Tails) discard(w engine.Writer, id base.RangeID) error {
 		return nil
 	}
 	if t := ts.byRange[id]; t != nil {
-		// The mark must not be ahead of the durable log: after a crash, it would cover new records.
-		if err := ts.log.Sync(t.last().ref.End()); err != nil {
+		// The mark must not be ahead of the durable log: after a crash, new records could be written below the mark,
+		// and would be skipped.
+		if err := ts.log.Sync(t.lastRecord().ref.End()); err != nil {
 			return err
 		}
 		delete(ts.byRange, id)
 	}
 	if mark := ts.log.Durable(); mark != 0 {
-		return w.Set(keys.RaftDiscarded(id), uintBytes(nil, uint64(mark)))
+		return w.Set(keys.RaftDiscarded(id), appendUint64(nil, uint64(mark)))
 	}
 	return nil
 }
@@ -124,14 +126,14 @@ func (ts *Tails) read(id base.RangeID, index uint64) ([]*raftpb.Entry, error) {
 		return nil, err
 	}
 	first := entries[0].GetIndex()
-	return entries[index-first : t.records[at].last-first+1], nil
+	return entries[index-first : t.records[at].lastIndex-first+1], nil
 }
 
 func missingEntry(id base.RangeID, index uint64) error {
 	return &base.Corruption{Where: "raft log of " + id.String(), Cause: fmt.Errorf("entry %d is missing", index)}
 }
 
-// ReadTails reads the log segments of a store that no process is running, and changes nothing. The caller closes the
+// ReadTails reads the log segments of a stopped node's store, and changes nothing. The caller closes the
 // result.
 func ReadTails(eng engine.Engine) (*Tails, error) {
 	return openTails(segments.Config{Engine: eng, ReadOnly: true})
@@ -142,7 +144,7 @@ func (ts *Tails) Close() error { return ts.log.Close() }
 
 // Entries returns the tail of a range's log.
 func (ts *Tails) Entries(id base.RangeID) (all []*raftpb.Entry, err error) {
-	for t := ts.get(id); t != nil && t.first+uint64(len(all)) <= t.last().last; {
+	for t := ts.get(id); t != nil && t.first+uint64(len(all)) <= t.lastRecord().lastIndex; {
 		entries, err := ts.read(id, t.first+uint64(len(all)))
 		if err != nil {
 			return nil, err

@@ -73,12 +73,12 @@ func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var list []*unfinishedTxn
-	add := func(u txn.Unfinished, patience time.Duration) {
+	add := func(u txn.Unfinished, timeout time.Duration) {
 		at := slices.IndexFunc(t.byRange[id], func(o *unfinishedTxn) bool { return sameTxn(o.Unfinished, u) })
 		if at >= 0 {
 			list = append(list, t.byRange[id][at])
 		} else {
-			list = append(list, &unfinishedTxn{Unfinished: u, due: s.Now().Add(patience)})
+			list = append(list, &unfinishedTxn{Unfinished: u, due: s.Now().Add(timeout)})
 		}
 	}
 	ks := base.KeyspaceID(v.Descriptor.KeyspaceId)

@@ -9,11 +9,11 @@ import (
 // progress lets the watchdog see whether a loop is still in the same pass. It is a counter, so that the loop need not
 // read the clock.
 type progress struct {
-	edges atomic.Uint64 // the number of starts and ends of passes: odd during a pass
+	transitions atomic.Uint64 // the number of starts and ends of passes: odd during a pass
 }
 
-func (p *progress) begin() { p.edges.Add(1) }
-func (p *progress) end()   { p.edges.Add(1) }
+func (p *progress) begin() { p.transitions.Add(1) }
+func (p *progress) end()   { p.transitions.Add(1) }
 
 // watchdog detects a loop that does not finish its pass.
 //
@@ -32,8 +32,8 @@ type watchedLoop struct {
 	progress *progress
 	limit    int // number of strikes at which the loop counts as stuck
 
-	edges   uint64 // progress.edges at the previous check
-	strikes int
+	transitions uint64 // progress.edges at the previous check
+	strikes     int
 }
 
 func newWatchdog(s *Store) *watchdog {
@@ -78,8 +78,8 @@ func (d *watchdog) check() {
 	var suspects []*watchedLoop
 	for i := range d.loops {
 		l := &d.loops[i]
-		if edges := l.progress.edges.Load(); edges != l.edges || edges%2 == 0 {
-			l.edges, l.strikes = edges, 0
+		if transitions := l.progress.transitions.Load(); transitions != l.transitions || transitions%2 == 0 {
+			l.transitions, l.strikes = transitions, 0
 		} else {
 			suspects = append(suspects, l)
 		}
@@ -105,7 +105,7 @@ func (d *watchdog) check() {
 // timeSync makes a synced write without the help of a loop, and returns its duration.
 func (s *Store) timeSync() (time.Duration, error) {
 	began := s.Now()
-	wait, err := s.rewriteIncarnation()
+	wait, err := s.commitNoOpWrite()
 	if err == nil {
 		err = wait()
 	}

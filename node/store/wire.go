@@ -160,7 +160,7 @@ func checkEntries(m *raftgroup.Message) error {
 	index, term := m.Raft.GetIndex(), m.Raft.GetLogTerm()
 	for _, e := range m.Raft.GetEntries() {
 		if index+1 == 0 || e.GetIndex() != index+1 || e.GetTerm() < term || e.GetTerm() > m.Raft.GetTerm() {
-			return fmt.Errorf("%s: message from %s: entry %d of term %d cannot follow %d of term %d at term %d",
+			return fmt.Errorf("%s: message from %s: entry %d of term %d cannot follow %d of term %d (message term %d)",
 				m.Range, m.FromNode, e.GetIndex(), e.GetTerm(), index, term, m.Raft.GetTerm())
 		}
 		index, term = e.GetIndex(), e.GetTerm()

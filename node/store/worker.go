@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// worker runs one loop. Each pass takes the queued events, steps the loop once, and carries out the effects. It never
-// waits for a sync, except to install a snapshot, or to discard entries that are still being written.
+// worker drives one raftgroup.Loop. Each pass takes the queued events, steps the loop once, and carries out the
+// effects. It never waits for a sync, except to install a snapshot, or to discard entries that are still being written.
 type worker struct {
 	store   *Store
 	loop    *raftgroup.Loop
@@ -32,8 +32,8 @@ type worker struct {
 	passes   atomic.Uint64
 	progress progress
 
-	leaders atomic.Int64 // number of leaders in this loop
-	awake   atomic.Int64 // number of those leaders that are not quiescent
+	leaders      atomic.Int64 // number of leaders in this loop
+	awakeLeaders atomic.Int64 // number of those leaders that are not quiescent
 }
 
 // run is the worker's goroutine.
@@ -49,7 +49,7 @@ func (w *worker) run() {
 			return
 		}
 		w.progress.begin()
-		wake, err := w.pass(nil)
+		wake, err := w.pass(nil /* inspect */)
 		w.progress.end()
 		if err != nil {
 			w.store.fatal(err)
@@ -76,7 +76,7 @@ func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err 
 		inspect(eff)
 	}
 	w.leaders.Store(int64(eff.Leaders))
-	if idle := w.awake.Swap(int64(eff.Awake)) == 0; idle && eff.Awake > 0 {
+	if idle := w.awakeLeaders.Swap(int64(eff.Awake)) == 0; idle && eff.Awake > 0 {
 		w.store.supports.signal()
 	}
 	if err := w.carryOut(eff); err != nil {
@@ -137,7 +137,7 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 }
 
 // append writes the appends of a pass: Raft state to the engine, and entries to the log. The syncer waits until both
-// are durable. A snapshot is installed between the appends before and after it.
+// are durable. To keep the order, the appends that precede a snapshot are written before the snapshot is installed.
 func (w *worker) append(seq uint64, appends []raftgroup.Append) error {
 	from := 0
 	var waits []func() error
@@ -190,7 +190,7 @@ func (w *worker) dropAppliedEvents(id base.RangeID) {
 }
 
 // write commits the Raft state of the appends in one batch, and appends their entries to the log. For each write that
-// must be synced, it adds a function to waits that blocks until the write is durable.
+// must be synced, it extends *waits by a function that blocks until the write is durable.
 func (w *worker) write(appends []raftgroup.Append, waits *[]func() error) error {
 	if slices.ContainsFunc(appends, func(a raftgroup.Append) bool { return a.ReplicaID != 0 || a.Destroy != 0 }) {
 		w.store.lifecycleMu.Lock()
@@ -199,7 +199,7 @@ func (w *worker) write(appends []raftgroup.Append, waits *[]func() error) error 
 			if appends[i].Destroy != 0 {
 				// This must happen under the lock, or a split could publish the replica again before its data is
 				// deleted.
-				w.store.forget(appends[i].Range)
+				w.store.unpublishReplica(appends[i].Range)
 			}
 		}
 	}

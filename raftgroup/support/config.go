@@ -27,7 +27,7 @@ type Config struct {
 	// campaigns. All nodes must use the same value.
 	MaxDuration time.Duration
 	// DiskLimit is the time without a completed disk write after which the node stops requesting support. On an idle
-	// node it is at least IdleDuration, because an idle disk must be written to just to check it.
+	// node it is at least IdleDuration, because each check of an idle disk costs an extra write.
 	DiskLimit time.Duration
 }
 

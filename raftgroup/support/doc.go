@@ -91,5 +91,6 @@
 // Until then, the lease is not published. Writes that are acknowledged while L leads have been applied by L. However, a
 // follower may apply an entry that L has committed but not applied yet, and show it to its own readers, who asked L for
 // the read index. So L publishes the commit index to its readers before it sends the messages that announce it to
-// followers. Until L has applied that index, a read does not use the lease: it uses ReadIndex, which waits for it.
+// followers. Until L has applied that index, a read does not use the lease: it uses ReadIndex, which waits until the
+// index is applied.
 package support

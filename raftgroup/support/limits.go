@@ -6,8 +6,8 @@ import "time"
 const (
 	// SupportInterval is the interval at which a node requests store-level support from its peers, and SupportDuration
 	// is the length of support that it requests. Three consecutive lost messages end the support, and a failover takes
-	// about that long. In a test with an interval of 100 ms and a duration of 300 ms, no support ended by mistake in 9
-	// minutes on two cores with a load average of 10.
+	// about that long. In a test with an interval of 100 ms and a duration of 300 ms, no healthy node lost its support
+	// in 9 minutes on two cores with a load average of 10.
 	SupportInterval = 80 * time.Millisecond
 	SupportDuration = 240 * time.Millisecond
 	// A node that leads no active range uses SupportIdleInterval and SupportIdleDuration, so that it rarely wakes up.

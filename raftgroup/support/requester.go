@@ -30,7 +30,7 @@ type Requester struct {
 type peer struct {
 	token       Token
 	until       base.Instant  // end of the support under token, on this node's clock
-	valid       bool          // the support had not expired at the last call of Lost
+	valid       bool          // the support had not expired at the last call of TakeLost
 	connectedAt base.Instant  // arrival of the first answer of the peer's current process
 	roundTrip   time.Duration // smoothed round-trip time of requests; 0 if unknown
 	inflight    []inflight    // unanswered requests, oldest first; at most maxInflight
@@ -46,17 +46,18 @@ type inflight struct {
 	duration time.Duration
 }
 
-// maxInflight limits the unanswered requests per peer. Older ones could not extend the support.
+// maxInflight limits the unanswered requests per peer. An answer to an older request would be too late to extend the
+// support.
 const maxInflight = 16
 
-// slowFor is how long a node requests longer support after a late request or answer. On an overloaded machine or a slow
-// network, short promises would expire, and the resulting elections would add load.
+// slowModeDuration is how long a node requests longer support after a late request or answer. On an overloaded machine
+// or a slow network, short promises would expire, and the resulting elections would add load.
 //
 // Delays during startup say nothing about load, and do not count. The first request waits for the store to open and for
 // lent leases to end, and the requests before a peer's first answer wait for the connection to that peer.
-const slowFor = 5 * time.Second
+const slowModeDuration = 5 * time.Second
 
-// Ask is a request to send to a node.
+// Ask is a Request with its destination.
 type Ask struct {
 	To      base.NodeID
 	Request Request
@@ -124,7 +125,7 @@ func (r *Requester) Synced(began base.Instant) { r.lastSync = max(r.lastSync, be
 // Otherwise a backup that runs on all machines at once would leave no node that may lead.
 func (r *Requester) SyncTook(now base.Instant, d time.Duration) {
 	if d >= r.slowSync || now >= r.slowSyncUntil {
-		r.slowSync, r.slowSyncUntil = min(d, maxSlowSync), now.Add(slowFor)
+		r.slowSync, r.slowSyncUntil = min(d, maxSlowSync), now.Add(slowModeDuration)
 	}
 }
 
@@ -162,9 +163,9 @@ func (r *Requester) Due(now base.Instant) (asks []Ask, next base.Instant) {
 		return nil, r.nextRequestAt
 	}
 	if r.seq > 0 && now.Sub(r.nextRequestAt) > r.cfg.Interval/2 {
-		r.slowUntil = now.Add(slowFor)
+		r.slowUntil = now.Add(slowModeDuration)
 	}
-	// Jitter prevents many busy nodes from sending at the same time. Idle ones do so on purpose (Join).
+	// Jitter prevents many busy nodes from sending at the same time. Idle nodes synchronize on purpose (AlignWith).
 	interval, duration := r.pace(now)
 	r.interval = interval
 	jitter := r.cfg.Interval / 4
@@ -236,9 +237,9 @@ func (r *Requester) Answered(now base.Instant, from base.NodeID, a Answer) (fres
 	}
 	p.recordRoundTrip(now, now.Sub(f.sent))
 	if f.sent >= p.connectedAt && now.Sub(f.sent) > r.cfg.Duration/4 {
-		r.slowUntil = now.Add(slowFor)
+		r.slowUntil = now.Add(slowModeDuration)
 	}
-	p.until = max(p.until, f.sent.Add(relianceOf(f.duration)))
+	p.until = max(p.until, f.sent.Add(safeDuration(f.duration)))
 	fresh = !p.valid && p.until > now
 	p.valid = p.valid || fresh
 	return fresh
@@ -271,9 +272,9 @@ func (r *Requester) Lost(now base.Instant) (lost []base.NodeID, next base.Instan
 	return lost, next
 }
 
-// relianceOf returns how long a requester may rely on a promise of duration d, on its own clock, from the time at which
-// it sent the request.
-func relianceOf(d time.Duration) time.Duration { return d / 1000 * (1000 - 2*MaxDrift) }
+// safeDuration returns how long a requester may rely on a promise of duration d, on its own clock, from the time at
+// which it sent the request.
+func safeDuration(d time.Duration) time.Duration { return d / 1000 * (1000 - 2*MaxDrift) }
 
 // RoundTrip returns the recent average round-trip time of requests to a peer, or 0 if unknown.
 func (r *Requester) RoundTrip(from base.NodeID) time.Duration {
@@ -293,7 +294,7 @@ func (r *Requester) Distance(from base.NodeID) time.Duration {
 }
 
 // Support returns the newest token of a peer, and the time on this node's clock until which the peer certainly supports
-// this node under that token. The token is zero if the peer never did.
+// this node under that token. The token is zero if the peer has never supported this node.
 func (r *Requester) Support(from base.NodeID) (Token, base.Instant) {
 	if p := r.peers[from]; p != nil {
 		return p.token, p.until

@@ -59,9 +59,9 @@ func NewSupporter(cfg Config, now base.Instant) (*Supporter, error) {
 	return &Supporter{cfg: cfg, started: now, promises: make(map[base.NodeID]*promise)}, nil
 }
 
-// Requested handles a request for support, and also returns the support that ended. That includes the support for an
-// earlier incarnation of the requester. A rejected request returns an error and changes nothing, except that expired
-// support is withdrawn.
+// Requested handles a request for support, and also returns the promises that have ended: expired promises, and any
+// promise to an earlier incarnation of the requester. A rejected request returns an error and changes nothing, except
+// that expired support is withdrawn.
 func (s *Supporter) Requested(now base.Instant, from base.NodeID, q Request) (Answer, []Ended, error) {
 	if from == 0 || from == s.cfg.Self || q.Incarnation == 0 {
 		return Answer{}, nil, fmt.Errorf("invalid support request from %s, incarnation %d", from, q.Incarnation)
@@ -95,7 +95,8 @@ func (s *Supporter) Requested(now base.Instant, from base.NodeID, q Request) (An
 	return Answer{q.Incarnation, q.Seq, s.token(p)}, ended, nil
 }
 
-// Withdraw ends all expired support. Until then, expired support remains in force: Supports still returns it.
+// Withdraw ends all expired support. Until Withdraw is called, expired support remains in force, and the method
+// Supports still returns it.
 func (s *Supporter) Withdraw(now base.Instant) (ended []Ended) {
 	for _, id := range s.order {
 		p := s.promises[id]
@@ -108,9 +109,9 @@ func (s *Supporter) Withdraw(now base.Instant) (ended []Ended) {
 	return ended
 }
 
-// Refused records that the machine of a node has refused or reset a connection. If the support for that node has
-// already ended, Refused returns that end again with the new cause. It never shortens a promise, because a firewall may
-// refuse connections to a node that is still running.
+// OnRefused records that the machine of a node has refused or reset a connection. If the support for that node has
+// already ended, OnRefused reports the end again with the new cause. It never shortens a promise, because a firewall
+// may refuse connections to a node that is still running.
 func (s *Supporter) Refused(id base.NodeID) []Ended {
 	p := s.promises[id]
 	if p == nil || p.refused {

@@ -15,7 +15,7 @@ type CrashStore struct {
 	Between func()
 }
 
-// Image opens the state that a crash left.
+// Image is the content of the disk after a simulated crash. Calling it opens an engine on that content.
 type Image func() (engine.Engine, error)
 
 // RunCrash runs a sequence of batches, ingestions and flushes. The engine returned by open calls crash, from any
@@ -37,7 +37,7 @@ func RunCrash(t *testing.T, open func(t *testing.T, crash func(take func() Image
 		}
 		got := dump(t, e)
 		must(t, e.Close())
-		if !s.holds(got, image.durable, image.started) {
+		if !s.matchesStep(got, image.durable, image.started) {
 			t.Fatalf(
 				"image %d: got %q, want the state of a step between the last durable one\n%q\nand the last started one\n%q",
 				i, got, s.states[image.durable], s.states[image.started])
@@ -67,8 +67,8 @@ func (s *crashRun) crash(take func() Image) {
 	s.images = append(s.images, crashImage{take(), s.durable, s.started})
 }
 
-// holds reports whether content is the state after one of the steps in [from, to].
-func (s *crashRun) holds(content string, from, to int) bool {
+// matchesStep reports whether content is the state after one of the steps in [from, to].
+func (s *crashRun) matchesStep(content string, from, to int) bool {
 	for _, state := range s.states[from : to+1] {
 		if state == content {
 			return true
@@ -97,22 +97,22 @@ func (s *crashRun) run(t *testing.T, c CrashStore) {
 	}
 	for i := range rounds {
 		n := fmt.Sprint(i)
-		step(false, func() { write(t, c.Engine, false, "a=1."+n, "b"+n+"=1") })
-		step(false, func() { write(t, c.Engine, false, "a=2."+n, "m"+n+"=2") })
-		step(true, func() { write(t, c.Engine, true, "z=3."+n) })
-		step(false, func() { write(t, c.Engine, false, "a=4."+n, "-[m,m0)") })
+		step(unsynced, func() { write(t, c.Engine, unsynced, "a=1."+n, "b"+n+"=1") })
+		step(unsynced, func() { write(t, c.Engine, unsynced, "a=2."+n, "m"+n+"=2") })
+		step(synced, func() { write(t, c.Engine, synced, "z=3."+n) })
+		step(unsynced, func() { write(t, c.Engine, unsynced, "a=4."+n, "-[m,m0)") })
 		// An ingestion that does not overlap the memtable, and later one that does.
-		step(true, func() {
-			paths := []string{table(t, c.Engine, "q"+n, "q=5."+n, "r=5")}
+		step(synced, func() {
+			paths := []string{writeTable(t, c.Engine, "q"+n, "q=5."+n, "r=5")}
 			must(t, c.Engine.Ingest(paths, engine.Span{Start: []byte("q"), End: []byte("s")}))
 		})
-		step(false, func() { write(t, c.Engine, false, "a=6."+n, "-z") })
-		step(true, func() {
+		step(unsynced, func() { write(t, c.Engine, unsynced, "a=6."+n, "-z") })
+		step(synced, func() {
 			must(t, c.Engine.Ingest([]string{
-				table(t, c.Engine, "a"+n, "-[a,b)", "a=7."+n), table(t, c.Engine, "m"+n, "m9=7"),
+				writeTable(t, c.Engine, "a"+n, "-[a,b)", "a=7."+n), writeTable(t, c.Engine, "m"+n, "m9=7"),
 			}, engine.Span{Start: []byte("m"), End: []byte("n")}))
 		})
-		step(false, func() { write(t, c.Engine, false, "c=8."+n) })
-		step(false, func() { must(t, c.Engine.Flush()) })
+		step(unsynced, func() { write(t, c.Engine, unsynced, "c=8."+n) })
+		step(unsynced, func() { must(t, c.Engine.Flush()) })
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 )
 
-// Disk is an in-memory disk for Pebble that can crash at any operation. A crash loses any part of the unsynced data.
+// Disk is an in-memory disk for Pebble that can crash at any operation. A crash may lose any part of the unsynced data.
 type Disk struct {
 	fs *vfs.MemFS
 
@@ -48,7 +48,8 @@ func (d *Disk) Watch(f func()) {
 	d.before = f
 }
 
-// Crash returns the disk's state after a crash: all synced data, and each unsynced part with a probability of percent.
+// Crash returns the disk's state after a crash. All synced data survives. percent is the chance that a block of
+// unsynced data survives too.
 func (d *Disk) Crash(percent int) *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -13,7 +13,7 @@ import (
 const ks = base.KeyspaceDefault
 
 func testIterators(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2", "c=3", "d=4", "e=5")
+	write(t, e, synced, "a=1", "b=2", "c=3", "d=4", "e=5")
 	it, err := e.NewIter(engine.IterOptions{Lower: []byte("b"), Upper: []byte("e")})
 	must(t, err)
 	defer it.Close()
@@ -39,13 +39,13 @@ func testIterators(t *testing.T, e engine.Engine) {
 	}
 }
 
-func data(key string, rev int64) string {
+func versionKey(key string, rev int64) string {
 	return string(keys.Data(nil, ks, []byte(key), base.Revision(rev)))
 }
 
 func testPrefix(t *testing.T, e engine.Engine) {
-	write(t, e, true, data("a", 1)+"=a1", data("a", 5)+"=a5", data("a\x00b", 3)+"=ab3",
-		data("b", 2)+"=b2", data("b", 4)+"=b4")
+	write(t, e, synced, versionKey("a", 1)+"=a1", versionKey("a", 5)+"=a5", versionKey("a\x00b", 3)+"=ab3",
+		versionKey("b", 2)+"=b2", versionKey("b", 4)+"=b4")
 	must(t, e.Flush())
 	span := keys.KeyspaceSpan(ks)
 	it, err := e.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End, Prefix: true})
@@ -57,7 +57,7 @@ func testPrefix(t *testing.T, e engine.Engine) {
 		want string
 	}{{"a", 9, "a5"}, {"a", 4, "a1"}, {"a", 0, ""}, {"a\x00b", 9, "ab3"}, {"b", 3, "b2"}, {"absent", 9, ""}} {
 		got := ""
-		if it.SeekPrefixGE([]byte(data(c.key, c.rev))) {
+		if it.SeekPrefixGE([]byte(versionKey(c.key, c.rev))) {
 			v, err := it.Value()
 			must(t, err)
 			got = string(v)
@@ -84,7 +84,7 @@ func testPrefix(t *testing.T, e engine.Engine) {
 func testMinRevision(t *testing.T, e engine.Engine) {
 	for rev := int64(1); rev <= 2000; rev++ {
 		b := e.NewBatch()
-		must(t, b.Set([]byte(data(fmt.Sprintf("key%05d", rev), rev)), []byte(strings.Repeat("v", 100))))
+		must(t, b.Set([]byte(versionKey(fmt.Sprintf("key%05d", rev), rev)), []byte(strings.Repeat("v", 100))))
 		must(t, b.CommitNoSync())
 		must(t, b.Close())
 	}
@@ -122,11 +122,11 @@ func testMinRevision(t *testing.T, e engine.Engine) {
 }
 
 func testSnapshot(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2")
+	write(t, e, synced, "a=1", "b=2")
 	s := e.NewSnapshot()
-	it, err := e.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+	it, err := e.NewIter(engine.IterOptions{Lower: allKeys.Start, Upper: allKeys.End})
 	must(t, err)
-	write(t, e, true, "a=9", "-b", "c=3")
+	write(t, e, synced, "a=9", "-b", "c=3")
 	wantDump(t, s, "a=1 b=2")
 	if !it.First() || !it.Next() || string(it.Key()) != "b" {
 		t.Error("the iterator is not at the state of its creation")
@@ -137,7 +137,7 @@ func testSnapshot(t *testing.T, e engine.Engine) {
 }
 
 func testReverseAtBounds(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2", "c=3", "d=4")
+	write(t, e, synced, "a=1", "b=2", "c=3", "d=4")
 	it, err := e.NewIter(engine.IterOptions{Lower: []byte("b"), Upper: []byte("d")})
 	must(t, err)
 	defer it.Close()

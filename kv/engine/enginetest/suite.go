@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 )
 
-// all is the span of all keys.
-var all = engine.Span{Start: []byte{0}, End: []byte{0xFF}}
+// allKeys is the span of all keys.
+var allKeys = engine.Span{Start: []byte{0}, End: []byte{0xFF}}
 
 // Run runs the suite. open must return a new, empty engine, which the suite closes.
 func Run(t *testing.T, open func(t *testing.T) engine.Engine) {
@@ -36,7 +36,7 @@ func Run(t *testing.T, open func(t *testing.T) engine.Engine) {
 		{"snapshots with an empty memtable", testSnapshotsOfTables},
 		{"an ingestion that fails changes nothing", testBadTable},
 		{"tables that overlap are refused", testOverlap},
-		{"a table out of order is refused", testDisorder},
+		{"a table out of order is refused", testKeysOutOfOrder},
 		{"staged files", testFiles},
 		{"a closed engine answers with an error", testClosed},
 		{"a second Close has no effect", testCloseTwice},
@@ -55,6 +55,12 @@ func must(t *testing.T, err error) {
 		t.Fatal(err)
 	}
 }
+
+// Values for the sync parameter of write.
+const (
+	synced   = true
+	unsynced = false
+)
 
 // write commits operations as one batch: "k=v" sets, "-k" deletes, and "-[a,b)" deletes a span.
 func write(t *testing.T, e engine.Engine, sync bool, ops ...string) {
@@ -90,7 +96,7 @@ func fill(t *testing.T, w engine.Writer, ops ...string) {
 // dump returns the contents of a reader as "k=v k=v".
 func dump(t *testing.T, r engine.Reader) string {
 	t.Helper()
-	it, err := r.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+	it, err := r.NewIter(engine.IterOptions{Lower: allKeys.Start, Upper: allKeys.End})
 	must(t, err)
 	defer it.Close()
 	var out []string
@@ -111,8 +117,8 @@ func wantDump(t *testing.T, r engine.Reader, want string) {
 }
 
 func testBasics(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2", "c=3")
-	write(t, e, false, "-b", "d=4", "a=5")
+	write(t, e, synced, "a=1", "b=2", "c=3")
+	write(t, e, unsynced, "-b", "d=4", "a=5")
 	wantDump(t, e, "a=5 c=3 d=4")
 	if _, err := e.Get([]byte("b")); !errors.Is(err, engine.ErrNotFound) {
 		t.Errorf("Get of a deleted key: got error %v, want ErrNotFound", err)
@@ -120,7 +126,7 @@ func testBasics(t *testing.T, e engine.Engine) {
 	v, err := e.Get([]byte("a"))
 	must(t, err)
 	v[0] = 'x' // Get returns a copy, so this must not affect the engine
-	write(t, e, false, "-[a,d)", "b=6")
+	write(t, e, unsynced, "-[a,d)", "b=6")
 	wantDump(t, e, "b=6 d=4")
 	b := e.NewBatch()
 	if !b.Empty() {
@@ -151,13 +157,13 @@ func testPlainBatch(t *testing.T, e engine.Engine) {
 }
 
 func testIndexedBatch(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2", "c=3", "d=4")
+	write(t, e, synced, "a=1", "b=2", "c=3", "d=4")
 	b := e.NewIndexedBatch()
 	defer b.Close()
 	fill(t, b, "b=9", "-c", "e=5")
 	wantDump(t, b, "a=1 b=9 d=4 e=5")
 	wantDump(t, e, "a=1 b=2 c=3 d=4")
-	it, err := b.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+	it, err := b.NewIter(engine.IterOptions{Lower: allKeys.Start, Upper: allKeys.End})
 	must(t, err)
 	defer it.Close()
 	fill(t, b, "-[a,c)", "f=6")
@@ -165,7 +171,7 @@ func testIndexedBatch(t *testing.T, e engine.Engine) {
 	if !it.First() || string(it.Key()) != "a" {
 		t.Error("the iterator sees a later write")
 	}
-	write(t, e, true, "a=7", "g=8") // the batch reads the current state of the engine
+	write(t, e, synced, "a=7", "g=8") // the batch reads the current state of the engine
 	wantDump(t, b, "d=4 e=5 f=6 g=8")
 	if v, err := b.Get([]byte("e")); err != nil || string(v) != "5" {
 		t.Errorf("Get of the batch's own write: got %q, error %v, want 5", v, err)
@@ -180,23 +186,23 @@ func testIndexedBatch(t *testing.T, e engine.Engine) {
 }
 
 func testClosed(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1")
+	write(t, e, synced, "a=1")
 	b, x := e.NewBatch(), e.NewIndexedBatch()
 	fill(t, b, "b=2")
 	fill(t, x, "b=2")
-	path := table(t, e, "0", "b=3")
+	path := writeTable(t, e, "0", "b=3")
 	must(t, e.Close())
 	for what, call := range map[string]func() error{
 		"Get": func() error { _, err := e.Get([]byte("a")); return err },
 		"NewIter": func() error {
-			_, err := e.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+			_, err := e.NewIter(engine.IterOptions{Lower: allKeys.Start, Upper: allKeys.End})
 			return err
 		},
 		"CommitNoSync": b.CommitNoSync,
 		"CommitSync":   func() error { _, err := x.CommitSync(); return err },
 		"batch Get":    func() error { _, err := x.Get([]byte("b")); return err },
 		"batch NewIter": func() error {
-			_, err := x.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+			_, err := x.NewIter(engine.IterOptions{Lower: allKeys.Start, Upper: allKeys.End})
 			return err
 		},
 		"new batch":    func() error { return e.NewBatch().CommitNoSync() },
@@ -208,8 +214,8 @@ func testClosed(t *testing.T, e engine.Engine) {
 		"CreateScratch": func() error { _, err := e.CreateScratch(path); return err },
 		"OpenFile":      func() error { _, err := e.OpenFile(path); return err },
 		"Flush":         e.Flush,
-		"Compact":       func() error { return e.Compact(t.Context(), all) },
-		"Size":          func() error { _, err := e.Size(all); return err },
+		"Compact":       func() error { return e.Compact(t.Context(), allKeys) },
+		"Size":          func() error { _, err := e.Size(allKeys); return err },
 	} {
 		if err := call(); !errors.Is(err, engine.ErrClosed) {
 			t.Errorf("%s: %v", what, err)
@@ -223,29 +229,29 @@ func testClosed(t *testing.T, e engine.Engine) {
 }
 
 func testCompact(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2", "c=3")
+	write(t, e, synced, "a=1", "b=2", "c=3")
 	must(t, e.Flush())
-	write(t, e, true, "b=4", "-c", "d=5")
+	write(t, e, synced, "b=4", "-c", "d=5")
 	s := e.NewSnapshot()
 	defer s.Close()
-	write(t, e, true, "-a", "b=6")
+	write(t, e, synced, "-a", "b=6")
 	must(t, e.Compact(t.Context(), engine.Span{Start: []byte("b"), End: []byte("c")}))
-	must(t, e.Compact(t.Context(), all))
+	must(t, e.Compact(t.Context(), allKeys))
 	wantDump(t, e, "b=6 d=5")
 	wantDump(t, s, "a=1 b=4 d=5")
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	write(t, e, true, "e=7")
-	if err := e.Compact(ended, all); !errors.Is(err, context.Canceled) {
+	write(t, e, synced, "e=7")
+	if err := e.Compact(ended, allKeys); !errors.Is(err, context.Canceled) {
 		t.Errorf("Compact with a cancelled context: got error %v", err)
 	}
 	wantDump(t, e, "b=6 d=5 e=7")
 }
 
 func testCloseTwice(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1")
+	write(t, e, synced, "a=1")
 	s, b := e.NewSnapshot(), e.NewIndexedBatch()
-	it, err := s.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+	it, err := s.NewIter(engine.IterOptions{Lower: allKeys.Start, Upper: allKeys.End})
 	must(t, err)
 	for range 2 {
 		must(t, it.Close())

@@ -12,13 +12,13 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 )
 
-// table writes a table from operations like those of write.
-func table(t *testing.T, e engine.Engine, name string, ops ...string) string {
+// writeTable writes a table and returns its path. The operation "k=v" sets a key, and "-[a,b)" deletes a span.
+func writeTable(t *testing.T, e engine.Engine, name string, ops ...string) string {
 	t.Helper()
 	path := filepath.Join(e.StagingDir(), "test", name)
 	f, err := e.CreateFile(path)
 	must(t, err)
-	tw, err := e.NewTable(f, 0)
+	tw, err := e.NewTable(f, 0 /* the store's format */)
 	must(t, err)
 	for _, o := range ops {
 		if strings.HasPrefix(o, "-[") {
@@ -34,20 +34,20 @@ func table(t *testing.T, e engine.Engine, name string, ops ...string) string {
 }
 
 func testTables(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a1=old", "a2=old", "b1=old", "b2=old", "c1=old", "d1=old", "z=old")
-	write(t, e, false, "a3=old") // not synced, not flushed
-	local := table(t, e, "0", "-[a,b)", "a2=new", "a9=new")
-	one, two := table(t, e, "1", "b5=new"), table(t, e, "2", "c2=new", "c3=new")
+	write(t, e, synced, "a1=old", "a2=old", "b1=old", "b2=old", "c1=old", "d1=old", "z=old")
+	write(t, e, unsynced, "a3=old") // not synced, not flushed
+	local := writeTable(t, e, "0", "-[a,b)", "a2=new", "a9=new")
+	one, two := writeTable(t, e, "1", "b5=new"), writeTable(t, e, "2", "c2=new", "c3=new")
 	must(t, e.Ingest([]string{local, one, two}, engine.Span{Start: []byte("b"), End: []byte("d")}))
 	wantDump(t, e, "a2=new a9=new b5=new c2=new c3=new d1=old z=old")
-	write(t, e, true, "a2=newer")
+	write(t, e, synced, "a2=newer")
 	wantDump(t, e, "a2=newer a9=new b5=new c2=new c3=new d1=old z=old")
 	must(t, e.RemoveAll(filepath.Join(e.StagingDir(), "test")))
 }
 
 func testBadTable(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2")
-	good := table(t, e, "0", "b=new")
+	write(t, e, synced, "a=1", "b=2")
+	good := writeTable(t, e, "0", "b=new")
 	bad := filepath.Join(e.StagingDir(), "test", "bad")
 	f, err := e.CreateFile(bad)
 	must(t, err)
@@ -69,12 +69,12 @@ func testBadTable(t *testing.T, e engine.Engine) {
 }
 
 func testExciseOnly(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2", "c=3")
+	write(t, e, synced, "a=1", "b=2", "c=3")
 	must(t, e.Flush())
-	write(t, e, false, "b2=4", "d=5")
+	write(t, e, unsynced, "b2=4", "d=5")
 	must(t, e.Ingest(nil, engine.Span{Start: []byte("b"), End: []byte("d")}))
 	wantDump(t, e, "a=1 d=5")
-	empty := table(t, e, "empty")
+	empty := writeTable(t, e, "empty")
 	must(t, e.Ingest([]string{empty}, engine.Span{Start: []byte("d"), End: []byte("e")}))
 	wantDump(t, e, "a=1")
 }
@@ -82,20 +82,20 @@ func testExciseOnly(t *testing.T, e engine.Engine) {
 // testIngestUnderViews checks that older snapshots and iterators keep excised keys, on disk or in memory: an incoming
 // range snapshot must not affect one that is being sent.
 func testIngestUnderViews(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b1=2")
+	write(t, e, synced, "a=1", "b1=2")
 	must(t, e.Flush())
 	onDisk := e.NewSnapshot()
 	defer onDisk.Close()
-	write(t, e, true, "b2=3", "c=4")
+	write(t, e, synced, "b2=3", "c=4")
 	inMemory := e.NewSnapshot()
 	defer inMemory.Close()
-	it, err := inMemory.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+	it, err := inMemory.NewIter(engine.IterOptions{Lower: allKeys.Start, Upper: allKeys.End})
 	must(t, err)
 	defer it.Close()
-	write(t, e, false, "b3=5")
+	write(t, e, unsynced, "b3=5")
 	for i := range 3 {
 		set := fmt.Sprintf("b9=%d", i)
-		must(t, e.Ingest([]string{table(t, e, "t", set)}, engine.Span{Start: []byte("b"), End: []byte("c")}))
+		must(t, e.Ingest([]string{writeTable(t, e, "t", set)}, engine.Span{Start: []byte("b"), End: []byte("c")}))
 		wantDump(t, e, "a=1 "+set+" c=4")
 		wantDump(t, onDisk, "a=1 b1=2")
 		wantDump(t, inMemory, "a=1 b1=2 b2=3 c=4")
@@ -115,29 +115,29 @@ func testIngestUnderViews(t *testing.T, e engine.Engine) {
 }
 
 func testOverlap(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=2")
+	write(t, e, synced, "a=1", "b=2")
 	span := engine.Span{Start: []byte("a"), End: []byte("z")}
 	for _, two := range [][2][]string{
 		{{"b=x", "d=x"}, {"c=y"}},
 		{{"-[b,d)", "b=x"}, {"c=y"}},
 		{{"b=x"}, {"b=y"}},
 	} {
-		one, other := table(t, e, "1", two[0]...), table(t, e, "2", two[1]...)
+		one, other := writeTable(t, e, "1", two[0]...), writeTable(t, e, "2", two[1]...)
 		if err := e.Ingest([]string{one, other}, span); err == nil {
 			t.Errorf("Ingest of overlapping tables succeeded: %v", two)
 		}
 		wantDump(t, e, "a=1 b=2")
 	}
-	touching := []string{table(t, e, "1", "-[b,c)", "b=x"), table(t, e, "2", "c=y")}
+	touching := []string{writeTable(t, e, "1", "-[b,c)", "b=x"), writeTable(t, e, "2", "c=y")}
 	must(t, e.Ingest(touching, span))
 	wantDump(t, e, "b=x c=y")
 }
 
-func testDisorder(t *testing.T, e engine.Engine) {
+func testKeysOutOfOrder(t *testing.T, e engine.Engine) {
 	for _, ks := range [][]string{{"b", "a"}, {"a", "a"}} {
 		f, err := e.CreateFile(filepath.Join(e.StagingDir(), "disorder"))
 		must(t, err)
-		tw, err := e.NewTable(f, 0)
+		tw, err := e.NewTable(f, 0 /* the store's format */)
 		must(t, err)
 		must(t, tw.Set([]byte(ks[0]), nil))
 		err = tw.Set([]byte(ks[1]), nil)
@@ -186,7 +186,7 @@ func testFiles(t *testing.T, e engine.Engine) {
 
 // testSnapshotsDuringIngests checks that a snapshot made during an ingestion sees all of it or nothing.
 func testSnapshotsDuringIngests(t *testing.T, e engine.Engine) {
-	write(t, e, true, "a=1", "b=0")
+	write(t, e, synced, "a=1", "b=0")
 	stop := make(chan struct{})
 	var makers sync.WaitGroup
 	for range 4 {
@@ -206,9 +206,9 @@ func testSnapshotsDuringIngests(t *testing.T, e engine.Engine) {
 		})
 	}
 	for i := range 100 {
-		path := table(t, e, "t", fmt.Sprintf("b=%d", i))
+		path := writeTable(t, e, "t", fmt.Sprintf("b=%d", i))
 		must(t, e.Ingest([]string{path}, engine.Span{Start: []byte("b"), End: []byte("c")}))
-		write(t, e, false, fmt.Sprintf("b1=%d", i))
+		write(t, e, unsynced, fmt.Sprintf("b1=%d", i))
 	}
 	close(stop)
 	makers.Wait()
@@ -220,9 +220,9 @@ func testSnapshotsDuringIngests(t *testing.T, e engine.Engine) {
 func testSnapshotsOfTables(t *testing.T, e engine.Engine) {
 	span := engine.Span{Start: []byte("b"), End: []byte("c")}
 	for i := range 4 {
-		must(t, e.Ingest([]string{table(t, e, "t", fmt.Sprintf("b=%d", i))}, span))
+		must(t, e.Ingest([]string{writeTable(t, e, "t", fmt.Sprintf("b=%d", i))}, span))
 		s := e.NewSnapshot()
-		must(t, e.Ingest([]string{table(t, e, "t", "b=new")}, span))
+		must(t, e.Ingest([]string{writeTable(t, e, "t", "b=new")}, span))
 		if v, err := s.Get([]byte("b")); err != nil || string(v) != fmt.Sprint(i) {
 			t.Errorf("Get from the snapshot: got %q, error %v, want %d", v, err, i)
 		}

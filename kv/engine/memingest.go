@@ -15,9 +15,9 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// NewTable implements Engine. A table of Mem is a list of operations with length-prefixed arguments.
+// NewTable implements Engine. Mem's stand-in for an SSTable is a list of operations with length-prefixed arguments.
 func (m *Mem) NewTable(w io.WriteCloser, _ TableFormat) (TableWriter, error) {
-	return &memTable{output: w}, nil
+	return &memSSTWriter{output: w}, nil
 }
 
 // TableFormat implements Engine. Mem has a single format.
@@ -31,14 +31,15 @@ func (m *Mem) CheckTable(path string) error {
 	return err
 }
 
-type memTable struct {
+// memSSTWriter implements TableWriter for Mem.
+type memSSTWriter struct {
 	output io.WriteCloser
 	last   []byte // previous key, or nil
 	size   uint64
 	err    error
 }
 
-func (t *memTable) add(kind opKind, a, b []byte) error {
+func (t *memSSTWriter) add(kind opKind, a, b []byte) error {
 	if t.err != nil {
 		return t.err
 	}
@@ -50,9 +51,9 @@ func (t *memTable) add(kind opKind, a, b []byte) error {
 	return t.err
 }
 
-func (t *memTable) DeleteRange(start, end []byte) error { return t.add(opDeleteRange, start, end) }
+func (t *memSSTWriter) DeleteRange(start, end []byte) error { return t.add(opDeleteRange, start, end) }
 
-func (t *memTable) Set(key, value []byte) error {
+func (t *memSSTWriter) Set(key, value []byte) error {
 	if t.err == nil && t.last != nil && bytes.Compare(t.last, key) >= 0 {
 		t.err = fmt.Errorf("write table: keys out of order: %x after %x", key, t.last)
 	}
@@ -60,8 +61,8 @@ func (t *memTable) Set(key, value []byte) error {
 	return t.add(opSet, key, value)
 }
 
-func (t *memTable) Size() uint64 { return t.size }
-func (t *memTable) Close() error { return errors.Join(t.err, t.output.Close()) }
+func (t *memSSTWriter) Size() uint64 { return t.size }
+func (t *memSSTWriter) Close() error { return errors.Join(t.err, t.output.Close()) }
 
 func readTable(b []byte) ([]op, error) {
 	var ops []op

@@ -10,8 +10,8 @@ type LatestVersions struct {
 	leases map[int64]leaseScope
 }
 
-// head is the latest version of a key.
-type head = versioncache.Latest
+// cachedVersion is the latest version of a key.
+type cachedVersion = versioncache.Latest
 
 // NewLatestVersions returns a cache that stores its keys in the given part of the node's shared version cache.
 func NewLatestVersions(keys versioncache.Scope) *LatestVersions { return &LatestVersions{keys: keys} }
@@ -19,20 +19,20 @@ func NewLatestVersions(keys versioncache.Scope) *LatestVersions { return &Latest
 // Keys returns the part of the shared version cache that currently holds the keys.
 func (h *LatestVersions) Keys() versioncache.Scope { return h.keys }
 
-func (h *LatestVersions) get(prefix []byte) (head, bool) {
+func (h *LatestVersions) get(prefix []byte) (cachedVersion, bool) {
 	if h == nil {
-		return head{}, false
+		return cachedVersion{}, false
 	}
 	return h.keys.Get(prefix)
 }
 
-func (h *LatestVersions) put(prefix []byte, x head) {
+func (h *LatestVersions) put(prefix []byte, x cachedVersion) {
 	if h != nil {
 		h.keys.Put(prefix, x)
 	}
 }
 
-// forgetKeys removes all keys, but not the leases.
+// forgetKeys invalidates all cached versions. The cached lease scopes stay valid.
 func (h *LatestVersions) forgetKeys() {
 	if h != nil {
 		h.keys = h.keys.Renewed()
@@ -58,7 +58,7 @@ func (h *LatestVersions) putLease(id int64, x leaseScope) {
 	switch {
 	case h == nil:
 		return
-	case h.leases == nil || len(h.leases) >= cachedLeases:
+	case h.leases == nil || len(h.leases) >= maxCachedLeases:
 		h.leases = make(map[int64]leaseScope)
 	}
 	h.leases[id] = x
