@@ -85,7 +85,7 @@ func TestSetRejectsInvalidValues(t *testing.T) {
 		"failed_after=-5m":                "not a time",
 		"snapshot_rate=64MB":              "not a size",
 		"snapshot_rate=1":                 "from 1MiB",
-		"failed_share=0.3":                "not a share",
+		"failed_share=0.3":                "not a percentage",
 		"failed_share=101%":               "from 1% to 100%",
 		"failed_share=33.33%":             "one place",
 		"balance=maybe":                   "invalid value",
@@ -116,10 +116,10 @@ func record(t interface{ Fatal(...any) }, assignments ...string) *metapb.PolicyR
 
 func TestCheckRejectsInvalidPolicies(t *testing.T) {
 	for says, p := range map[string]*metapb.PolicyRecord{
-		"the cluster's":        {KeyspaceId: 100, Cluster: &metapb.ClusterPolicy{Moves: 3}},
-		"from 1 to 5":          {Placement: &metapb.PlacementPolicy{Replicas: 9}},
-		"more than replicas=3": record(t, "replicas=3", "constraints=+region=eu:2,+region=us:2"),
-		"forbidden too":        record(t, "constraints=+zone=a,-zone=a"),
+		"only placement":         {KeyspaceId: 100, Cluster: &metapb.ClusterPolicy{Moves: 3}},
+		"from 1 to 5":            {Placement: &metapb.PlacementPolicy{Replicas: 9}},
+		"more than replicas=3":   record(t, "replicas=3", "constraints=+region=eu:2,+region=us:2"),
+		"required and forbidden": record(t, "constraints=+zone=a,-zone=a"),
 		"must name a locality tier": {
 			Placement: &metapb.PlacementPolicy{Constraints: []*metapb.Constraint{{Kind: 1, Value: "a b"}}},
 		},
