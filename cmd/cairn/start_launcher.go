@@ -53,8 +53,8 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 			failures = 0
 			after.Failure = fmt.Sprintf("could not start %s (%v), and runs %s again", l.Binary, err, after.Former)
 			after.Binary, after.Former = after.Former, ""
-			if after.write(store) != nil {
-				return fmt.Errorf("cannot write %s", launchFile(store))
+			if err := after.write(store); err != nil {
+				return fmt.Errorf("cannot write %s: %w", launchFile(store), err)
 			}
 		case code == exitPermanent && !retriedTarget && after.Failure != "" &&
 			after.Target != "" && after.Target != after.Binary:
@@ -64,8 +64,8 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 				"version", after.Target)
 			retriedTarget = true
 			after.Binary, after.Former, after.Failure = after.Target, after.Binary, ""
-			if after.write(store) != nil {
-				return fmt.Errorf("cannot write %s", launchFile(store))
+			if err := after.write(store); err != nil {
+				return fmt.Errorf("cannot write %s: %w", launchFile(store), err)
 			}
 		case err != nil:
 			return &exitError{

@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 )
 
@@ -55,5 +56,27 @@ func TestTrialTimeoutSparesChildThatRollsBack(t *testing.T) {
 		if got := stillOnTrial(started, now); got != want {
 			t.Errorf("%+v: got on trial %t, want %t", now, got, want)
 		}
+	}
+}
+
+func TestLauncherReportsWhyItCannotWrite(t *testing.T) {
+	for name, state := range map[string]launch{
+		"returning to the former binary": {Binary: "8.0.0", Former: "7.0.0"},
+		"retrying the new binary":        {Binary: "8.0.0", Target: "8.1.0", Failure: "could not start 8.1.0"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			store, binaries := t.TempDir(), t.TempDir()
+			if err := errors.Join(state.write(store), os.Mkdir(filepath.Join(binaries, "8.0.0"), 0o700),
+				os.WriteFile(binaryPath(binaries, "8.0.0"), []byte("#!/bin/sh\nexit 10\n"), 0o700)); err != nil {
+				t.Fatal(err)
+			}
+			// Permissions would not stop root. With this path, reading works because launchFile removes the slashes,
+			// but writing fails to create the directory.
+			store += strings.Repeat("/", 4096)
+			err := runLauncher(t.Context(), store, binaries, slog.New(slog.DiscardHandler))
+			if !errors.Is(err, syscall.ENAMETOOLONG) {
+				t.Errorf("got error %v, want the cause %q", err, syscall.ENAMETOOLONG)
+			}
+		})
 	}
 }

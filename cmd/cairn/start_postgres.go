@@ -45,8 +45,10 @@ func findPostgresAgent(file string) (a *postgresAgent, err error) {
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return nil, fmt.Errorf("--postgres: %s",
-			strings.TrimSpace(strings.TrimPrefix(stderr.String(), "cairn-postgres: ")))
+		if message := strings.TrimSpace(strings.TrimPrefix(stderr.String(), "cairn-postgres: ")); message != "" {
+			return nil, fmt.Errorf("--postgres: %s", message)
+		}
+		return nil, fmt.Errorf("--postgres: %s: %w", cmd, err)
 	}
 	return a, json.Unmarshal(out, &a.group)
 }
