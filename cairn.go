@@ -62,9 +62,8 @@ type Config struct {
 	// Documents maps the names of configuration documents to their receivers. The storage of a shard group needs no
 	// entry: see ShardGroup.Document.
 	Documents map[string]shard.Configurable
-	// Restart is called when a rolling restart reaches this node. It must not block: arrange for Stop to be called, and
-	// for the process to start again. Without it, the operation that cairn restart starts fails before it changes
-	// anything.
+	// Restart is called when it is this node's turn in a rolling restart. It must not block: arrange for Stop to be
+	// called, and for the process to start again. If Restart is nil, "cairn restart" fails before it changes anything.
 	Restart func()
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
 	ReplaceLost bool
@@ -89,8 +88,8 @@ type Config struct {
 	// See docs/how-to/monitoring.md.
 	OTLPEndpoint string
 	// Logger receives the node's log, including why Start is waiting. Default: none. The node never waits for the
-	// logger. It queues the records, and drops the oldest if the logger does not keep up. Stop, and an error on Fatal,
-	// wait up to three seconds for the queue.
+	// logger. It queues the records, and drops the oldest if the logger does not keep up. Before Stop returns or Fatal
+	// delivers an error, the node waits up to three seconds for the queue to drain.
 	Logger *slog.Logger
 }
 
@@ -200,8 +199,8 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	return nil, err
 }
 
-// Credentials returns the value of client.Config.Credentials with which this process connects to the cluster as its
-// node, with all rights.
+// Credentials returns a value for client.Config.Credentials. A client that uses it has the identity of this node, and
+// therefore all rights.
 func (n *Node) Credentials() credentials.TransportCredentials { return n.inner.Credentials() }
 
 // Fatal returns a channel that receives at most one error. After that error the node serves nothing, and none of its
@@ -217,7 +216,7 @@ func (n *Node) Stop(ctx context.Context) error { return n.inner.Stop(ctx) }
 // Config.Documents instead.
 func (n *Node) WatchConfig(ctx context.Context, document string) iter.Seq[shard.Config] {
 	return func(yield func(shard.Config) bool) {
-		_ = n.inner.Delivery().Watch(ctx, document, "", func(c *clusterpb.WatchConfigResponse) error {
+		_ = n.inner.Delivery().Watch(ctx, document, "" /* group */, func(c *clusterpb.WatchConfigResponse) error {
 			if !yield(shard.Config{Version: c.Version, Settings: c.Settings, Features: c.Features}) {
 				return context.Canceled
 			}

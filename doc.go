@@ -46,7 +46,7 @@
 // # Storing metadata
 //
 // Package [github.com/cairndb/cairn/client] reads and writes keys, takes locks, and finds the leaders of shards. With
-// [Node.Credentials], your process connects as its node, and needs no separate certificate:
+// [Node.Credentials], your process connects with the node's identity, and needs no separate certificate:
 //
 //	c, err := client.New(client.Config{Endpoints: cfg.Join, Credentials: node.Credentials()})
 //

@@ -119,12 +119,12 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 	defer cancel()
 	var all errgroup.Group
 	for _, m := range c.nodes {
-		all.Go(func() error { return m.ready(ctx) })
+		all.Go(func() error { return m.awaitReady(ctx) })
 	}
 	if err := all.Wait(); err != nil {
 		t.Fatal(err)
 	}
-	if err := await(ctx, c.replicated); err != nil {
+	if err := await(ctx, c.checkReplicated); err != nil {
 		t.Fatalf("cairntest: wait until all ranges are replicated: %v", err)
 	}
 	return c
@@ -169,7 +169,7 @@ func (c *Cluster) stopAll() {
 	var all sync.WaitGroup
 	for _, m := range c.nodes {
 		all.Go(func() {
-			if err := m.stop(false); err != nil {
+			if err := m.stop(false /* graceful */); err != nil {
 				c.t.Errorf("cairntest: stop node %d: %v", m.index, err)
 			}
 		})
@@ -214,10 +214,16 @@ func (c *Cluster) EtcdConfig() clientv3.Config {
 }
 
 // Kill stops node i (from 0) abruptly. For other nodes and clients, it looks like a killed process.
-func (c *Cluster) Kill(i int) { c.t.Helper(); c.check("kill", i, c.nodes[i].stop(false)) }
+func (c *Cluster) Kill(i int) {
+	c.t.Helper()
+	c.failOnError("kill", i, c.nodes[i].stop(false /* graceful */))
+}
 
 // Stop stops node i gracefully: it transfers its leaderships, and completes pending requests.
-func (c *Cluster) Stop(i int) { c.t.Helper(); c.check("stop", i, c.nodes[i].stop(true)) }
+func (c *Cluster) Stop(i int) {
+	c.t.Helper()
+	c.failOnError("stop", i, c.nodes[i].stop(true /* graceful */))
+}
 
 // Restart restarts node i with its store and address, and returns when it serves requests.
 func (c *Cluster) Restart(i int) {
@@ -225,17 +231,17 @@ func (c *Cluster) Restart(i int) {
 	ctx, cancel := context.WithTimeout(context.Background(), stepTimeout)
 	defer cancel()
 	m := c.nodes[i]
-	err := m.stop(true)
+	err := m.stop(true /* graceful */)
 	if err == nil {
 		err = m.start()
 	}
 	if err == nil {
-		err = m.ready(ctx)
+		err = m.awaitReady(ctx)
 	}
-	c.check("restart", i, err)
+	c.failOnError("restart", i, err)
 }
 
-func (c *Cluster) check(operation string, i int, err error) {
+func (c *Cluster) failOnError(operation string, i int, err error) {
 	c.t.Helper()
 	if err != nil {
 		c.t.Fatalf("cairntest: %s node %d: %v", operation, i, err)
@@ -276,7 +282,7 @@ func await(ctx context.Context, f func(context.Context) error) error {
 }
 
 // running returns the addresses of the running nodes.
-func (c *Cluster) running() (out []string) {
+func (c *Cluster) runningAddresses() (out []string) {
 	for _, m := range c.nodes {
 		if m.node != nil {
 			out = append(out, m.addr)

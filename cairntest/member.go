@@ -48,8 +48,8 @@ func (m *member) start() error {
 	return nil
 }
 
-// ready waits until the node has joined the cluster and serves requests.
-func (m *member) ready(ctx context.Context) error {
+// awaitReady waits until the node has joined the cluster and serves requests.
+func (m *member) awaitReady(ctx context.Context) error {
 	select {
 	case <-m.node.Ready():
 		return nil

@@ -24,13 +24,13 @@ func (c *Cluster) credentials() credentials.TransportCredentials { return c.node
 func (c *Cluster) Admin(i int) *grpc.ClientConn {
 	c.t.Helper()
 	conn, err := node.DialAdmin(c.nodes[i].cfg.StoreDir)
-	c.check("connect to", i, err)
+	c.failOnError("connect to", i, err)
 	c.t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
 
-// TLS returns the configuration of a client of a secure cluster, with a new certificate for the user. It grants no
-// role. For an empty name, the configuration has no certificate.
+// TLS returns the configuration of a client of a secure cluster, with a new certificate for the user. It does not grant
+// the user a role. If user is empty, the configuration has no certificate.
 func (c *Cluster) TLS(user string) *tls.Config {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), stepTimeout)
@@ -40,12 +40,12 @@ func (c *Cluster) TLS(user string) *tls.Config {
 		c.t.Fatal("cairntest: issue a certificate: no node is running")
 	}
 	key, err := pki.NewKey()
-	c.check("create a key for", i, err)
+	c.failOnError("create a key for", i, err)
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
-	c.check("create a key for", i, err)
+	c.failOnError("create a key for", i, err)
 	issuer := trustpb.NewTrustClient(c.Admin(i))
 	var resp *trustpb.IssueCertificateResponse
-	c.check("issue a certificate on", i, await(ctx, func(ctx context.Context) (err error) {
+	c.failOnError("issue a certificate on", i, await(ctx, func(ctx context.Context) (err error) {
 		resp, err = issuer.IssueCertificate(ctx, &trustpb.IssueCertificateRequest{
 			User:      cmp.Or(user, "unused"),
 			PublicKey: public,

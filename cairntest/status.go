@@ -21,7 +21,7 @@ func (c *Cluster) status(ctx context.Context) (*clusterpb.StatusResponse, error)
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	failed := []error{errors.New("no running node returned the cluster status")}
-	for _, a := range c.running() {
+	for _, a := range c.runningAddresses() {
 		conn, err := grpc.NewClient(a, grpc.WithTransportCredentials(c.credentials()), grpc.WithNoProxy())
 		if err != nil {
 			return nil, err
@@ -36,8 +36,8 @@ func (c *Cluster) status(ctx context.Context) (*clusterpb.StatusResponse, error)
 	return nil, errors.Join(failed...)
 }
 
-// replicated returns an error if a range lacks voters or a leader.
-func (c *Cluster) replicated(ctx context.Context) error {
+// checkReplicated returns an error if a range lacks voters or a leader.
+func (c *Cluster) checkReplicated(ctx context.Context) error {
 	s, err := c.status(ctx)
 	if err != nil {
 		return err

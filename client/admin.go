@@ -42,8 +42,8 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (
 // the gRPC code AlreadyExists.
 //
 // Each shard starts with all its copies, so the cluster needs one node with storage for the group per copy, and a
-// majority of these nodes must be running. The call waits for nodes that are just joining, and is otherwise refused.
-// For a database on a single node, set Replicas to 1.
+// majority of these nodes must be running. If there are too few such nodes, the call waits for any that are just
+// joining, and otherwise fails. For a database on a single node, set Replicas to 1.
 func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroupOptions) (KeyspaceInfo, error) {
 	req := &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: &metapb.ShardGroup{Shards: o.Shards}}
 	if o.Replicas != 0 {
@@ -70,7 +70,7 @@ func (c *Client) create(ctx context.Context, req *clusterpb.CreateKeyspaceReques
 
 // DropKeyspace deletes a keyspace with all its data, and returns the number of its ranges.
 func (c *Client) DropKeyspace(ctx context.Context, name string) (ranges uint64, err error) {
-	return c.DropShardGroup(ctx, name, false)
+	return c.DropShardGroup(ctx, name, false /* force */)
 }
 
 // DropShardGroup deletes a shard group with all its data, and returns the number of its shards. Without force, it

@@ -21,7 +21,8 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// call is a request to one range. Its effect decides whether it may be sent again after a failure.
+// call is a request to one range. The field effect tells reads from writes, which decides whether the request may be
+// sent again after a failure.
 type call struct {
 	keyspace string
 	key      []byte // the request's first key, which determines the range
@@ -106,8 +107,8 @@ func (c *Client) attempt(ctx context.Context, r *call, t *retryState) error {
 	defer c.conns.release(n)
 	t.lastAddr = n.addr
 	if r.effect == reads {
-		// A stalled node delays a read only this long. The limit grows with each attempt, so that slow reads can
-		// complete.
+		// Limit each attempt, so that a read moves on from a stalled node. The limit grows with each attempt, so that
+		// slow reads can complete.
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, firstReadTimeout<<min(t.failures, readDoublings))
 		defer cancel()
@@ -118,7 +119,7 @@ func (c *Client) attempt(ctx context.Context, r *call, t *retryState) error {
 	)
 	ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, r.keyspace, base.RouteHeader, loc.hint())
 	err = r.invoke(ctx, n.grpcConn, grpc.Trailer(&trailer), grpc.Peer(&from))
-	reported := c.learn(r.keyspace, loc, trailer)
+	reported := c.updateRoutes(r.keyspace, loc, trailer)
 	if from.Addr != nil {
 		c.stats.sent.Add(1)
 	}
@@ -133,8 +134,8 @@ func (c *Client) attempt(ctx context.Context, r *call, t *retryState) error {
 	return err
 }
 
-// learn updates the route cache from the trailer of a response. It returns the route in the trailer, or nil.
-func (c *Client) learn(keyspace string, assumed location, trailer metadata.MD) *clusterpb.Route {
+// updateRoutes updates the route cache from the trailer of a response. It returns the route in the trailer, or nil.
+func (c *Client) updateRoutes(keyspace string, assumed location, trailer metadata.MD) *clusterpb.Route {
 	raw := trailer.Get(base.RouteTrailer)
 	if len(raw) == 0 {
 		return nil
@@ -177,7 +178,7 @@ func (c *Client) pickConn(ctx context.Context, loc location, lastAddr string) (*
 		if err != nil {
 			return nil, err
 		}
-		if n.up() || !n.down.Load() && c.reach(ctx, n) {
+		if n.readyOrConnect() || !n.down.Load() && c.awaitReady(ctx, n) {
 			return n, nil
 		}
 		c.conns.release(n)
@@ -191,7 +192,7 @@ func (c *Client) pickConn(ctx context.Context, loc location, lastAddr string) (*
 			if err != nil {
 				return nil, err
 			}
-			if n.up() || mayWait && c.reach(ctx, n) {
+			if n.readyOrConnect() || mayWait && c.awaitReady(ctx, n) {
 				return n, nil
 			}
 			c.conns.release(n)
@@ -231,8 +232,8 @@ func (c *Client) whyUnreachable(ctx context.Context, addr string) string {
 	return why
 }
 
-// reach waits until a connection is ready, for at most the dial timeout.
-func (c *Client) reach(ctx context.Context, n *conn) bool {
+// awaitReady waits until a connection is ready, for at most the dial timeout.
+func (c *Client) awaitReady(ctx context.Context, n *conn) bool {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.DialTimeout)
 	defer cancel()
 	return n.wait(ctx)

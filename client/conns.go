@@ -120,8 +120,8 @@ func (c *conns) close() {
 	clear(c.byAddr)
 }
 
-// up reports whether the connection is ready. If it is idle, up starts to connect.
-func (n *conn) up() bool {
+// readyOrConnect reports whether the connection is ready. If it is idle, readyOrConnect starts to connect.
+func (n *conn) readyOrConnect() bool {
 	switch n.grpcConn.GetState() {
 	case connectivity.Ready:
 		n.down.Store(false)
@@ -134,7 +134,7 @@ func (n *conn) up() bool {
 
 // wait waits until the connection is ready. It returns false if the connection attempt fails or ctx ends.
 func (n *conn) wait(ctx context.Context) bool {
-	for !n.up() {
+	for !n.readyOrConnect() {
 		s := n.grpcConn.GetState()
 		if s == connectivity.TransientFailure || s == connectivity.Shutdown ||
 			s != connectivity.Ready && !n.grpcConn.WaitForStateChange(ctx, s) {

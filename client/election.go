@@ -21,12 +21,12 @@ var ErrNotLeader = errors.New("session is not the leader")
 // Campaign waits until the session is the leader. The value is visible to others, for example an address. The token is
 // larger than that of any previous leader; Session explains how to use it. It fails like Mutex.Lock.
 func (e *Election) Campaign(ctx context.Context, value []byte) (token int64, err error) {
-	return e.acquire(ctx, value, true, e.Proclaim)
+	return e.acquire(ctx, value, true /* wait */, e.Proclaim)
 }
 
 // Proclaim changes the leader's value. It is safe to repeat.
 func (e *Election) Proclaim(ctx context.Context, value []byte) error {
-	return e.session.kv.client.repeat(ctx, func(ctx context.Context) error {
+	return e.session.kv.client.retryAmbiguous(ctx, func(ctx context.Context) error {
 		r, err := e.session.kv.Txn(ctx, Txn{
 			If:   If(e.Held()),
 			Then: Do(PutLeasedOp(e.key(), value, e.session.lease.ID)),
@@ -44,7 +44,7 @@ func (e *Election) Resign(ctx context.Context) error { return e.leave(ctx) }
 // Leader returns the key of the current leader. Its value is the one from Campaign or Proclaim, its CreateRevision is
 // the token.
 func (k KV) Leader(ctx context.Context, election string) (kv KeyValue, found bool, err error) {
-	resp, err := k.get(ctx, (&contender{prefix: election + "/"}).oldest())
+	resp, err := k.get(ctx, (&contender{prefix: election + "/"}).ownerRequest())
 	if err != nil || len(resp.Kvs) == 0 {
 		return KeyValue{}, false, err
 	}

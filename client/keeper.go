@@ -69,7 +69,7 @@ func (k *keeper) remaining(s *Session) time.Duration {
 }
 
 func (k *keeper) remainingLocked(s *Session) time.Duration {
-	return s.lease.TTL - s.lease.TTL/leaseMargin - since(s.renewedAt)
+	return s.lease.TTL - s.lease.TTL/leaseMarginDivisor - since(s.renewedAt)
 }
 
 // run renews leases, on one stream after the other, while there are sessions.
@@ -99,12 +99,13 @@ func (k *keeper) run() {
 		}
 		cancel()
 		if sessionsUnchanged.Err() != nil {
-			wait = base.ReconnectMin // a node has just granted a lease
+			wait = base.ReconnectMin // a node has just granted a lease, so the cluster is reachable
 		}
 	}
 }
 
-// untilNewSession returns a context that ends when a session is added, whose lease may expire before all others.
+// untilNewSession returns a context that ends when a session is added. The keeper must then wake up, because the new
+// lease may expire before all others.
 func (k *keeper) untilNewSession() (ctx context.Context) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -168,7 +169,7 @@ func (k *keeper) stream(ctx context.Context, lastAddr string) (addr string, err 
 		LeaseKeepAlive(metadata.AppendToOutgoingContext(sctx, base.KeyspaceHeader, k.kv.keyspace))
 	if err != nil {
 		cancel()
-		return n.addr, outcome(err, false, reads)
+		return n.addr, outcome(err, false /* sent */, reads)
 	}
 	streamErr := make(chan error, 1)
 	var receiving sync.WaitGroup
@@ -245,7 +246,7 @@ func (k *keeper) receive(in pb.Lease_LeaseKeepAliveClient) error {
 			return &Unavailable{Cause: errors.New("keep-alive stream closed by the node")}
 		}
 		if err != nil {
-			return outcome(err, true, reads)
+			return outcome(err, true /* sent */, reads)
 		}
 		k.mu.Lock()
 		s := k.sessions[r.ID]

@@ -105,7 +105,7 @@ func (k KV) Put(ctx context.Context, key string, value []byte) (revision int64, 
 		resp, err = pb.NewKVClient(cc).Put(ctx, req, opts...)
 		return err
 	}
-	err = k.client.do(ctx, k.call(req.Key, writes, invoke))
+	err = k.client.do(ctx, k.newCall(req.Key, writes, invoke))
 	return resp.GetHeader().GetRevision(), err
 }
 
@@ -129,7 +129,7 @@ func (k KV) Compact(ctx context.Context, revision int64) error {
 		_, err := pb.NewKVClient(cc).Compact(ctx, req, opts...)
 		return err
 	}
-	return k.client.do(ctx, k.call(nil, writes, invoke))
+	return k.client.do(ctx, k.newCall(nil /* key */, writes, invoke))
 }
 
 func (k KV) get(ctx context.Context, req *pb.RangeRequest) (resp *pb.RangeResponse, err error) {
@@ -137,7 +137,7 @@ func (k KV) get(ctx context.Context, req *pb.RangeRequest) (resp *pb.RangeRespon
 		resp, err = pb.NewKVClient(cc).Range(ctx, req, opts...)
 		return err
 	}
-	err = k.client.do(ctx, k.call(req.Key, reads, invoke))
+	err = k.client.do(ctx, k.newCall(req.Key, reads, invoke))
 	return resp, err
 }
 
@@ -147,10 +147,12 @@ func (k KV) delete(ctx context.Context, req *pb.DeleteRangeRequest) (int64, erro
 		resp, err = pb.NewKVClient(cc).DeleteRange(ctx, req, opts...)
 		return err
 	}
-	err := k.client.do(ctx, k.call(req.Key, writes, invoke))
+	err := k.client.do(ctx, k.newCall(req.Key, writes, invoke))
 	return resp.GetDeleted(), err
 }
 
-func (k KV) call(key []byte, e effect, invoke func(context.Context, *grpc.ClientConn, ...grpc.CallOption) error) *call {
+func (k KV) newCall(
+	key []byte, e effect, invoke func(context.Context, *grpc.ClientConn, ...grpc.CallOption) error,
+) *call {
 	return &call{keyspace: k.keyspace, key: key, effect: e, invoke: invoke}
 }

@@ -26,8 +26,8 @@ type LeaseState struct {
 	Keys []string
 }
 
-// Grant creates a lease in the keyspace. The TTL is rounded up to whole seconds, and is at least two. If the grant is
-// Ambiguous, a lease that was created expires after its TTL.
+// Grant creates a lease in the keyspace. The TTL is rounded up to whole seconds, and is at least two seconds. If the
+// grant is Ambiguous, a lease that was created expires after its TTL.
 func (k KV) Grant(ctx context.Context, ttl time.Duration) (Lease, error) {
 	var resp *pb.LeaseGrantResponse
 	req := &pb.LeaseGrantRequest{TTL: int64((ttl + time.Second - 1) / time.Second)}
@@ -35,7 +35,7 @@ func (k KV) Grant(ctx context.Context, ttl time.Duration) (Lease, error) {
 		resp, err = pb.NewLeaseClient(cc).LeaseGrant(ctx, req, opts...)
 		return err
 	}
-	err := k.client.do(ctx, k.call(nil, writes, invoke))
+	err := k.client.do(ctx, k.newCall(nil /* key */, writes, invoke))
 	if err != nil {
 		return Lease{}, err
 	}
@@ -50,7 +50,7 @@ func (k KV) Revoke(ctx context.Context, id int64) error {
 		_, err := pb.NewLeaseClient(cc).LeaseRevoke(ctx, req, opts...)
 		return err
 	}
-	return k.client.do(ctx, k.call(leaseAnchor(id), writes, invoke))
+	return k.client.do(ctx, k.newCall(leaseAnchor(id), writes, invoke))
 }
 
 // TimeToLive returns the state of a lease, with its keys if requested. It returns ErrLeaseNotFound if the lease does
@@ -62,7 +62,7 @@ func (k KV) TimeToLive(ctx context.Context, id int64, keys bool) (*LeaseState, e
 		resp, err = pb.NewLeaseClient(cc).LeaseTimeToLive(ctx, req, opts...)
 		return err
 	}
-	err := k.client.do(ctx, k.call(leaseAnchor(id), reads, invoke))
+	err := k.client.do(ctx, k.newCall(leaseAnchor(id), reads, invoke))
 	if err != nil {
 		return nil, err
 	}
@@ -86,7 +86,7 @@ func (k KV) Leases(ctx context.Context) (ids []int64, err error) {
 		resp, err = pb.NewLeaseClient(cc).LeaseLeases(ctx, &pb.LeaseLeasesRequest{}, opts...)
 		return err
 	}
-	err = k.client.do(ctx, k.call(nil, reads, invoke))
+	err = k.client.do(ctx, k.newCall(nil /* key */, reads, invoke))
 	for _, l := range resp.GetLeases() {
 		ids = append(ids, l.ID)
 	}
@@ -114,9 +114,9 @@ func PutLeasedOp(key string, value []byte, lease int64) *pb.RequestOp {
 // the lease.
 func leaseAnchor(id int64) []byte { return binary.BigEndian.AppendUint64(nil, uint64(id)) }
 
-// repeat calls f, which must be idempotent, until its outcome is known or ctx ends. Without a deadline, ctx ends after
-// Config.RequestTimeout.
-func (c *Client) repeat(ctx context.Context, f func(context.Context) error) error {
+// retryAmbiguous calls f, which must be idempotent, until its outcome is known or ctx ends. Without a deadline, ctx
+// ends after Config.RequestTimeout.
+func (c *Client) retryAmbiguous(ctx context.Context, f func(context.Context) error) error {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	for wait := base.ReconnectMin; ; wait = min(2*wait, base.ReconnectMax) {

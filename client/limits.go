@@ -16,13 +16,13 @@ const (
 	// watchQueueBytes limits the updates that the client queues for one watch; the last response may exceed it. It
 	// allows a few thousand events, so that a briefly slow caller does not move to a dedicated stream.
 	watchQueueBytes = 1 << 20
-	// updateBytes is the estimated memory overhead of an update or an event.
-	updateBytes = 128
+	// updateOverheadBytes is the estimated memory overhead of an update or an event.
+	updateOverheadBytes = 128
 	// defaultSessionTTL is the default TTL of a session, as in etcd.
 	defaultSessionTTL = 60 * time.Second
-	// leaseMargin makes the client give up a session TTL/leaseMargin before its lease can expire. The margin allows for
-	// clocks that run at different speeds, and for actions that have just started.
-	leaseMargin = 10
+	// leaseMarginDivisor makes the client give up a session TTL/leaseMarginDivisor before its lease can expire. The
+	// margin allows for clocks that run at different speeds, and for actions that have just started.
+	leaseMarginDivisor = 10
 	// maxLayouts limits the member lists that a ShardMap remembers in order to share them between shards. It is enough
 	// for all combinations of members in a cluster of ten nodes.
 	maxLayouts = 4096

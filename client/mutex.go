@@ -18,17 +18,18 @@ type Mutex struct{ contender }
 // Mutex returns the lock with the given name.
 func (s *Session) Mutex(name string) *Mutex { return &Mutex{contender{session: s, prefix: name + "/"}} }
 
-// Lock waits for the lock. The token is larger than that of any previous owner; Session explains how to use it.
+// Lock waits for the lock. It returns a fencing token, which is larger than that of any previous owner; Session
+// explains how to use it.
 //
 // If Lock fails, the session leaves the queue. If a request of Lock gets no response, the request may still take effect
 // later and put the session into the queue. The session then notices that, and leaves the queue again.
 func (m *Mutex) Lock(ctx context.Context) (token int64, err error) {
-	return m.acquire(ctx, nil, true, nil)
+	return m.acquire(ctx, nil /* value */, true /* wait */, nil /* update */)
 }
 
 // TryLock acquires the lock unless another session holds it or waits for it. It fails like Lock.
 func (m *Mutex) TryLock(ctx context.Context) (token int64, held bool, err error) {
-	token, err = m.acquire(ctx, nil, false, nil)
+	token, err = m.acquire(ctx, nil /* value */, false /* wait */, nil /* update */)
 	if errors.Is(err, errHeld) {
 		return 0, false, nil
 	}
@@ -117,7 +118,7 @@ func (c *contender) acquire(
 // repeat.
 func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (first bool, err error) {
 	key := c.key()
-	oldest := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: c.oldest()}}
+	oldest := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: c.ownerRequest()}}
 	if err := qk.lock(ctx); err != nil {
 		return false, err
 	}
@@ -128,7 +129,7 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 		}
 	}
 	var r *TxnResult
-	err = c.session.kv.client.repeat(ctx, func(ctx context.Context) (err error) {
+	err = c.session.kv.client.retryAmbiguous(ctx, func(ctx context.Context) (err error) {
 		r, err = c.session.kv.Txn(ctx, Txn{
 			If:   If(Absent(key)),
 			Then: Do(PutLeasedOp(key, value, c.session.lease.ID), oldest),
@@ -150,8 +151,8 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 	return len(owners) == 0 || owners[0].CreateRevision == c.token, nil
 }
 
-// oldest returns a request for the owner's key.
-func (c *contender) oldest() *pb.RangeRequest {
+// ownerRequest returns a request for the oldest key in the queue, which is the owner's.
+func (c *contender) ownerRequest() *pb.RangeRequest {
 	key, end := Prefix(c.prefix).wire()
 	return &pb.RangeRequest{
 		Key:        key,
@@ -222,12 +223,13 @@ func (c *contender) leave(ctx context.Context) (err error) {
 		}
 	}()
 	if err := qk.lock(ctx); err != nil {
-		c.session.release(c, true)
+		c.session.release(c, true /* gaveUp */)
 		return err
 	}
 	defer qk.unlock()
-	defer c.session.release(c, false) // before the unlock, so that the next contender does not count this claim
-	if c.session.shared(qk, c) {
+	// Release the claim before unlocking, so that the next contender does not count it.
+	defer c.session.release(c, false /* gaveUp */)
+	if c.session.neededByOthers(qk, c) {
 		return nil
 	}
 	return c.remove(ctx, qk)
@@ -235,7 +237,7 @@ func (c *contender) leave(ctx context.Context) (err error) {
 
 // remove deletes the session's key, and records whether that failed. The caller has locked qk.
 func (c *contender) remove(ctx context.Context, qk *queueKey) error {
-	err := c.session.kv.client.repeat(ctx, c.deleteKey)
+	err := c.session.kv.client.retryAmbiguous(ctx, c.deleteKey)
 	qk.deleting.Store(err != nil)
 	return err
 }

@@ -45,7 +45,7 @@ func outcome(err error, sent bool, e effect) error {
 		}
 	case codes.InvalidArgument, codes.OutOfRange, codes.NotFound, codes.AlreadyExists, codes.FailedPrecondition,
 		codes.PermissionDenied, codes.Unauthenticated, codes.Unimplemented:
-		return cause // rejected by a node with an older version, or by a proxy
+		return cause // a rejection by an older node or a proxy, which attach no Failure
 	}
 	if !sent || e == reads {
 		return cause // a retry would fail again
@@ -92,7 +92,8 @@ func statusCause(st *status.Status) error {
 	return st.Err()
 }
 
-// retryReason translates err for route.Retry, which does not know *Unavailable. NotLeader makes it try again.
+// retryReason translates err for route.Retry, which does not know *Unavailable. It replaces *Unavailable with
+// *base.NotLeader, after which route.Retry tries again.
 func retryReason(err error) error {
 	var unavailable *Unavailable
 	if errors.As(err, &unavailable) {

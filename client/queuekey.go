@@ -44,15 +44,15 @@ func (s *Session) claim(c *contender) (qk *queueKey, claimedBefore bool) {
 	return qk, claimedBefore
 }
 
-// shared reports whether a contender other than c needs the key.
-func (s *Session) shared(qk *queueKey, c *contender) bool {
+// neededByOthers reports whether a contender other than c needs the key.
+func (s *Session) neededByOthers(qk *queueKey, c *contender) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return qk.neededBesides(c)
+	return qk.neededByOthersLocked(c)
 }
 
-// neededBesides is Session.shared for a caller that holds Session.mu.
-func (qk *queueKey) neededBesides(c *contender) bool {
+// neededByOthersLocked is Session.neededByOthers for a caller that holds Session.mu.
+func (qk *queueKey) neededByOthersLocked(c *contender) bool {
 	for other := range qk.claims {
 		if other != c && !other.sweeper {
 			return true
@@ -67,7 +67,7 @@ func (s *Session) release(c *contender, gaveUp bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	qk := s.queued[c.prefix]
-	if gaveUp && !c.sweeper && !qk.neededBesides(c) {
+	if gaveUp && !c.sweeper && !qk.neededByOthersLocked(c) {
 		qk.deleting.Store(true)
 	}
 	if delete(qk.claims, c); len(qk.claims) == 0 && !qk.deleting.Load() {
@@ -76,7 +76,7 @@ func (s *Session) release(c *contender, gaveUp bool) {
 }
 
 // startSweeper starts or restarts the sweeper of a queue: a goroutine that deletes the session's key whenever no
-// contender claims it. A sweeper is needed after a request failed that may leave the key in the queue.
+// contender claims it. A sweeper is needed after a failed request, which may have left the key in the queue.
 //
 // No comparison can stop a late request from creating the key, and nothing limits the request's delay. So the sweeper
 // runs for the rest of the session, at the cost of one watch.
@@ -94,7 +94,7 @@ func (s *Session) startSweeper(prefix string) {
 // sweep deletes the session's key whenever it exists without a contender, until ctx ends.
 func (c *contender) sweep(ctx context.Context) {
 	for wait := base.ReconnectMin; ctx.Err() == nil; wait = min(2*wait, base.ReconnectMax) {
-		// The first update has no events. It covers a key that was written before the watch began.
+		// A watch starts with an empty update, so the loop also deletes a key that existed before the watch.
 		for _, err := range c.session.kv.Watch(ctx, WatchOptions{Span: Key(c.key()), NoDelete: true}) {
 			if err != nil || c.leave(ctx) != nil {
 				break

@@ -16,7 +16,7 @@ func TestRepeatBacksOffUntilTimeout(t *testing.T) {
 			t.Fatal(err)
 		}
 		began, calls := time.Now(), 0
-		err = c.repeat(context.Background(), func(context.Context) error {
+		err = c.retryAmbiguous(context.Background(), func(context.Context) error {
 			if calls++; calls > 1000 {
 				return errors.New("repeated without a pause")
 			}

@@ -33,7 +33,7 @@ func newRoutes(limit int) *routes {
 type location struct {
 	Range  *metapb.RangeDescriptor // nil if unknown
 	Leader base.NodeID             // 0 if unknown
-	Addr   string                  // of the leader; empty if unknown
+	Addr   string                  // the leader's address; empty if unknown
 }
 
 // hint returns the value of base.RouteHeader. Without a leader's address, it claims generation 0. Otherwise a leader
@@ -86,7 +86,8 @@ func (r *routes) anyNodes(n int) (out []string) {
 	return out
 }
 
-// learn adds the route from a response to a request that was sent to the assumed location.
+// learn caches the route that a node has reported in a response. assumed is the location that the client used for the
+// request.
 func (r *routes) learn(keyspace string, assumed location, reported *clusterpb.Route) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -113,7 +114,7 @@ func (r *routes) learn(keyspace string, assumed location, reported *clusterpb.Ro
 	}
 }
 
-// put adds descriptors from an error.
+// put caches descriptors that a node has attached to an error.
 func (r *routes) put(ds []*metapb.RangeDescriptor) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -77,9 +77,9 @@ func (s *scan) run(ctx context.Context) error {
 	}
 }
 
-// chooseRevision chooses the revision to read at. An empty transaction with a comparison over the span returns one
-// cheaply, because the first key decides the comparison. If the span has too many ranges for a transaction, only a read
-// of all of them finds a common revision.
+// chooseRevision chooses the revision to read at. An empty transaction with a comparison over the span returns a
+// revision that is valid for all its ranges. That is cheap, because the comparison already fails at the first key. If
+// the span has too many ranges for a transaction, chooseRevision counts the keys instead.
 func (s *scan) chooseRevision(ctx context.Context) error {
 	all := &pb.Compare{
 		Key:         s.next,
@@ -143,13 +143,13 @@ func (s *scan) stream(ctx context.Context, stop []byte, t *retryState) error {
 		return err
 	}
 	if err == nil {
-		reported := c.learn(s.kv.keyspace, loc, in.Trailer())
+		reported := c.updateRoutes(s.kv.keyspace, loc, in.Trailer())
 		if n.addr == loc.Addr && (reported == nil || reported.Leads) {
 			c.stats.direct.Add(1)
 		}
 		return nil
 	}
-	err = outcome(err, true, reads)
+	err = outcome(err, true /* sent */, reads)
 	c.invalidate(s.kv.keyspace, loc, n, err)
 	return err
 }

@@ -43,8 +43,8 @@ type Session struct {
 	sweepers map[string]context.CancelFunc // by prefix; see startSweeper
 }
 
-// NewSession grants a lease and keeps it alive. Others may have to wait up to ttl for the locks of a session that
-// fails. 0 means defaultSessionTTL, a minute as in etcd.
+// NewSession grants a lease and keeps it alive. If this program dies, other sessions may have to wait up to ttl for its
+// locks. A ttl of 0 means one minute, as in etcd.
 func (k KV) NewSession(ctx context.Context, ttl time.Duration) (*Session, error) {
 	if ttl == 0 {
 		ttl = defaultSessionTTL
@@ -80,7 +80,7 @@ func (s *Session) Err() error {
 // TTL.
 func (s *Session) Close(ctx context.Context) error {
 	s.Orphan()
-	err := s.kv.client.repeat(ctx, func(ctx context.Context) error { return s.kv.Revoke(ctx, s.lease.ID) })
+	err := s.kv.client.retryAmbiguous(ctx, func(ctx context.Context) error { return s.kv.Revoke(ctx, s.lease.ID) })
 	if errors.Is(err, ErrLeaseNotFound) {
 		return nil
 	}

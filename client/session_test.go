@@ -228,7 +228,8 @@ func TestSessionLostBeforeLeaseExpires(t *testing.T) {
 		waitDone(t, s, 10*time.Second)
 		ttl := s.Lease().TTL
 		took := time.Since(began)
-		if took < ttl-ttl/leaseMargin-100*time.Millisecond || took >= ttl || !errors.Is(s.Err(), ErrSessionLost) {
+		if took < ttl-ttl/leaseMarginDivisor-100*time.Millisecond || took >= ttl ||
+			!errors.Is(s.Err(), ErrSessionLost) {
 			t.Errorf("node stopped %v: got Err %v after %s, want ErrSessionLost shortly before the TTL of %s",
 				stopped, s.Err(), took, ttl)
 		}

@@ -116,8 +116,8 @@ func (m *ShardMap) Route(id shard.ID) ShardRoute {
 	return m.table.route(id)
 }
 
-// Heal corrects a route after a copy has refused a request and named another leader. It ignores moved unless its epoch
-// is newer than the map's. Only ID, Epoch and Leader.Endpoint are required.
+// Heal corrects a route after a copy has refused a request and named another leader. The call has no effect unless
+// moved.Epoch is newer than the epoch in the map. Only ID, Epoch and Leader.Endpoint are required.
 func (m *ShardMap) Heal(moved ShardRoute) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -135,8 +135,8 @@ func (m *ShardMap) Heal(moved ShardRoute) {
 	m.wake(r.ID)
 }
 
-// Await returns the route of a shard once its epoch is above after. It returns ErrNoShardGroup if the group is dropped
-// or replaced during the wait.
+// Await waits until a shard's epoch is greater than the given one, and returns the shard's route. It returns
+// ErrNoShardGroup if the group is dropped or replaced during the wait.
 func (m *ShardMap) Await(ctx context.Context, id shard.ID, after shard.Epoch) (ShardRoute, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// shardCache is the content of a cache file, which is followed by its CRC-32. The file is only a hint, so it is not
-// synced, and errors are ignored.
+// shardCache is the content of a cache file. The file holds its gob encoding, followed by a CRC-32. The file is only a
+// hint, so it is not synced, and errors are ignored.
 type shardCache struct {
 	Name        string
 	Group       groupID

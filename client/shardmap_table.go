@@ -100,8 +100,8 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 	return r.ID, nil
 }
 
-// setEndpoints updates the endpoints of all copies. It leaves each Leader alone: a leader that restarts begins a new
-// epoch, and publishes its endpoint in the index again.
+// setEndpoints updates the endpoints of all copies. It need not update layout.Leader, because a leader that restarts
+// begins a new epoch, and publishes its endpoint in the index again.
 func (t *shardTable) setEndpoints(endpoints map[uint64]string) {
 	t.endpoints, t.layouts = endpoints, nil
 	updated := map[*layout]*layout{nil: nil}

@@ -16,8 +16,8 @@ import (
 // Only the goroutine of the index watch replaces the table or changes its group and revision, so it reads these without
 // the lock.
 
-// keepWatching restarts a watch until ctx ends. That is rare, because KV.Watch survives failures of nodes. Meanwhile
-// the map serves the routes that it has.
+// keepWatching runs a watch, and restarts it whenever it fails, until ctx ends. Restarts are rare, because KV.Watch
+// survives failures of nodes. Meanwhile the map serves the routes that it has.
 func keepWatching(ctx context.Context, watch func(context.Context)) {
 	for wait := base.ReconnectMin; ctx.Err() == nil; wait = min(2*wait, base.ReconnectMax) {
 		watch(ctx)
@@ -33,7 +33,7 @@ func (m *ShardMap) watchIndex(ctx context.Context) {
 	for u, err := range m.client.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, o) {
 		if errors.Is(err, ErrCompacted) || err == nil && !m.update(u) {
 			m.mu.Lock()
-			m.table.revision = 0
+			m.table.revision = 0 // makes the next load read all routes
 			m.mu.Unlock()
 			return
 		}
@@ -93,8 +93,8 @@ func (m *ShardMap) replace(t *shardTable) {
 	m.markUnsaved()
 }
 
-// update applies one revision of the index. It returns false if the table must be loaded again: entries are deleted
-// only when their group is dropped.
+// update applies one revision of the index. It returns false if the table must be loaded again, because an entry is
+// invalid or was deleted. A deletion means that the group was dropped.
 func (m *ShardMap) update(u Update) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -27,7 +27,8 @@ func Prefix(p string) Span {
 // wire returns the span as encoded in etcd's requests, where a zero byte stands for the start or the end of the
 // keyspace.
 func (s Span) wire() (key, end []byte) {
-	if s.End == "\x00" { // no key sorts before it, but on the wire it would be the end of the keyspace
+	if s.End == "\x00" {
+		// The span is empty, but etcd would read this End as the end of the keyspace. Send another empty span.
 		return []byte{1}, []byte{1}
 	}
 	key, end = []byte(s.Start), []byte(s.End)

@@ -35,7 +35,7 @@ func (k KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 		resp, err = pb.NewKVClient(cc).Txn(ctx, req, opts...)
 		return err
 	}
-	err := k.client.do(ctx, k.call(txnKey(req), e, invoke))
+	err := k.client.do(ctx, k.newCall(txnKey(req), e, invoke))
 	if err != nil {
 		return nil, err
 	}

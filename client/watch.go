@@ -98,7 +98,7 @@ func (w *watcher) run(ctx context.Context, yield func(Update, error) bool) error
 			return err
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case !transient(err):
+		case !isTransient(err):
 			return err
 		}
 		w.dedicated = false
@@ -110,9 +110,9 @@ func (w *watcher) run(ctx context.Context, yield func(Update, error) bool) error
 	}
 }
 
-// transient reports whether the watch can resume after err. Watches have no effect on the cluster, so any error other
+// isTransient reports whether the watch can resume after err. Watches have no effect on the cluster, so any error other
 // than a rejection is transient.
-func transient(err error) bool {
+func isTransient(err error) bool {
 	var (
 		unavailable *Unavailable
 		throttled   *Throttled
@@ -143,7 +143,7 @@ func (w *watcher) request(id int64) *pb.WatchRequest {
 	defer w.mu.Unlock()
 	key, end := w.options.wire()
 	if w.options.Start != "" && w.options.End == w.options.Start+"\x00" {
-		end = nil
+		end = nil // etcd's encoding of a single key
 	}
 	r := &pb.WatchCreateRequest{
 		Key: key, RangeEnd: end, StartRevision: w.next, PrevKv: w.options.PrevKV, WatchId: id, Fragment: true,

@@ -159,11 +159,11 @@ func (w *watcher) put(u Update) {
 
 // size returns the approximate memory usage of an update.
 func size(u Update) int {
-	n := updateBytes
+	n := updateOverheadBytes
 	for _, e := range u.Events {
-		n += updateBytes + len(e.Key) + len(e.Value)
+		n += updateOverheadBytes + len(e.Key) + len(e.Value)
 		if e.Prev != nil {
-			n += updateBytes + len(e.Prev.Key) + len(e.Prev.Value)
+			n += updateOverheadBytes + len(e.Prev.Key) + len(e.Prev.Value)
 		}
 	}
 	return n

@@ -112,7 +112,7 @@ func (ws *watches) open(k streamKey, n *conn, dedicated bool) (*watchStream, err
 			rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader))
 	if err != nil {
 		cancel()
-		return nil, outcome(err, false, reads)
+		return nil, outcome(err, false /* sent */, reads)
 	}
 	if !dedicated {
 		ws.shared[k] = s
@@ -203,7 +203,7 @@ func (s *watchStream) onBroken(err error) {
 	if errors.Is(err, io.EOF) {
 		err = &Unavailable{Cause: fmt.Errorf("watch stream closed by the node at %s", s.key.addr)}
 	} else {
-		err = outcome(err, true, reads)
+		err = outcome(err, true /* sent */, reads)
 	}
 	s.owner.mu.Lock()
 	defer s.owner.mu.Unlock()
@@ -219,7 +219,7 @@ func (s *watchStream) deliver(r *pb.WatchResponse) {
 	id := r.WatchId
 	revision := r.Header.GetRevision()
 	s.owner.mu.Lock()
-	if id < 0 && !r.Created && !r.Canceled {
+	if id < 0 && !r.Created && !r.Canceled { // a progress notification for all watches of the stream
 		for _, w := range s.watches {
 			w.progress(revision)
 		}
@@ -228,7 +228,7 @@ func (s *watchStream) deliver(r *pb.WatchResponse) {
 	}
 	if r.Created && len(s.pending) > 0 {
 		if id < 0 {
-			id = s.pending[0] // rejected; rejections arrive in the order of the requests
+			id = s.pending[0] // a rejection has no watch ID, but rejections arrive in the order of the requests
 		}
 		s.removePending(id)
 	}
@@ -245,7 +245,7 @@ func (s *watchStream) deliver(r *pb.WatchResponse) {
 		w.onCreated(revision)
 	case len(r.Events) == 0:
 		w.progress(revision)
-	case w.receive(r) <= watchQueueBytes:
+	case w.receive(r) <= watchQueueBytes: // the events are queued, and there is room for more
 	case s.dedicated:
 		w.waitForRoom(s.ctx)
 	default:

@@ -22,19 +22,19 @@ type Verification struct {
 	// Differences has the present value of each setting that is not as configured: changed by hand, or waiting for a
 	// restart.
 	Differences map[string]string
-	// HandOver lists the shards whose leader gets the settings only by a restart. While a rollout changes this node,
-	// Cairn hands each of them over as soon as all other voters have caught up, unless it is paused. At other times the
-	// operator chooses the moment.
+	// HandOver lists the shards that this node leads, and whose server must restart to apply the settings. While a
+	// rollout changes this node, Cairn moves the leadership of each such shard away as soon as all other voters have
+	// caught up, unless the shard is paused. Outside a rollout, the operator must transfer the leadership.
 	HandOver []ID
 	// Refusal says why settings that Configure has accepted will never be in force, for example because a server does
 	// not start with them. It fails the rollout without waiting for its deadline.
 	Refusal string
 	// Features lists the features that this version of the database supports.
 	Features []string
-	// Problem says why the database is not healthy. It fails a rollout that has changed this node.
+	// Problem says why the database is not healthy. If it is set, a rollout that has changed this node fails.
 	Problem string
-	// Requests counts the requests of clients, and Errors counts the requests that failed. Both are cumulative, and may
-	// start at any time. Optional.
+	// Requests counts the requests of clients, and Errors counts the requests that failed. Both are cumulative. Cairn
+	// uses only their increase, so it does not matter when counting started. Optional.
 	Requests, Errors uint64
 }
 
@@ -47,8 +47,8 @@ var ErrBusy = errors.New("the database cannot be configured now")
 type Configurable interface {
 	// Configure applies all settings or none. If it applies none, it returns the reason, which fails the rollout. It
 	// must also fail for a feature that it does not know. Cairn calls it after each start, so the database need not
-	// store the settings, unless its agent may start or lead without them (docs/how-to/agents.md). It may take up to 30
-	// seconds.
+	// store the settings, unless its agent may start a server or lead before that call (docs/how-to/agents.md). It may
+	// take up to 30 seconds.
 	Configure(ctx context.Context, c Config) error
 	// Verify compares the running database with c, and changes nothing. Cairn calls it every 10 seconds, and every
 	// second during a rollout. A version is in force only when there are no differences.

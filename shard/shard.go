@@ -15,7 +15,7 @@ type Epoch uint64
 
 // Position is a position in the log of a shard: the epoch in which the record was written, and its offset. Two copies
 // that have a record at the same position have the same record there. The zero Position is the start of the log. A
-// database that needs small numbers may use Copy.History instead of the epoch.
+// database whose log cannot store numbers as large as epochs may use Copy.History instead.
 type Position struct {
 	Epoch  Epoch
 	Offset uint64
@@ -57,8 +57,8 @@ type Copy struct {
 	// not have to, because Cairn does not count the copy as fenced.
 	Lost bool
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it
-	// before each write, and before and after each read: Cairn balances the load by the number of checks. It is false
-	// until Lead has returned, and on a follower.
+	// before each write, and before and after each read. Cairn counts the calls to measure the shard's load. Leads
+	// returns false until Lead has returned, and on a follower.
 	Leads func() bool
 	// HasLease is like Leads, but does not count as a request. Use it for watchdogs and health checks.
 	HasLease func() bool
@@ -127,8 +127,8 @@ type Held struct {
 	// writes in an asynchronous group (see Copy.Async).
 	Heard Position
 	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was
-	// running before its group was created reports one less than its own number, so that it keeps that number as the
-	// first leader.
+	// running before its group was created reports its own history number minus one. Cairn adds one for the first
+	// leader, so the primary keeps its number.
 	History uint64
 	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Optional,
 	// and only read in the answer to Fence. Among the copies that have every acknowledged write, the quickest leads.
@@ -141,10 +141,10 @@ type Status struct {
 	Held  Held
 	Bytes int64
 	// Requests counts the requests that the copy has served without a call of Copy.Leads. The count is cumulative, and
-	// may start at any time. Optional.
+	// it does not matter when counting started. Optional.
 	Requests uint64
 	// CopyTime estimates how long it takes to build another copy. Optional. To balance the cluster, Cairn prefers to
-	// move shards that are quick to copy. It allows more time for the other shards.
+	// move shards that are quick to copy. It also allows more time for moving a shard that is slow to copy.
 	CopyTime time.Duration
 	// Followers is set on the leader: what each other member still lacks. Copies move, and leaders hand over, only to
 	// members that have caught up.
@@ -160,8 +160,8 @@ type Status struct {
 	// shard show prints them.
 	Warnings []string
 	// Obstacle is the reason why the copy could not take over now, or not follow a new leader, although it may have
-	// caught up: for example, its server would not start again. Cairn hands over only to a copy without an obstacle,
-	// and only if a majority has none. A failover ignores it. Repeat the text in Warnings. Optional.
+	// caught up: for example, its server would not start again. Cairn hands over only if the new leader and a majority
+	// of the copies have no obstacle. A failover ignores obstacles. Repeat the text in Warnings. Optional.
 	Obstacle string
 	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
 	// alert, but it prevents nothing. Optional.
@@ -205,16 +205,17 @@ type Storage interface {
 	// and cairn shard why shows the reason.
 	Follow(ctx context.Context, c Copy) error
 	// Lead opens the copy for clients at c.Epoch, which implies Fence. The first leader of a shard creates its copy.
-	// Lead writes a record of that epoch, and waits until c.Committed covers it, and with it everything before. The
-	// leader replicates to all members, also those without a vote. Lead is repeated at the same epoch if Yield fails.
+	// Lead writes a record of that epoch, and waits until c.Committed reaches that record, which also commits all
+	// earlier ones. The leader replicates to all members, also those without a vote. Lead is repeated at the same epoch
+	// if Yield fails.
 	Lead(ctx context.Context, c Copy) error
 	// Confirm makes the leader replicate to c.Members, and count their acknowledgements, from now on. It returns when
 	// enough of them hold everything that was acknowledged before. A cancelled call may arrive late: ignore members
 	// with a lower Generation than the present ones.
 	Confirm(ctx context.Context, c Copy) error
-	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position of both. If
-	// the wait fails, the copy must stay stopped. A cancelled call may arrive after the next Lead: if ctx has already
-	// ended, change nothing.
+	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position at which
+	// both logs then end. If the wait fails, the copy must stay stopped. A cancelled call may arrive after the next
+	// Lead: if ctx has already ended, change nothing.
 	Yield(ctx context.Context, id ID, e Epoch, to Member) (Position, error)
 	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low
 	// epochs. Cairn calls it only when the shard's members do not include the copy any more.

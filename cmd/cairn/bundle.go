@@ -58,9 +58,9 @@ func newDebugBundle(e env) *cobra.Command {
 		Long: `Collect the flight recorders of all nodes that answer in a zip file, for cairn replay or a bug report.
 A flight recorder is a node's record of its recent events and decisions. The command needs no quorum.
 
-For each node the file has its events, the planner's inputs, its status, metrics, goroutines and settings. It
-has no stored values, passwords, tokens, private keys or configuration documents. It does have names and
-addresses, and the keys at which ranges start or that audit events name.`,
+The file contains each node's events, planner inputs, status, metrics, goroutines and settings. It contains no
+stored values, passwords, tokens, private keys or configuration documents. It does contain names, addresses, the
+start keys of ranges, and any keys that appear in audit events.`,
 		Example: `  cairn debug bundle
   cairn debug bundle incident.zip --since 30m && cairn replay incident.zip`,
 		Args: cobra.MaximumNArgs(1),
@@ -160,7 +160,7 @@ func (b *bundleWriter) addNode(
 			files = append(files, part)
 		}
 	}
-	if len(files) == 0 && refusesBundles(err) {
+	if len(files) == 0 && isBundleRefusal(err) {
 		return err
 	}
 	if n.Files = len(files); !errors.Is(err, io.EOF) {
@@ -174,8 +174,8 @@ func (b *bundleWriter) addNode(
 	return nil
 }
 
-// refusesBundles reports whether err comes from the node at --host, and would be the same for every node.
-func refusesBundles(err error) bool {
+// isBundleRefusal reports whether err comes from the node at --host, and would be the same for every node.
+func isBundleRefusal(err error) bool {
 	code := status.Code(err)
 	return code == codes.PermissionDenied || code == codes.Unauthenticated || code == codes.Unimplemented
 }

@@ -32,7 +32,7 @@ type caView struct {
 
 type authorityView struct {
 	Number       uint32 `json:"number"`
-	TrustedUntil string `json:"trusted_until,omitempty"` // empty for the newest CA, which signs
+	TrustedUntil string `json:"trusted_until,omitempty"` // empty for the newest CA, which signs new certificates
 	Certificate  string `json:"certificate"`             // PEM
 }
 
@@ -48,7 +48,7 @@ func toCAView(resp *trustpb.GetAuthorityResponse) (v caView) {
 	for i, a := range resp.Authorities {
 		av := authorityView{Number: a.Number, Certificate: string(pki.EncodeCertificates(a.Certificate))}
 		if i < len(resp.Authorities)-1 {
-			av.TrustedUntil = expiry(a.NeededUntilUnixMicros)
+			av.TrustedUntil = formatExpiry(a.NeededUntilUnixMicros)
 		}
 		v.Authorities = append(v.Authorities, av)
 	}
@@ -60,7 +60,7 @@ func toCAView(resp *trustpb.GetAuthorityResponse) (v caView) {
 			Problem:   n.Error,
 		}
 		if n.Error == "" {
-			nv.Expires = expiry(n.ExpiresUnixMicros)
+			nv.Expires = formatExpiry(n.ExpiresUnixMicros)
 		}
 		v.Nodes = append(v.Nodes, nv)
 	}
@@ -134,16 +134,16 @@ func newCAInit(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "init",
 		Short: "Start securing an insecure cluster",
-		Long: `Start securing an insecure cluster, while its clients continue. All nodes must be running. If the
+		Long: `Start securing an insecure cluster, without interrupting clients. All nodes must be running. If the
 command is interrupted, run it again.
 
   1. cairn ca init. Every node gets a certificate, and accepts TLS besides plain connections.
   2. Give each client a certificate with cairn user add, and move the clients to TLS. Include an admin.
   3. Restart the nodes one by one without --insecure. Each then refuses plain connections.
 
-If step 2 may take long, first add --insecure to nodes that run without it, because otherwise an unplanned
-restart makes that node refuse plain connections too early. Until step 3 is complete, anyone who can reach a
-node can also issue certificates and tokens: check cairn cert ls and cairn token ls afterwards.`,
+If step 2 may take long, first add --insecure to the settings of every node. Otherwise a node that restarts
+unexpectedly refuses plain connections too early. Until step 3 is complete, anyone who can reach a node can also
+issue certificates and tokens: check cairn cert ls and cairn token ls afterwards.`,
 		Example: `  cairn ca init --host db1:7400`,
 		Args:    cobra.NoArgs,
 	}
@@ -199,7 +199,7 @@ func previousTrustedUntil(ctx context.Context, cl trustpb.TrustClient) string {
 	if err != nil || len(resp.Authorities) < 2 {
 		return "the date in cairn ca status"
 	}
-	return expiry(resp.Authorities[len(resp.Authorities)-2].NeededUntilUnixMicros)
+	return formatExpiry(resp.Authorities[len(resp.Authorities)-2].NeededUntilUnixMicros)
 }
 
 // nodesBehind returns the nodes that have not confirmed a change, and a line about each.
@@ -208,7 +208,7 @@ func (p printer) nodesBehind(nodes []*trustpb.NodeCertificate) (ids []uint64, no
 	for _, n := range nodes {
 		if n.Error != "" {
 			ids = append(ids, n.NodeId)
-			note += fmt.Sprintf("%s applies this when it reaches the cluster again: %s\n",
+			note += fmt.Sprintf("%s will apply the change when it reaches the cluster again: %s\n",
 				p.nodes.name(n.NodeId), n.Error)
 		}
 	}

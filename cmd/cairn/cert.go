@@ -48,7 +48,7 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
   . app/env && etcdctl get greeting`,
 		Args: cobra.ExactArgs(1),
 	}
-	dir := addOut(c)
+	dir := addOutDirFlag(c)
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.User })
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
@@ -57,7 +57,7 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 			return err
 		}
 		hasRole := func(u *accesspb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
-		if noUser(ctx, accesspb.NewUsersClient(conn), hasRole) {
+		if noUserMatches(ctx, accesspb.NewUsersClient(conn), hasRole) {
 			fmt.Fprintf(e.err,
 				"warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n",
 				args[0])
@@ -71,18 +71,18 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 	return c
 }
 
-// toStdout is the value of --out that writes a tar archive to standard output. A container without a shell has no other
-// way to hand out files.
+// toStdout is the value of --out that writes a tar archive to standard output. That is the only way to get the files
+// out of a container that has no shell.
 const toStdout = "-"
 
-func addOut(c *cobra.Command) *string {
+func addOutDirFlag(c *cobra.Command) *string {
 	dir := c.Flags().String("out", "", "write the files to `DIR`; with -, print only a tar archive of them (required)")
 	_ = c.MarkFlagRequired("out") // the flag was just defined
 	return dir
 }
 
 // issueCertificate creates a key, has the cluster sign it for a user, and writes a client's files to dir or stdout. A
-// ttl of 0 is the default.
+// ttl of 0 selects the default lifetime.
 func issueCertificate(
 	ctx context.Context, conn *grpc.ClientConn, user, dir string, stdout io.Writer, ttl time.Duration,
 ) (*trustpb.CertificateRecord, error) {
@@ -152,8 +152,8 @@ func writeTar(out io.Writer, files map[string][]byte) error {
 	return w.Close()
 }
 
-// envFile returns a script that sets the variables of cairn and etcdctl. In bash and zsh it finds its own directory;
-// other shells use dir.
+// envFile returns a script that sets the variables of cairn and etcdctl. In bash and zsh, the script looks for the
+// certificates in its own directory. In other shells, it looks in dir.
 func envFile(dir string, addresses []string) []byte {
 	quote := func(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
 	first, _, _ := strings.Cut(strings.Join(addresses, ","), ",")
@@ -234,7 +234,7 @@ type certificateView struct {
 func (p printer) certificates(records []*trustpb.CertificateRecord) error {
 	views, rows := []certificateView{}, [][]string{{"USER", "SERIAL", "CA", "EXPIRES"}}
 	for _, r := range records {
-		v := certificateView{r.User, r.Serial, r.Authority, expiry(r.ExpiresUnixMicros)}
+		v := certificateView{r.User, r.Serial, r.Authority, formatExpiry(r.ExpiresUnixMicros)}
 		views = append(views, v)
 		rows = append(rows, []string{v.User, v.Serial, strconv.Itoa(int(v.Authority)), v.Expires})
 	}

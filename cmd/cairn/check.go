@@ -19,11 +19,12 @@ const (
 	exitIncomplete   = 4 // no inconsistency was found, but some data could not be checked
 )
 
-// checkTimeout limits a check. A large cluster takes long, because each node limits the rate at which it reads data.
+// checkTimeout is the timeout of cairn debug check. Checking a large cluster takes long, because each node limits the
+// rate at which it reads data.
 const checkTimeout = 24 * time.Hour
 
-// checkProgress is the minimum interval between two lines of progress.
-const checkProgress = 2 * time.Second
+// checkProgressInterval is the minimum interval between two lines of progress.
+const checkProgressInterval = 2 * time.Second
 
 func newDebugCheck(e env) *cobra.Command {
 	c := &cobra.Command{
@@ -55,7 +56,7 @@ stderr.`,
 		if err != nil {
 			return err
 		}
-		v := &checkView{Findings: []findingView{}, Unseen: []unseenView{}}
+		v := &checkView{Findings: []findingView{}, Unseen: []uncheckedView{}}
 		last := time.Now()
 		for v.Summary == nil {
 			ev, err := stream.Recv()
@@ -65,13 +66,13 @@ stderr.`,
 			case err != nil:
 				return err
 			}
-			if p := ev.GetProgress(); p != nil && time.Since(last) >= checkProgress {
+			if p := ev.GetProgress(); p != nil && time.Since(last) >= checkProgressInterval {
 				last = time.Now()
 				fmt.Fprintf(e.err, "%s: %d of %d\n", p.Doing, p.Done, p.Of)
 			}
 			v.add(ev)
 		}
-		if err := out.check(v); err != nil {
+		if err := out.checkResult(v); err != nil {
 			return err
 		}
 		return v.verdict()
@@ -82,9 +83,9 @@ stderr.`,
 
 // checkView is the result of a check. Scripts rely on its JSON: fields may only be added.
 type checkView struct {
-	Findings []findingView `json:"findings"`
-	Unseen   []unseenView  `json:"unseen"`
-	Summary  *summaryView  `json:"summary"`
+	Findings []findingView   `json:"findings"`
+	Unseen   []uncheckedView `json:"unseen"`
+	Summary  *summaryView    `json:"summary"`
 }
 
 type findingView struct {
@@ -98,8 +99,8 @@ type findingView struct {
 	Next     string `json:"next"`  // the operator's next step
 }
 
-// unseenView describes data that could not be checked.
-type unseenView struct {
+// uncheckedView describes data that could not be checked.
+type uncheckedView struct {
 	Keyspace string `json:"keyspace"`
 	Range    uint64 `json:"range"` // 0: everything on the node
 	Node     uint64 `json:"node"`  // 0: the whole range
@@ -135,7 +136,7 @@ func (v *checkView) add(ev *clusterpb.CheckResponse) {
 		})
 	case *clusterpb.CheckResponse_Unseen:
 		u := b.Unseen
-		v.Unseen = append(v.Unseen, unseenView{
+		v.Unseen = append(v.Unseen, uncheckedView{
 			Keyspace: u.Keyspace,
 			Range:    u.RangeId,
 			Node:     u.NodeId,
@@ -177,7 +178,7 @@ func plural(n int, one, many string) string {
 	return fmt.Sprintf("%d %s", n, many)
 }
 
-func (p printer) check(v *checkView) error {
+func (p printer) checkResult(v *checkView) error {
 	if p.json {
 		return p.encode(v)
 	}
@@ -216,7 +217,7 @@ func (p printer) check(v *checkView) error {
 	return err
 }
 
-// location formats the place of a finding: r104 of shards on n2.
+// location formats the place of a finding, such as "r104 of orders on n2". It omits the parts that are zero.
 func (p printer) location(id uint64, keyspace string, node uint64) string {
 	s := keyspace
 	if id != 0 {
@@ -234,6 +235,9 @@ func (p printer) location(id uint64, keyspace string, node uint64) string {
 	}
 	return s
 }
+
+// rangeLabel returns the name by which users know a range, such as r104, or orders/112 if it is a shard.
+func (p printer) rangeLabel(id uint64) string { return p.location(id, "" /* keyspace */, 0 /* node */) }
 
 func byteCount(n uint64) string {
 	switch {

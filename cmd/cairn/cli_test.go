@@ -340,7 +340,7 @@ func TestCommandsNamePausedNode(t *testing.T) {
 	}
 	defer func() { _ = l.Close() }()
 	h := &hostFlag{address: l.Addr().String()}
-	got := h.explain("status", &noResponse{status.Error(codes.Unavailable, "error reading server preface")})
+	got := h.explain("status", &noResponseError{status.Error(codes.Unavailable, "error reading server preface")})
 	if want := "overloaded or paused"; !strings.Contains(got.Error(), want) {
 		t.Errorf("got %q, want %q", got, want)
 	}

@@ -35,8 +35,8 @@ func runWithConn(
 	timeout time.Duration,
 	f func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error,
 ) {
-	host := addHost(c, e)
-	output := addOutput(c)
+	host := addHostFlags(c, e)
+	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {
@@ -57,7 +57,7 @@ func runWithConn(
 			return err
 		}
 		explained := host.explain(strings.TrimPrefix(c.CommandPath(), "cairn "), err)
-		if unreachable := (*noResponse)(nil); errors.As(err, &unreachable) {
+		if unreachable := (*noResponseError)(nil); errors.As(err, &unreachable) {
 			return explained // without node names, which would need another request to the unreachable node
 		}
 		return errors.New(out.nodes.withNames(explained.Error()))
@@ -67,7 +67,7 @@ func runWithConn(
 // outputFlag is the -o flag.
 type outputFlag struct{ format string }
 
-func addOutput(c *cobra.Command) *outputFlag {
+func addOutputFlag(c *cobra.Command) *outputFlag {
 	o := &outputFlag{}
 	c.Flags().StringVarP(&o.format, "output", "o", "table", "print the result in `FORMAT`: table or json")
 	completeValues(c, "output", "table", "json")
@@ -85,10 +85,10 @@ func (o *outputFlag) printer(e env) (printer, error) {
 type printer struct {
 	writer io.Writer
 	json   bool
-	nodes  *nodeDirectory // nil: print ids
+	nodes  *nodeDirectory // if nil, nodes are printed by ID instead of by name
 }
 
-// rows prints rows as a table, or view as JSON.
+// rows prints a table. With -o json, it prints view instead.
 func (p printer) rows(view any, rows [][]string) error {
 	if p.json {
 		return p.encode(view)
@@ -102,7 +102,7 @@ func (p printer) rows(view any, rows [][]string) error {
 	return tw.Flush()
 }
 
-// value prints a formatted text, or view as JSON.
+// value prints a formatted text. With -o json, it prints view instead.
 func (p printer) value(view any, format string, args ...any) error {
 	if p.json {
 		return p.encode(view)

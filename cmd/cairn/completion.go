@@ -156,7 +156,7 @@ func listKeyspaces(ctx context.Context, cl clusterpb.ClusterClient) (out []strin
 	return out, err
 }
 
-// listAllKeyspaces also lists the built-in keyspaces, which need no answer from a node.
+// listAllKeyspaces is like listKeyspaces, but adds the built-in keyspaces, even if the node does not answer.
 func listAllKeyspaces(ctx context.Context, cl clusterpb.ClusterClient) ([]string, error) {
 	out, _ := listKeyspaces(ctx, cl)
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
@@ -165,8 +165,8 @@ func listAllKeyspaces(ctx context.Context, cl clusterpb.ClusterClient) ([]string
 	return out, nil
 }
 
-// policyKeys completes KEY=VALUE: first the key, then the value that resets it.
-func policyKeys(_ *cobra.Command, _ []string, word string) (out []string, _ cobra.ShellCompDirective) {
+// completePolicyKeys completes a policy assignment of the form KEY=VALUE. The only value that it offers is "default".
+func completePolicyKeys(_ *cobra.Command, _ []string, word string) (out []string, _ cobra.ShellCompDirective) {
 	if key, _, ok := strings.Cut(word, "="); ok {
 		return []string{key + "=default"}, cobra.ShellCompDirectiveNoFileComp
 	}

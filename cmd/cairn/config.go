@@ -51,10 +51,10 @@ func documentCommand(e env, verb, short, long, example string) *cobra.Command {
 	return c
 }
 
-// versionFlag is a version of a document, such as v9. 0: not given.
+// versionFlag is a version of a document, such as v9. It is 0 if the flag was not given.
 type versionFlag uint64
 
-func addVersion(c *cobra.Command, e env, name, usage string) *versionFlag {
+func addVersionFlag(c *cobra.Command, e env, name, usage string) *versionFlag {
 	v := new(versionFlag)
 	c.Flags().Var(v, name, usage)
 	completeFlag(c, name, func(c *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
@@ -95,13 +95,13 @@ The file is a YAML or JSON mapping of at most 256 KiB:
 
   cache_size: 4GB
   password: ${secret:replication}   # each node reads it from STORE/secrets/replication
-  features: [compression]           # switched on for good when the rollout has completed
+  features: [compression]           # enabled permanently when the rollout has completed
   overlays:                         # apply in this order, and replace whole top-level keys
     group=orders: {cache_size: 8GB}
     zone=a:       {cache_size: 6GB}
     node=db1:     {log_level: debug}
 
-A schema stays attached to later versions. It is checked against the settings of every node.`,
+A schema given with --schema also applies to later versions. The settings of every node must satisfy it.`,
 		`  cairn config set orders --file db.yaml -m "larger cache"
   cairn config set orders --file db.yaml --schema db.schema.json --dry-run
   echo 'commit_delay: 1ms' | cairn config set demo --file -`)
@@ -113,7 +113,7 @@ A schema stays attached to later versions. It is checked against the settings of
 	_ = c.MarkFlagRequired("file") // the flag was just defined
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
 		req := &clusterpb.SetConfigRequest{Name: args[0], Author: author(), Comment: *comment, DryRun: *dry}
-		// Refuse an empty document, which is more often the result of a failed pipe than intended.
+		// Refuse an empty document, because it usually means that an earlier command in a pipe has failed.
 		if req.Text, err = readDocument(c, *file); err == nil && strings.TrimSpace(req.Text) == "" {
 			err = fmt.Errorf("%s is empty: to remove all settings, write {}", *file)
 		}
@@ -142,7 +142,7 @@ A schema stays attached to later versions. It is checked against the settings of
 		}
 		switch {
 		case resp.Unchanged:
-			return out.value(view, "%s v%d is the same: nothing was stored\n", d.Name, d.Latest)
+			return out.value(view, "%s v%d already has this content: nothing was stored\n", d.Name, d.Latest)
 		case *dry:
 			return out.value(view, "would store %s v%d\n", d.Name, d.Latest)
 		}
@@ -187,10 +187,10 @@ func newConfigRollout(e env) *cobra.Command {
 		`  cairn config rollout orders --dry-run
   cairn config rollout orders --wait
   cairn config rollout orders --ttl 2h --stages 1 --check http://localhost:8080/health`)
-	to := addVersion(c, e, "to", "roll out this `VERSION` (default: the latest)")
+	to := addVersionFlag(c, e, "to", "roll out this `VERSION` (default: the latest)")
 	ttl := c.Flags().Duration("ttl", 0,
-		"return to the present version this `DURATION` after the rollout has completed (default: never)")
-	f := addRollout(c)
+		"after the rollout has completed, wait for `DURATION` and then undo it (default: never)")
+	f := addRolloutFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		if *ttl != 0 && *ttl < time.Second {
 			return usageErrorf("--ttl %s: want at least 1s", *ttl)
@@ -217,8 +217,8 @@ func newConfigRollback(e env) *cobra.Command {
 			rolloutHelp,
 		`  cairn config rollback orders --wait
   cairn config rollback orders --to v9 --stages 1 --bake 5s`)
-	to := addVersion(c, e, "to", "return to this `VERSION` (default: the previous stable one)")
-	f := addRollout(c)
+	to := addVersionFlag(c, e, "to", "return to this `VERSION` (default: the previous stable one)")
+	f := addRolloutFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		resp, err := getConfig(ctx, cl, args[0], uint64(*to))
 		if err != nil {
@@ -243,7 +243,7 @@ func newConfigRollback(e env) *cobra.Command {
 func newConfigRm(e env) *cobra.Command {
 	c := documentCommand(e, "rm", "Delete a document",
 		"Delete a document with all its versions. "+
-			"Files stay as they are, and databases keep their settings until their node restarts.",
+			"The files written by --document-file remain, and databases keep their settings until their node restarts.",
 		"  cairn config rm orders")
 	force := c.Flags().Bool("force", false, "delete the document even if nodes have one of its versions")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
@@ -255,6 +255,9 @@ func newConfigRm(e env) *cobra.Command {
 	runWithClient(c, e, changeTimeout, action)
 	return c
 }
+
+// latestVersion makes getConfig return the newest version of a document.
+const latestVersion = 0
 
 func getConfig(
 	ctx context.Context, cl clusterpb.ClusterClient, name string, version uint64,

@@ -36,8 +36,8 @@ func toDocumentView(d *metapb.Document) documentView {
 	}
 }
 
-// stable describes the stable version.
-func (v documentView) stable() string {
+// describeStable describes the stable version.
+func (v documentView) describeStable() string {
 	if v.TTL > 0 {
 		return fmt.Sprintf("v%d for %s, then %s",
 			v.Stable, time.Duration(v.TTL*float64(time.Second)), versionName(v.Previous))
@@ -63,7 +63,7 @@ func newConfigLs(e env) *cobra.Command {
 			v := toDocumentView(d)
 			views = append(views, v)
 			rows = append(rows, []string{
-				v.Name, v.stable(), versionName(v.Latest), orDash(strings.Join(v.Features, ", ")),
+				v.Name, v.describeStable(), versionName(v.Latest), orDash(strings.Join(v.Features, ", ")),
 			})
 		}
 		return out.rows(views, rows)
@@ -93,6 +93,7 @@ func newConfigHistory(e env) *cobra.Command {
 		"List the last 100 versions of a document. cairn op ls --all shows how their rollouts ended.",
 		"  cairn config history orders")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		// An empty name would list all documents, so replace it with a name that no document has.
 		resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{Name: cmp.Or(args[0], " ")})
 		if err != nil {
 			return err
@@ -119,11 +120,11 @@ func newConfigHistory(e env) *cobra.Command {
 
 func newConfigGet(e env) *cobra.Command {
 	c := documentCommand(e, "get", "Print a version of a document",
-		"Print a version of a document as it was stored, or the settings that it gives to one node. "+
+		"Print a version of a document as it was stored, or the resulting settings of one node. "+
 			"References to secrets are never resolved.",
 		`  cairn config get orders > db.yaml
   cairn config get orders --version v9 --node db1 --group orders`)
-	version := addVersion(c, e, "version", "print this `VERSION` (default: the latest)")
+	version := addVersionFlag(c, e, "version", "print this `VERSION` (default: the latest)")
 	node := c.Flags().String("node", "", "print the settings of this `NODE` as JSON, with its overlays applied")
 	group := c.Flags().String("group", "", "with --node, apply the overlay of the shard group `NAME` too")
 	completeFlag(c, "node", completer(e, listNodes))
@@ -157,8 +158,8 @@ func newConfigDiff(e env) *cobra.Command {
 	c := documentCommand(e, "diff", "Show the settings that differ between two versions",
 		"Show the settings that differ between two versions: by default, what cairn config rollout would change.",
 		"  cairn config diff orders\n  cairn config diff orders --from v3 --to v9")
-	from := addVersion(c, e, "from", "the old `VERSION` (default: the stable one)")
-	to := addVersion(c, e, "to", "the new `VERSION` (default: the latest)")
+	from := addVersionFlag(c, e, "from", "the old `VERSION` (default: the stable one)")
+	to := addVersionFlag(c, e, "to", "the new `VERSION` (default: the latest)")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		newer, err := getConfig(ctx, cl, args[0], uint64(*to))
 		if err != nil {
@@ -241,11 +242,11 @@ only with the next version or restart.
 	describeExit(c, exitDrift, "A node is unreachable, runs with other settings than it was given, or does not "+
 		"have the stable version.")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		resp, err := getConfig(ctx, cl, args[0], 0)
+		resp, err := getConfig(ctx, cl, args[0], latestVersion)
 		if err != nil {
 			return err
 		}
-		nodes, errNodes := members(ctx, cl)
+		nodes, errNodes := fetchMembers(ctx, cl)
 		op, errOp := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Document == args[0] })
 		if err := cmp.Or(errNodes, errOp); err != nil {
 			return err
@@ -265,7 +266,7 @@ only with the next version or restart.
 			}
 		}
 		if !out.json {
-			fmt.Fprintf(out.writer, "%s: stable %s, latest v%d\n", view.Name, view.stable(), view.Latest)
+			fmt.Fprintf(out.writer, "%s: stable %s, latest v%d\n", view.Name, view.describeStable(), view.Latest)
 			if op != nil {
 				fmt.Fprintln(out.writer, out.rolloutLine(op))
 			}

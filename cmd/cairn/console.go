@@ -31,12 +31,12 @@ certificate.`,
   cairn console --host db1:7400 --certs alice`,
 		Args: cobra.NoArgs,
 	}
-	host := addHost(c, e)
+	host := addHostFlags(c, e)
 	port := c.Flags().Uint16("port", 0,
 		"listen on this `PORT` of the loopback interface, for example to forward it with ssh -L (default: "+
 			"any free one)")
 	c.RunE = func(c *cobra.Command, _ []string) error {
-		if err := host.checkViewer(c.Context()); err != nil {
+		if err := host.checkViewerAccess(c.Context()); err != nil {
 			return err
 		}
 		target, transport, err := host.httpTransport()
@@ -63,8 +63,8 @@ certificate.`,
 	return c
 }
 
-// checkViewer returns an error unless the node answers, and permits the caller to see the cluster.
-func (h *hostFlag) checkViewer(ctx context.Context) error {
+// checkViewerAccess returns an error unless the node answers, and permits the caller to see the cluster.
+func (h *hostFlag) checkViewerAccess(ctx context.Context) error {
 	conn, err := h.dial()
 	if err != nil {
 		return err

@@ -42,7 +42,7 @@ are deleted when it ends.`,
 	keyspace := c.Flags().String("listen-keyspace", "",
 		"open an additional port on each node for clients of the keyspace `NAME`")
 	database := c.Flags().String("database", "",
-		"run the `PROGRAM` of a database with Cairn nodes in its processes, such as bin/shardkv")
+		"run `PROGRAM` for each node; it must be a database that embeds Cairn, such as bin/shardkv")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if *nodes < 1 || *nodes > maxDemoNodes {
@@ -202,14 +202,14 @@ func listenAll(addresses []string) (listeners []net.Listener, err error) {
 	return listeners, nil
 }
 
-// commandPaths returns the commands that run this binary and etcdctl in the user's shell. For this binary, it is the
-// path that it was started with. etcdctl is in the same directory if make built it, and otherwise expected in the PATH.
-func commandPaths(started string) (cairn, etcdctl string) {
-	dir, _ := filepath.Split(started) // keeps a leading "./"
+// commandPaths returns the commands that run this binary and etcdctl in the user's shell. arg0 is the path with which
+// this binary was started. etcdctl is taken from the same directory if it exists there, and otherwise from the PATH.
+func commandPaths(arg0 string) (cairn, etcdctl string) {
+	dir, _ := filepath.Split(arg0) // keeps a leading "./"
 	if _, err := os.Stat(dir + "etcdctl"); dir == "" || err != nil {
-		return started, "etcdctl" // from the PATH
+		return arg0, "etcdctl" // from the PATH
 	}
-	return started, dir + "etcdctl"
+	return arg0, dir + "etcdctl"
 }
 
 // printUsage prints the addresses of the demo, and commands to try.

@@ -41,8 +41,8 @@ type demoDatabase struct {
 	processes []demoProcess
 }
 
-// runDatabaseDemo runs a database program with the flags of shardkv until ctx ends, or until one of its processes
-// fails.
+// runDatabaseDemo runs count processes of a database until ctx ends, or until one of them fails. The program must
+// accept the same flags as shardkv.
 func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count int) (err error) {
 	d, err := newDemoDatabase(program, count)
 	if err != nil {
@@ -167,7 +167,8 @@ func (d *demoDatabase) createShards(ctx context.Context) error {
 			return err
 		}
 		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: true})
-		for _, r := range resp.GetRanges() { // Cairn's own ranges start on one node, and must survive a kill too
+		// Cairn's own ranges start with one replica. Wait until they have enough to survive cairn demo kill.
+		for _, r := range resp.GetRanges() {
 			voters := slices.DeleteFunc(r.Replicas, func(p *clusterpb.ReplicaEntry) bool {
 				return p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
 			})

@@ -55,16 +55,17 @@ shards have a leader again. The demo restarts the process after ` + demoRestartD
 	return c
 }
 
-// killDemoProcess kills the process with the given name, or else the busiest one.
+// killDemoProcess kills the process with the given name. If name is empty, it kills the process that leads the most
+// shards.
 func killDemoProcess(ctx context.Context, e env, name string) error {
 	running := runningDemo()
 	if len(running) == 0 {
 		return errors.New("no demo with a database is running on this machine: start one with make demo")
 	}
-	leads := map[string]uint32{}
+	shardsLed := map[string]uint32{}
 	countLeaders := func(g groupStatusView) bool {
 		for _, a := range g.Agents {
-			leads[a.Endpoint] = a.Leaders
+			shardsLed[a.Endpoint] = a.Leaders
 		}
 		return true
 	}
@@ -74,19 +75,19 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 	chosen := slices.Index(demoNames(running), name)
 	for i, p := range running {
 		// On a tie, choose the later process, because commands connect to the first one by default.
-		if name == "" && (chosen < 0 || leads[p.Endpoint] >= leads[running[chosen].Endpoint]) {
+		if name == "" && (chosen < 0 || shardsLed[p.Endpoint] >= shardsLed[running[chosen].Endpoint]) {
 			chosen = i
 		}
 	}
 	if chosen < 0 {
 		return fmt.Errorf("no process %q is running (running: %s)", name, strings.Join(demoNames(running), ", "))
 	}
-	victim, killed := running[chosen], time.Now()
+	victim, killedAt := running[chosen], time.Now()
 	if err := platform.Kill(victim.PID); err != nil {
 		return fmt.Errorf("kill %s (process %d): %w", victim.Name, victim.PID, err)
 	}
 	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n",
-		victim.Name, victim.PID, leads[victim.Endpoint], demoShards)
+		victim.Name, victim.PID, shardsLed[victim.Endpoint], demoShards)
 	if running = slices.Delete(running, chosen, chosen+1); len(running) < 2 {
 		_, err := fmt.Fprintf(e.out,
 			"no majority is left: the shards are unavailable until the processes restart, within %s\n",
@@ -101,12 +102,12 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 	_, err := fmt.Fprintf(e.out,
 		"all shards have a leader again after %s; %s restarts in %s\nsee what happened: "+
 			"%s events --since 1m --host %s\n",
-		time.Since(killed).Round(10*time.Millisecond), victim.Name, demoRestartDelay, cairn, running[0].Address)
+		time.Since(killedAt).Round(10*time.Millisecond), victim.Name, demoRestartDelay, cairn, running[0].Address)
 	return err
 }
 
 // runningDemo returns the demo's live processes. It checks their command lines, because a demo that was killed leaves
-// its file, and process ids are reused.
+// demoFile behind, and the process IDs in it may now belong to other programs.
 func runningDemo() (all []demoProcess) {
 	if raw, err := os.ReadFile(demoFile()); err != nil || json.Unmarshal(raw, &all) != nil {
 		return nil
@@ -124,7 +125,7 @@ func demoNames(all []demoProcess) (names []string) {
 	return names
 }
 
-// awaitDemoGroup polls the status of the demo's shard group until done accepts it.
+// awaitDemoGroup polls the status of the demo's shard group until done returns true.
 func awaitDemoGroup(ctx context.Context, address string, done func(groupStatusView) bool) error {
 	return retryDemo(ctx, address, func(cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: demoGroup})

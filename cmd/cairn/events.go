@@ -54,7 +54,7 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		Args: cobra.NoArgs,
 	}
 	var f eventFlags
-	f.add(c)
+	f.register(c)
 	c.Flags().DurationVar(&f.since, "since", 0, "show only events of the last `DURATION`")
 	limit := c.Flags().Uint32("limit", 100, "show the latest `N` events, at most 5000")
 	follow := c.Flags().BoolP("follow", "f", false, "keep printing new events")
@@ -73,8 +73,8 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 	return c
 }
 
-// add adds the flags, except --since.
-func (f *eventFlags) add(c *cobra.Command) {
+// register defines the flags, except for --since, whose meaning differs between commands.
+func (f *eventFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.group, "group", "", "show only events of the shard group `NAME`")
 	c.Flags().StringVar(&f.shard, "shard", "", "show only events of this `SHARD`, such as orders/112")
 	c.Flags().StringVar(&f.node, "node", "", "show only events that involve this `NODE`")
@@ -213,5 +213,5 @@ func (p printer) events(events []*eventpb.Event) error {
 	return p.rows(nil, rows)
 }
 
-// oneLine makes joined errors fit into a table.
+// oneLine replaces line breaks, such as those of errors.Join, so that a text fits into a table cell.
 func oneLine(text string) string { return strings.ReplaceAll(text, "\n", "; ") }

@@ -22,9 +22,9 @@ func paceGC(memoryLimit int64) {
 	runtime.AddCleanup(new(*byte), paceGC, memoryLimit)
 }
 
-// setGCTarget sets GOGC for the present live heap. For a small heap, GOGC is over 1,000. In a burst of requests the
-// next call may come late, and that GOGC would then apply to a much larger heap. So setGCTarget also sets a memory
-// limit whenever it raises GOGC.
+// setGCTarget sets GOGC for the present live heap. For a small heap, GOGC is over 1,000. During a burst of requests,
+// the heap may grow a lot before setGCTarget runs again, and such a high GOGC would then let it grow tenfold more. So
+// setGCTarget also sets a memory limit whenever it raises GOGC.
 func setGCTarget(memoryLimit int64) {
 	roots := readMetric("/gc/scan/stack:bytes") + readMetric("/gc/scan/globals:bytes")
 	percent := gcPercentFor(readMetric("/gc/heap/live:bytes"), roots)

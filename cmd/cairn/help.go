@@ -20,6 +20,7 @@ const (
 	groupAnnotation = "group"
 )
 
+// proseLines matches consecutive lines that are not indented.
 var proseLines = regexp.MustCompile(`(?m)(^\S.*\n)+`)
 
 // flagGroup is a section of a command's help.

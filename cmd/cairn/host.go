@@ -33,14 +33,14 @@ const (
 	defaultAddress = "127.0.0.1:" + membership.DefaultPort
 	hostEnv        = "CAIRN_HOST"
 	certsEnv       = "CAIRN_CERTS"
-	// usualStore is the default of --host on a machine where a secure node has this store directory.
+	// usualStore is the conventional store directory. If a secure node runs there, it becomes the default of --host.
 	usualStore = "/var/lib/cairn"
 )
 
 // hostFlag is the --host flag of commands that connect to a node.
 type hostFlag struct {
 	address     string        // HOST:PORT, or the directory of a store
-	certs       string        // directory; empty: no TLS
+	certs       string        // directory of the certificates; if empty, TLS is not used
 	connectWait time.Duration // how long to wait until the node accepts connections
 	notice      *waitNotice   // nil: print no notices about slow calls
 }
@@ -48,7 +48,7 @@ type hostFlag struct {
 // defaultConnectWait is how long a command waits until a node that was just started accepts connections.
 const defaultConnectWait = 2 * time.Second
 
-func addHost(c *cobra.Command, e env) *hostFlag {
+func addHostFlags(c *cobra.Command, e env) *hostFlag {
 	h := defaultHost(e)
 	h.connectWait, h.notice = defaultConnectWait, &waitNotice{stderr: e.err}
 	c.Flags().StringVar(&h.address, "host", h.address,
@@ -91,8 +91,8 @@ func (h *hostFlag) withAddress(address string) *hostFlag {
 	return &hostFlag{address: address, certs: h.certs}
 }
 
-// isStore reports whether --host is the path of a store directory. A single word may be a host without its port, so it
-// is a store only if it has an admin socket.
+// isStore reports whether --host is the path of a store directory. A single word could also be a host name whose port
+// was forgotten, so it counts as a store only if that directory contains an admin socket.
 func (h *hostFlag) isStore() bool {
 	switch {
 	case strings.HasPrefix(h.address, "/") || strings.HasPrefix(h.address, "."):
@@ -158,15 +158,15 @@ func (h *hostFlag) awaitConnection(conn *grpc.ClientConn) {
 	}
 }
 
-// noResponse is the error of a call without a response, created on the client side.
-type noResponse struct{ error }
+// noResponseError wraps an error that the gRPC client has produced because the node did not respond.
+type noResponseError struct{ error }
 
 // GRPCStatus lets package status extract the gRPC status.
-func (u *noResponse) GRPCStatus() *status.Status { return status.Convert(u.error) }
+func (u *noResponseError) GRPCStatus() *status.Status { return status.Convert(u.error) }
 
-// markNoResponse wraps the errors of calls without a response in noResponse. Their codes alone do not tell them from
-// errors that a node returns, for example because a range has no leader. A response always has metadata, in the header
-// or in the trailer.
+// markNoResponse wraps the errors of calls without a response in noResponseError. The status code does not identify
+// such calls, because a node also returns Unavailable, for example if a range has no leader. So it looks for metadata,
+// which every response has in its header or trailer.
 func markNoResponse(
 	ctx context.Context,
 	method string,
@@ -178,7 +178,7 @@ func markNoResponse(
 	var header, trailer metadata.MD
 	err := invoke(ctx, method, req, reply, cc, append(opts, grpc.Header(&header), grpc.Trailer(&trailer))...)
 	if err != nil && len(header)+len(trailer) == 0 {
-		return &noResponse{err}
+		return &noResponseError{err}
 	}
 	return err
 }
@@ -186,10 +186,10 @@ func markNoResponse(
 // streamError does the same as markNoResponse for a stream that has ended.
 func streamError(s grpc.ClientStream, err error) error {
 	if s == nil {
-		return &noResponse{err}
+		return &noResponseError{err}
 	}
 	if header, herr := s.Header(); herr != nil || len(header)+len(s.Trailer()) == 0 {
-		return &noResponse{err}
+		return &noResponseError{err}
 	}
 	return err
 }
@@ -203,7 +203,7 @@ func (h *hostFlag) explain(what string, err error) error {
 				"run cairn init --host %[2]s, or restart it with --join",
 			what, h.address)
 	}
-	var unreachable *noResponse
+	var unreachable *noResponseError
 	responded := !errors.As(err, &unreachable)
 	if h.notice != nil && (s.Code() == codes.DeadlineExceeded || s.Code() == codes.Unavailable && responded) {
 		h.notice.explain(h)
@@ -266,13 +266,13 @@ func (h *hostFlag) handshakeProblem() string {
 		return "accepts connections, but does not respond in time: the process may be overloaded or paused: " +
 			"check the machine and the process"
 	case h.certs == "" && err == nil:
-		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host, " +
-			"and run as root or the node's user"
+		return "requires TLS: give --certs DIR, or run the command on the node's machine, " +
+			"as root or the node's user, with its store directory as --host"
 	case h.certs == "":
 	case errors.As(err, &unverified):
 		return fmt.Sprintf(
-			"cannot be verified with the files in %s: %v: "+
-				"use its advertised address, and the %s of its cluster, or of your own CA if the node has --cert",
+			"cannot be verified with the files in %s: %v: use its advertised address, "+
+				"and check that %s holds the cluster's CA, or your own if the node has --cert",
 			h.certs, unverified.Err, client.CAFile)
 	case errors.As(err, &op) && op.Op == "remote error":
 		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create%s",

@@ -38,7 +38,7 @@ func joinUsageErrors(errs ...error) error {
 	var out []error
 	for _, err := range errs {
 		if _, fromNode := status.FromError(err); fromNode {
-			return err // a node could not resolve a name, which is not a usage error
+			return err // the request that looks up a name has failed, so the command line may be valid
 		}
 		var usage *usageError
 		if errors.As(err, &usage) {

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 )
 
-// initTimeout limits an init. The node contacts the addresses of --join, some of which may not respond.
+// initTimeout is the timeout of cairn init. The node contacts the addresses listed in --join, some of which may not
+// respond.
 const initTimeout = time.Minute
 
 func newInit(e env) *cobra.Command {
@@ -26,7 +27,7 @@ with --join join it automatically. Nodes started with --bootstrap-expect create 
   cairn init --host 127.0.0.1:7401`,
 		Args: cobra.NoArgs,
 	}
-	host := addHost(c, e)
+	host := addHostFlags(c, e)
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		ctx, cancel := context.WithTimeout(c.Context(), initTimeout)
 		defer cancel()

@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// changeTimeout limits commands that change something in a few steps.
+// changeTimeout is the timeout of commands that change the cluster, but do not wait for an operation.
 const changeTimeout = 30 * time.Second
 
 // newKeyspace returns the commands for keyspaces.
@@ -28,8 +28,8 @@ are two kinds:
            gaps: they are microseconds
            since the cluster was created.
 
-An etcd client selects a keyspace with the gRPC metadata cairn-keyspace, or by connecting to an address for
-that keyspace (cairn start --listen-keyspace). Otherwise it uses "default", which is single until you convert
+An etcd client selects a keyspace with the gRPC metadata cairn-keyspace, or by connecting to an address for that
+keyspace (cairn start --listen-keyspace). Otherwise it uses "default", which is a single keyspace until you convert
 it.`,
 	}
 	c.AddCommand(newKeyspaceCreate(e), newKeyspaceLs(e), newKeyspaceConvert(e), newKeyspaceDrop(e))
@@ -57,7 +57,7 @@ A name has up to 63 characters: lowercase letters, digits, hyphens and underscor
 		if err != nil {
 			return err
 		}
-		return out.keyspaces([]*metapb.KeyspaceRecord{resp.Keyspace}, nil)
+		return out.keyspaces([]*metapb.KeyspaceRecord{resp.Keyspace}, nil /* conversions */)
 	}
 	runWithClient(c, e, changeTimeout, action)
 	return c
@@ -76,13 +76,13 @@ func newKeyspaceLs(e env) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		first := &metapb.KeyspaceRecord{
+		defaultKeyspace := &metapb.KeyspaceRecord{
 			KeyspaceId: uint64(base.KeyspaceDefault),
 			Name:       base.KeyspaceDefault.String(),
 			Single:     true,
 			State:      metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
 		}
-		return out.keyspaces(append([]*metapb.KeyspaceRecord{first}, resp.Keyspaces...), resp.Conversions)
+		return out.keyspaces(append([]*metapb.KeyspaceRecord{defaultKeyspace}, resp.Keyspaces...), resp.Conversions)
 	}
 	runWithClient(c, e, statusTimeout, action)
 	return c

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// convertedKinds names the present kind of a keyspace that was created with --single, by the state of its conversion.
+// convertedKinds maps the state of a conversion to the kind that is shown for a keyspace created with --single.
 var convertedKinds = map[metapb.Conversion]string{
 	metapb.Conversion_CONVERSION_UNSPECIFIED: "single",
 	metapb.Conversion_CONVERSION_STARTED:     "converting",
@@ -21,7 +21,7 @@ var convertedKinds = map[metapb.Conversion]string{
 var conversionEffects = map[metapb.Conversion]string{
 	metapb.Conversion_CONVERSION_STARTED: "" +
 		`  - Revisions jump to the microseconds since the cluster was created, and have gaps from then on.
-    They still only grow.
+    They never decrease.
   - Clients that count revisions, or that compact at "the current revision minus N", no longer get what they expect.
   - --auto-compaction-mode revision no longer compacts the keyspace: use periodic.`,
 	metapb.Conversion_CONVERSION_FINISHED: `  - The keyspace splits as it grows. This cannot be undone.
@@ -39,7 +39,7 @@ as they are. It takes two steps.
 Revisions are then consecutive again, starting at their current value.
 ` + conversionEffects[metapb.Conversion_CONVERSION_STARTED] + `
 
---finish ends it.
+--finish completes the conversion.
 ` + conversionEffects[metapb.Conversion_CONVERSION_FINISHED],
 		Example: `  cairn keyspace convert default --sharded --yes
   cairn keyspace convert default --single

@@ -1,5 +1,5 @@
 // Command cairn is Cairn's single binary: the node, and the tools to inspect and manage a cluster. Files are named
-// after the commands, and define the flags and the output; the functionality is in the packages.
+// after the commands, and define the flags and the output; other packages do the actual work.
 package main
 
 import (
@@ -92,7 +92,8 @@ func (e *usageError) Error() string {
 	return b.String()
 }
 
-// exitError ends a command with a specific exit code, if its outcome is more than success or failure.
+// exitError ends a command with a specific exit code. It is for outcomes that scripts need to distinguish from an
+// ordinary failure.
 type exitError struct {
 	code    int
 	message string

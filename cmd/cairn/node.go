@@ -32,7 +32,7 @@ explains the state. HEARTBEAT is the time since the node's last heartbeat; nodes
 STATE:
   joining   admitted, but not started as a member yet
   active    healthy
-  suspect   most nodes that share ranges with it no longer support it; its replicas are not replaced yet
+  suspect   most nodes that share ranges with it have lost contact with it; its replicas are not replaced yet
   failed    suspect for longer than the policy failed_after; its replicas are being replaced; it can return
   leaving   being decommissioned
   left      decommissioned or removed; it cannot return
@@ -40,7 +40,7 @@ STATE:
 
 FLAGS:
   cordoned  gets no new replicas or leaders
-  draining  gives up its leaders, and gets nothing new
+  draining  hands over its leaders, and gets no new replicas or leaders
   slow      has a slower disk or CPU than the other nodes, as explained in REASON`,
 		Example: `  cairn node ls
   cairn node ls -o json | jq '.nodes[] | select(.state != "active") | .why'`,

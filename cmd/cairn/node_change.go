@@ -18,7 +18,7 @@ import (
 // exitUnsafe is the exit code of cairn node safe-to-stop if the nodes cannot be stopped.
 const exitUnsafe = 3
 
-// nodeChanges returns the commands that change the role of nodes.
+// nodeChanges returns the commands that take nodes out of service, or return them to it.
 func nodeChanges(e env) []*cobra.Command {
 	return []*cobra.Command{
 		newNodeChange(e, "cordon", clusterpb.NodeChange_NODE_CHANGE_CORDON,
@@ -114,7 +114,8 @@ without the node, because such a range can recover only if its nodes return.`,
 		if err != nil {
 			return err
 		}
-		if confirmedID, err := out.nodes.parse(cmp.Or(*confirmed, "0")); !*dry && (err != nil || confirmedID != id) {
+		const noNode = "0" // an empty string would match a node that has no name
+		if confirmedID, err := out.nodes.parse(cmp.Or(*confirmed, noNode)); !*dry && (err != nil || confirmedID != id) {
 			return usageErrorf("this permanently removes %s: confirm with --yes-it-is-dead %[1]s", out.nodes.name(id))
 		}
 		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{
@@ -136,7 +137,7 @@ func newNodeOperation(e env, verb string, kind metapb.OperationKind, short, long
 		Args: cobra.MinimumNArgs(1),
 	}
 	completeArgs(c, e, listNodes)
-	w := addWait(c)
+	w := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		ids, err := out.nodes.parseAll(args)
 		if err != nil {
@@ -152,14 +153,14 @@ func newSafeToStop(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "safe-to-stop NODE…",
 		Short: "Check whether nodes can be stopped at the same time",
-		Long: `Check whether nodes can be stopped at the same time: whether every range, including Cairn's own, would
-keep its quorum and meet its constraints, and whether the other nodes have space for replacements. Nodes that
-are down, or held by another operation, count as stopped.
+		Long: `Check whether nodes can be stopped at the same time: whether every range, including Cairn's own,
+would keep its quorum and meet its constraints, and whether the other nodes have space for replacements. Nodes that
+are down, or reserved by another operation, count as stopped.
 
-With --hold, the nodes are reserved for a stop if the check passes: nothing new is placed on them, their
-replicas are not replaced while they are down, and they count as stopped in other checks. This takes 10
-seconds, in which moves to the nodes are withdrawn. The hold lasts at least for the given time, unless you end
-it with cairn op cancel.`,
+With --hold, the nodes are reserved for a stop if the check passes: nothing new is placed on them, their replicas
+are not replaced while they are down, and they count as stopped in other checks. Reserving takes 10 seconds, during
+which replica moves to these nodes are cancelled. The hold lasts at least for the given time, unless you end it with
+cairn op cancel.`,
 		Example: `  cairn node safe-to-stop n3
   cairn node safe-to-stop n1 n4 --hold 1h && systemctl --host n1 stop cairn`,
 		Args: cobra.MinimumNArgs(1),
@@ -237,14 +238,14 @@ func yesNo(b bool) string {
 
 // safeView is the output of safe-to-stop. Scripts rely on its JSON: fields may only be added.
 type safeView struct {
-	Nodes    []uint64   `json:"nodes"`
-	Safe     bool       `json:"safe"`
-	Ranges   uint64     `json:"ranges"` // number of ranges that were checked
-	Hold     uint64     `json:"hold_op,omitempty"`
-	Findings []stopView `json:"findings"`
+	Nodes    []uint64          `json:"nodes"`
+	Safe     bool              `json:"safe"`
+	Ranges   uint64            `json:"ranges"` // number of ranges that were checked
+	Hold     uint64            `json:"hold_op,omitempty"`
+	Findings []stopFindingView `json:"findings"`
 }
 
-type stopView struct {
+type stopFindingView struct {
 	Range    uint64 `json:"range"` // 0: no specific range
 	Keyspace string `json:"keyspace"`
 	What     string `json:"what"`
@@ -252,11 +253,16 @@ type stopView struct {
 }
 
 func (p printer) safeToStop(ids []uint64, resp *clusterpb.SafeToStopResponse, hold time.Duration) error {
-	v := safeView{Nodes: ids, Safe: resp.Safe, Ranges: resp.Ranges, Hold: resp.HoldOpId, Findings: []stopView{}}
+	v := safeView{Nodes: ids, Safe: resp.Safe, Ranges: resp.Ranges, Hold: resp.HoldOpId, Findings: []stopFindingView{}}
 	var b strings.Builder
 	for _, f := range resp.Findings {
-		v.Findings = append(v.Findings, stopView{Range: f.RangeId, Keyspace: f.Keyspace, What: f.What, Next: f.Next})
-		if where := p.location(f.RangeId, f.Keyspace, 0); where != "" {
+		v.Findings = append(v.Findings, stopFindingView{
+			Range:    f.RangeId,
+			Keyspace: f.Keyspace,
+			What:     f.What,
+			Next:     f.Next,
+		})
+		if where := p.location(f.RangeId, f.Keyspace, 0 /* node */); where != "" {
 			b.WriteString(where + ": ")
 		}
 		b.WriteString(p.nodes.withNames(f.What) + "\n")

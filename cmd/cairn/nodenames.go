@@ -71,7 +71,7 @@ func (n *nodeDirectory) list(ids []uint64) string {
 // unchanged.
 var nodeIDs = regexp.MustCompile(`\bn[1-9][0-9]*\b|\B/\S+`)
 
-// withNames replaces the ids of nodes and shards by names in a text from a node.
+// withNames rewrites a message from the cluster, so that it refers to nodes and shards by name instead of by ID.
 func (n *nodeDirectory) withNames(text string) string {
 	return n.withShardNames(nodeIDs.ReplaceAllStringFunc(text, func(s string) string {
 		id, err := strconv.ParseUint(s[1:], 10, 64)
@@ -82,7 +82,7 @@ func (n *nodeDirectory) withNames(text string) string {
 	}))
 }
 
-// parse returns the ID of the node with a name or ID.
+// parse returns the ID of a node that the user has given by name (db3) or by ID (n3).
 func (n *nodeDirectory) parse(text string) (uint64, error) {
 	if id, err := parseID(text, "n", "node"); err == nil {
 		return id, nil
@@ -92,8 +92,8 @@ func (n *nodeDirectory) parse(text string) (uint64, error) {
 		return 0, fmt.Errorf("look up node %q: %w", text, err)
 	}
 	var names []string
-	// If only a node that has left had this name, return its ID. The cluster then rejects the request, and explains why
-	// the node left.
+	// If no current member has this name but a former member does, return the former member's ID. The cluster then
+	// rejects the request, and explains why the node left.
 	var former uint64
 	for _, r := range records {
 		switch {

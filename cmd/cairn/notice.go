@@ -21,12 +21,13 @@ import (
 )
 
 // If a node does not answer within noticeAfter, every command prints to stderr what it is waiting for: the ranges
-// without a leader, and which of their nodes are unreachable. It prints the same before the error of a call that the
-// node rejects as unavailable. hostFlag.dial installs this on every connection.
+// without a leader, and which of their nodes are unreachable. If a call fails with Unavailable, the command prints this
+// notice, and then the error. hostFlag.dial installs the necessary interceptors.
 
 const (
 	noticeAfter = 2 * time.Second // longer than a healthy cluster takes, including a change of leader
-	noticePause = time.Minute     // maximum interval between two status requests, which ask all nodes about all ranges
+	// maximum interval between two status requests, which ask all nodes about all ranges
+	maxNoticePause = time.Minute
 )
 
 // waitNotice prints notices for slow calls of one connection.
@@ -61,8 +62,8 @@ func (n *waitNotice) unary(
 	})
 }
 
-// callOrReadStale makes a read-only call. If the node reaches no quorum, it repeats the call as a stale read, which the
-// node answers from its own replicas, and warns the user. All later calls are stale reads at once.
+// callOrReadStale makes a read-only call. If the node cannot reach a quorum, callOrReadStale warns the user and repeats
+// the call as a stale read, which the node answers from its own replicas. Later calls skip the first attempt.
 func (n *waitNotice) callOrReadStale(ctx context.Context, call func(context.Context) error) error {
 	staleCtx := metadata.AppendToOutgoingContext(ctx, base.StaleHeader, "true")
 	n.mu.Lock()
@@ -72,14 +73,15 @@ func (n *waitNotice) callOrReadStale(ctx context.Context, call func(context.Cont
 		return call(staleCtx)
 	}
 	err := call(ctx)
-	_, unreachable := errors.AsType[*noResponse](err)
+	_, unreachable := errors.AsType[*noResponseError](err)
 	if unreachable || status.Code(err) != codes.Unavailable || call(staleCtx) != nil {
 		return err
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.stale = true
-	fmt.Fprintf(n.stderr, "warning: the node at %s reaches no quorum, so this may be out of date: see cairn status\n",
+	fmt.Fprintf(n.stderr,
+		"warning: the node at %s cannot reach a quorum, so this output may be out of date: see cairn status\n",
 		n.address)
 	return nil
 }
@@ -117,7 +119,7 @@ func (n *waitNotice) watch(ctx context.Context, cc *grpc.ClientConn) (answered f
 	go func() {
 		timer := time.NewTimer(noticeAfter)
 		defer timer.Stop()
-		for pause := noticeAfter; ; pause = min(2*pause, noticePause) {
+		for pause := noticeAfter; ; pause = min(2*pause, maxNoticePause) {
 			select {
 			case <-ctx.Done():
 				return
@@ -140,13 +142,14 @@ func (n *waitNotice) explain(h *hostFlag) {
 	n.notify(context.Background(), conn)
 }
 
-// notify requests the cluster status, and prints what is missing unless that was printed before.
+// notify requests the cluster status, and prints what the command is waiting for. It does not repeat the previous
+// notice.
 func (n *waitNotice) notify(ctx context.Context, cc *grpc.ClientConn) {
 	reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	resp, err := clusterpb.NewClusterClient(cc).Status(reqCtx, &clusterpb.StatusRequest{Ranges: true})
-	text := leaderless(resp)
-	var unreachable *noResponse
+	text := describeLeaderless(resp)
+	var unreachable *noResponseError
 	if errors.As(err, &unreachable) {
 		text = "waiting for a response from " + n.address + "\n"
 	}
@@ -165,8 +168,8 @@ func (n *waitNotice) printed() bool {
 	return n.lastNotice != ""
 }
 
-// leaderless describes the ranges without a reachable leader, with one line per set of nodes.
-func leaderless(s *clusterpb.StatusResponse) string {
+// describeLeaderless describes the ranges without a reachable leader, with one line per set of nodes.
+func describeLeaderless(s *clusterpb.StatusResponse) string {
 	reachable := map[uint64]bool{}
 	for _, n := range s.GetNodes() {
 		reachable[n.Node.GetNodeId()] = n.Reachable
@@ -200,15 +203,15 @@ func leaderless(s *clusterpb.StatusResponse) string {
 	var b strings.Builder
 	for _, problem := range order {
 		names := ranges[problem]
-		if more := len(names) - noticeRanges; more > 0 {
-			names = append(names[:noticeRanges:noticeRanges], fmt.Sprintf("%d more", more))
+		if more := len(names) - maxNoticeRanges; more > 0 {
+			names = append(names[:maxNoticeRanges:maxNoticeRanges], fmt.Sprintf("%d more", more))
 		}
 		fmt.Fprintf(&b, "waiting for %s: %s\n", strings.Join(names, ", "), problem)
 	}
 	return b.String()
 }
 
-// noticeRanges is the maximum number of ranges named per line. It is larger than the number of built-in ranges.
-const noticeRanges = 6
+// maxNoticeRanges is the maximum number of ranges named per line. It is enough to name all built-in ranges.
+const maxNoticeRanges = 6
 
 func orNone(names string) string { return cmp.Or(strings.ReplaceAll(names, ",", ", "), "none") }

@@ -28,7 +28,7 @@ no progress, it reports the reason.`,
 		newOpChange(e, "cancel", clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, "Cancel an operation",
 			`Cancel an operation. Its nodes return to normal: drained nodes can lead ranges again, and leaving
 nodes stay in the cluster. Replicas that have moved stay on their new nodes. A node that has left cannot
-return. A rollout first returns its nodes to the settings or the binary that they had.`),
+return. A cancelled rollout restores the previous settings or binary on the nodes that it has changed.`),
 		newOpChange(e, "pause", clusterpb.OperationChange_OPERATION_CHANGE_PAUSE, "Pause an operation",
 			"Pause an operation until cairn op resume. "+
 				"Meanwhile its nodes keep their replicas and leaders, and get no new ones."),
@@ -124,7 +124,7 @@ as a bar on a terminal, otherwise as one line per change.`,
 		if err != nil {
 			return err
 		}
-		return waitFor(ctx, e, cl, id, *limit, out)
+		return awaitOperation(ctx, e, cl, id, *limit, out)
 	}
 	runWithClient(c, e, waitTimeout, action)
 	return c
@@ -152,7 +152,7 @@ type opView struct {
 	Outcome    string   `json:"outcome"`          // set when the operation has finished
 	Created    string   `json:"created"`
 	Changed    string   `json:"changed"`
-	Until      string   `json:"until,omitempty"`   // earliest end of the hold of safe-to-stop --hold
+	Until      string   `json:"until,omitempty"`   // safe-to-stop --hold reserves the nodes until then
 	Stage      string   `json:"stage,omitempty"`   // current stage of a rollout
 	Verdict    string   `json:"verdict,omitempty"` // result of the checks on a rollout's last batch
 	Failure    string   `json:"failure,omitempty"` // why a rollout is paused or rolling back

@@ -58,8 +58,8 @@ func (s *policyScope) get(
 	return req, resp, err
 }
 
-// change returns the stored policy, and the request that applies assignments of the form KEY=VALUE to it.
-func (s *policyScope) change(
+// buildChange returns the stored policy, and the request that applies assignments of the form KEY=VALUE to it.
+func (s *policyScope) buildChange(
 	ctx context.Context, cl clusterpb.ClusterClient, assignments []string,
 ) (*metapb.PolicyRecord, *clusterpb.SetPolicyRequest, error) {
 	query, current, err := s.get(ctx, cl)
@@ -113,7 +113,7 @@ func newPolicySet(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "set KEY=VALUE…",
 		Short: "Change a policy",
-		Long: `Change the policy of the cluster, a keyspace or a shard. The keys of one command change atomically.
+		Long: `Change the policy of the cluster, a keyspace or a shard. All given keys change atomically.
 KEY=default resets a key. A shard can have its own constraints and leaders, which replace those of its group.
 
 ` + keys.String() + `
@@ -127,10 +127,10 @@ the current nodes cannot satisfy is rejected. If they can satisfy it only in par
 		Args: cobra.MinimumNArgs(1),
 	}
 	scope := addPolicyScope(c, e, "change the policy of")
-	c.ValidArgsFunction = policyKeys
+	c.ValidArgsFunction = completePolicyKeys
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		before, req, err := scope.change(ctx, cl, args)
+		before, req, err := scope.buildChange(ctx, cl, args)
 		if err != nil {
 			return err
 		}

@@ -81,14 +81,14 @@ func newRangeSplit(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "split",
 		Short: "Split a range at a key",
-		Long: `Split a range of a sharded keyspace at a key, which becomes the start key of the right range. Requests
-are not interrupted. Large and busy ranges are split automatically; split a range manually before you expect a
+		Long: `Split a range of a sharded keyspace at a key, which becomes the start key of the right range.
+Requests are not interrupted. Large and busy ranges are split automatically; split a range manually to prepare for a
 high load.`,
 		Example: `  cairn range split --keyspace shards --key m
   cairn range split --keyspace shards --key m --dry-run`,
 		Args: cobra.NoArgs,
 	}
-	ks, key, dry := keyFlags(c, e, "start `KEY` of the right range (required)")
+	ks, key, dry := addKeyFlags(c, e, "start `KEY` of the right range (required)")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		resp, err := cl.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: *ks, Key: []byte(*key), DryRun: *dry})
 		if err != nil {
@@ -107,14 +107,14 @@ func newRangeMerge(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "merge",
 		Short: "Merge a range with its right neighbour",
-		Long: `Merge the range of a sharded keyspace that contains a key with its right neighbour. If necessary, the
-neighbour's replicas first move to the same nodes. Requests to both ranges then wait for a few round trips.
-Small, idle neighbours are merged automatically, except if they were split manually.`,
+		Long: `Merge two ranges of a sharded keyspace: the one that contains --key, and its right neighbour. If
+necessary, the neighbour's replicas first move to the same nodes. Requests to both ranges then wait for a few round
+trips. Small, idle neighbours are merged automatically, except if they were split manually.`,
 		Example: `  cairn range merge --keyspace shards --key m
   cairn range merge --keyspace shards --key m --dry-run`,
 		Args: cobra.NoArgs,
 	}
-	ks, key, dry := keyFlags(c, e, "any `KEY` in the left range (required)")
+	ks, key, dry := addKeyFlags(c, e, "any `KEY` in the left range (required)")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		resp, err := cl.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: *ks, Key: []byte(*key), DryRun: *dry})
 		if err != nil {
@@ -129,8 +129,8 @@ Small, idle neighbours are merged automatically, except if they were split manua
 // mergeTimeout limits a merge, which may have to move replicas first.
 const mergeTimeout = 2 * time.Minute
 
-// keyFlags adds the flags of a command that changes the range of a key.
-func keyFlags(c *cobra.Command, e env, aboutKey string) (ks, key *string, dry *bool) {
+// addKeyFlags adds the flags of a command that selects a range by keyspace and key.
+func addKeyFlags(c *cobra.Command, e env, aboutKey string) (ks, key *string, dry *bool) {
 	ks = c.Flags().String("keyspace", "", "`NAME` of the keyspace (required)")
 	key = c.Flags().String("key", "", aboutKey)
 	dry = dryRunFlag(c)
@@ -140,8 +140,8 @@ func keyFlags(c *cobra.Command, e env, aboutKey string) (ks, key *string, dry *b
 	return ks, key, dry
 }
 
-// indexedView is the output for a range of the index. Scripts rely on its JSON: fields may only be added.
-type indexedView struct {
+// indexedRangeView is the output for a range of the index. Scripts rely on its JSON: fields may only be added.
+type indexedRangeView struct {
 	ID         uint64 `json:"id"` // 0 for a range that a dry run would create
 	Keyspace   string `json:"keyspace"`
 	Start      string `json:"start"` // non-printable bytes are escaped as in Go: \x00
@@ -155,7 +155,7 @@ type indexedView struct {
 }
 
 // state describes the merge that the range takes part in, if any.
-func (v *indexedView) state() string {
+func (v *indexedRangeView) state() string {
 	switch {
 	case v.FrozenFor != 0:
 		return fmt.Sprintf("merging into r%d", v.FrozenFor)
@@ -172,11 +172,11 @@ type replicaPlace struct {
 }
 
 func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
-	views := []indexedView{}
+	views := []indexedRangeView{}
 	rows := [][]string{{"RANGE", "KEYSPACE", "START", "END", "GENERATION", "STATE", "REPLICAS"}}
 	for _, r := range rs {
 		d := r.Descriptor_
-		v := indexedView{
+		v := indexedRangeView{
 			ID:         d.GetRangeId(),
 			Keyspace:   r.Keyspace,
 			Start:      keyString(d.GetStart()),
@@ -187,7 +187,7 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 			Replicas:   []replicaPlace{},
 		}
 		name := rangeName(r.Descriptor_)
-		if base.RangeID(v.ID) == ^base.RangeID(0) {
+		if base.RangeID(v.ID) == ^base.RangeID(0) { // a dry run returns this ID for the range that it would create
 			v.ID, name = 0, "(new)"
 		}
 		var places []string

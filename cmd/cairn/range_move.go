@@ -45,7 +45,7 @@ func (s subject) adapt(
 		c.Short, c.Long, c.Example = words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
 		c.Args, resolve = cobra.ExactArgs(1), resolveShard
 		completeArgs(c, e, listShards)
-	case c.Use == c.Name():
+	case c.Use == c.Name(): // the command takes no arguments
 		c.Flags().StringVar(flag, "range", "", "`ID` of the range, such as r104 (required)")
 		_ = c.MarkFlagRequired("range") // the flag was just defined
 		completeFlag(c, "range", completer(e, listRanges))
@@ -76,7 +76,7 @@ constraints (cairn policy set).`,
 	}
 	resolve := s.adapt(c, e)
 	to := c.Flags().StringSlice("to", nil, "target `NODES`, such as n1,n2,n4 (required)")
-	w := addWait(c)
+	w := addWaitFlags(c)
 	leader := c.Flags().String("leader", "", "the target `NODE` that becomes the leader (default: any)")
 	requireNodes(c, e, "to")
 	completeFlag(c, "leader", completer(e, listNodes))
@@ -101,9 +101,9 @@ func newTransfer(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "transfer",
 		Short: "Transfer the leadership of a range",
-		Long: `Transfer the leadership of a range to its voter on another node, and return when that one leads.
-Requests are not interrupted. The cluster may transfer it again later, to balance leaders or because of a
-leader preference (cairn policy).`,
+		Long: `Transfer the leadership of a range to its voter on another node, and wait until that voter leads.
+Requests are not interrupted. The cluster may transfer it again later, to balance leaders or because of a leader
+preference (cairn policy).`,
 		Example: `  cairn range transfer --range r104 --to n2
   cairn range transfer --range r104 --to n2 --dry-run`,
 		Args: cobra.NoArgs,
@@ -140,10 +140,10 @@ leader preference (cairn policy).`,
 		}
 		view := map[string]any{"range": r, "from": resp.FromNode, "to": resp.ToNode, "dry_run": *dry}
 		if resp.FromNode == resp.ToNode {
-			return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.location(r, "", 0))
+			return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.rangeLabel(r))
 		}
 		return out.value(view, "%s the leadership of %s from %s to %s\n",
-			verb, out.location(r, "", 0), out.nodes.name(resp.FromNode), out.nodes.name(n))
+			verb, out.rangeLabel(r), out.nodes.name(resp.FromNode), out.nodes.name(n))
 	}
 	runWithClient(c, e, changeTimeout, action)
 	return c
@@ -153,23 +153,23 @@ func newWhy(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "why ID",
 		Short: "Explain the placement of a range",
-		Long: `Explain what the scheduler would do with a range now, and the reason, or the reason why it does
-nothing. The table rates each node as a place for a replica:
+		Long: `Explain what the scheduler would do with a range now and why, or why it would do nothing. The first
+table rates each node as a place for a replica:
 
   REPLICA       whether the node has a replica of the range
   ELIGIBLE      whether it may have one
   SCORE         lower is better
   FOR, AGAINST  reasons for the score and the eligibility
 
-The second table lists the planner's rules for moving one replica, and the nodes that each rule excludes
-first. The rule that leaves no node is the reason why the replica stays.`,
+The second table lists the planner's rules for moving one replica, in the order in which it applies them. Each node
+appears next to the first rule that excludes it. If all nodes are excluded, the replica cannot move.`,
 		Example: `  cairn range why r104
   cairn range why r104 -o json | jq '.candidates[] | select(.allowed)'`,
 		Args: cobra.ExactArgs(1),
 	}
 	resolve := s.adapt(c, e)
 	from := c.Flags().String("from", "",
-		"list the rules for leaving this `NODE` (default: the one that would be left first)")
+		"explain moving the replica off `NODE` (default: the replica that the planner would move first)")
 	completeFlag(c, "from", completer(e, listNodes))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		req := new(clusterpb.ExplainRangeRequest)
@@ -184,14 +184,14 @@ first. The rule that leaves no node is the reason why the replica stays.`,
 		if err != nil {
 			return err
 		}
-		return out.explanation(req.RangeId, resp, outage(ctx, cl, resp.Explanation.GetRange()))
+		return out.explanation(req.RangeId, resp, shardOutage(ctx, cl, resp.Explanation.GetRange()))
 	}
 	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
-// outage returns why a shard serves no clients. It returns "" if the shard serves, or if d is not a shard.
-func outage(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDescriptor) string {
+// shardOutage returns why a shard serves no clients. It returns "" if the shard serves, or if d is not a shard.
+func shardOutage(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDescriptor) string {
 	if d.GetShard() == nil {
 		return ""
 	}
@@ -222,7 +222,7 @@ type whyView struct {
 	InProgress string          `json:"under_way"` // the current change, and what it waits for
 	Candidates []candidateView `json:"candidates"`
 	Advice     []string        `json:"advice"`
-	Stuck      bool            `json:"stuck"` // the range needs a change that waiting will not make possible
+	Stuck      bool            `json:"stuck"` // the range needs a change that is blocked, and waiting will not help
 	// From is the node whose replica would move, or 0 if the range would get an additional replica.
 	From uint64 `json:"from"`
 	// Rules lists the rules that a node must pass to get that replica, and the nodes that each rule excludes.
@@ -275,7 +275,8 @@ func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) w
 		})
 	}
 	slices.SortStableFunc(v.Candidates, func(a, b candidateView) int {
-		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Score, b.Score), cmp.Compare(a.Node, b.Node))
+		return cmp.Or(cmp.Compare(candidateRank(a), candidateRank(b)),
+			cmp.Compare(a.Score, b.Score), cmp.Compare(a.Node, b.Node))
 	})
 	return v
 }
@@ -301,7 +302,7 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 	}
 	nodes := p.nodes.list(replicaNodes(descriptor))
 	head := [][]string{
-		{noun, fmt.Sprintf("%s, generation %d, on %s", p.location(id, "", 0), v.Generation, nodes)},
+		{noun, fmt.Sprintf("%s, generation %d, on %s", p.rangeLabel(id), v.Generation, nodes)},
 		{"scheduler", scheduler},
 		{"decision", decision},
 		{"reason", orDash(p.nodes.withNames(v.Reason))},
@@ -363,8 +364,8 @@ func (p printer) placementRules(v *whyView) error {
 	return p.rows(nil, rows)
 }
 
-// rank orders nodes with a replica first, then eligible ones.
-func rank(c candidateView) int {
+// candidateRank returns a sort key. Nodes that have a replica come first, then eligible nodes, then all others.
+func candidateRank(c candidateView) int {
 	switch {
 	case c.Holds:
 		return 0

@@ -78,7 +78,7 @@ func (p printer) records(kvs []*mvccpb.KeyValue) error {
 	return p.rows(views, rows)
 }
 
-// recordKey formats a key: node/3. Keyspaces and counters are stored by name, other records by 8-byte id.
+// recordKey formats a key as in "node/3". Keyspaces and counters are stored by name, other records by 8-byte id.
 func recordKey(key []byte) string {
 	kind, id, _ := strings.Cut(string(key), "/")
 	if kind == "keyspace" || kind == "counter" || len(id) < 8 {

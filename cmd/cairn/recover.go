@@ -45,7 +45,7 @@ If a lost node can still start with its store, start it instead: then nothing is
 	return c
 }
 
-// surveyTimeout limits the survey of one node, which reads every descriptor in the store.
+// surveyTimeout is how long a node may take to list its replicas. To do so, it reads every descriptor in the store.
 const surveyTimeout = time.Minute
 
 func newRecoverPlan(e env) *cobra.Command {
@@ -54,24 +54,24 @@ func newRecoverPlan(e env) *cobra.Command {
 		Short: "Plan a recovery, and write the plan to a file",
 		Long: `Plan a recovery, and write the plan to FILE. This does not change the cluster.
 
-The plan needs data from every node that is not lost. The command queries the node at --host and all nodes
-that this one knows. For stopped nodes, give their stores on this machine with --store; a node at --host is
-then optional. In a secure cluster, run the command on the machine of a running survivor, with its store as
---host: that needs no certificate.
+The plan needs data from every node that is not lost. The command queries the node at --host and all nodes known to
+it. If a node is stopped and its store is on this machine, give that store with --store. In that case, --host is
+optional. In a secure cluster, run the command on the machine of a running survivor, with its store as --host: that
+needs no certificate.
 
-For each range without a quorum, the plan names the node whose replica the range continues with (RECOVER ON),
-and the time of the last write in that replica. Later writes may be lost.`,
+For each range without a quorum, the plan names the node from whose replica it is rebuilt (RECOVER ON), and the time
+of the last write in that replica. Later writes may be lost.`,
 		Example: `  cairn recover plan plan.json --lost n2,n3 --host /var/lib/cairn    # the node is running
   cairn recover plan plan.json --lost n2,n3 --store /var/lib/cairn   # the node is stopped`,
 		Args: cobra.ExactArgs(1),
 	}
-	host := addHost(c, e)
+	host := addHostFlags(c, e)
 	stores := c.Flags().StringArray("store", nil, "read the store of a stopped node in `DIR`; can be repeated")
 	lost := c.Flags().StringSlice("lost", nil, "`NODES` whose stores are permanently lost, such as n2,n3 (required)")
 	_ = c.MarkFlagRequired("lost") // the flag was just defined
 	completeFlag(c, "lost", completer(e, listNodes))
 	dry := dryRunFlag(c)
-	output := addOutput(c)
+	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {
@@ -86,7 +86,7 @@ and the time of the last write in that replica. Later writes may be lost.`,
 			s.surveys = append(s.surveys, survey)
 		}
 		if len(*stores) == 0 || c.Flags().Changed("host") {
-			if err := s.survey(c.Context(), host, ""); err != nil {
+			if err := s.survey(c.Context(), host, noRelay); err != nil {
 				return host.explain("recover plan", err)
 			}
 			s.relayed = host.isStore()
@@ -117,8 +117,11 @@ type surveyor struct {
 	relayed bool             // the node at --host forwards the requests to the other nodes
 }
 
-// survey adds the survey of the node at host. If address is not empty, that node instead relays the survey of the node
-// at address.
+// noRelay is the address that asks a node for its own survey.
+const noRelay = ""
+
+// survey adds the survey of the node at host. Unless address is noRelay, that node instead relays the survey of the
+// node at address.
 func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
@@ -138,13 +141,13 @@ func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) e
 	if !errors.Is(err, io.EOF) {
 		return streamError(stream, err)
 	}
-	if !s.has(result.NodeId) {
+	if !s.hasSurveyed(result.NodeId) {
 		s.surveys = append(s.surveys, result)
 	}
 	return nil
 }
 
-// names returns the names of all nodes that the surveyed ones know.
+// names returns the names of all nodes that appear in the surveys.
 func (s *surveyor) names() *nodeDirectory {
 	var records []*metapb.NodeRecord
 	for _, survey := range s.surveys {
@@ -153,7 +156,7 @@ func (s *surveyor) names() *nodeDirectory {
 	return directoryOf(records)
 }
 
-func (s *surveyor) has(node uint64) bool {
+func (s *surveyor) hasSurveyed(node uint64) bool {
 	return slices.ContainsFunc(s.surveys, func(x *recoverypb.Survey) bool { return x.NodeId == node })
 }
 
@@ -162,7 +165,7 @@ func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 	for i := 0; i < len(s.surveys); i++ {
 		for _, n := range s.surveys[i].Nodes {
 			if _, tried := s.failed[n.NodeId]; tried || liveness.IsFinal(n.State) ||
-				s.has(n.NodeId) || slices.Contains(s.lost, n.NodeId) {
+				s.hasSurveyed(n.NodeId) || slices.Contains(s.lost, n.NodeId) {
 				continue
 			}
 			if err := s.surveyOther(ctx, host, n.Address); err != nil {
@@ -179,7 +182,7 @@ func (s *surveyor) surveyOther(ctx context.Context, host *hostFlag, address stri
 		return s.survey(ctx, host, address)
 	}
 	other := host.withAddress(address)
-	err := s.survey(ctx, other, "")
+	err := s.survey(ctx, other, noRelay)
 	if err != nil {
 		if problem := other.handshakeProblem(); problem != "" {
 			return fmt.Errorf("the node is running, so it is not lost, but it %s", problem)
@@ -222,7 +225,7 @@ type stepView struct {
 	Keyspace  string `json:"keyspace"`
 	Start     string `json:"start"`
 	End       string `json:"end"`
-	Node      uint64 `json:"node"`       // the node whose replica the range continues with
+	Node      uint64 `json:"node"`       // the range is rebuilt from this node's replica
 	Survivors uint64 `json:"survivors"`  // number of surviving replicas; 0: the range restarts empty
 	Index     uint64 `json:"index"`      // last log entry of that replica
 	LastWrite string `json:"last_write"` // later writes may be lost
@@ -316,7 +319,7 @@ If the command is interrupted, run it again.`,
 	dir := c.Flags().String("store", "", "`DIR` of the stopped node's store (required)")
 	_ = c.MarkFlagRequired("store") // the flag was just defined
 	dry := dryRunFlag(c)
-	output := addOutput(c)
+	output := addOutputFlag(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {

@@ -90,8 +90,8 @@ func commandReference(root *cobra.Command) string {
 		}
 	}
 	common := &cobra.Command{}
-	addHost(common, envWith(map[string]string{hostEnv: defaultAddress}))
-	addOutput(common)
+	addHostFlags(common, envWith(map[string]string{hostEnv: defaultAddress}))
+	addOutputFlag(common)
 	m.paragraph("## Common flags")
 	m.paragraph(
 		"Most commands connect to a node, and any node of the cluster will do. If a secure node on this machine " +

@@ -45,11 +45,11 @@ type passView struct {
 	Same     bool     `json:"same"`
 }
 
-// replay reads the records of a bundle from a span of time.
+// replay reads those records of a bundle that fall into a period of time.
 type replay struct {
 	bundle fs.FS
-	filter *eventpb.Filter // has the start of the span
-	until  int64           // Unix microseconds
+	filter *eventpb.Filter // its SinceUnixMicros is the start of the period
+	until  int64           // the end of the period, in Unix microseconds
 	out    printer
 
 	events []*eventpb.Event
@@ -60,10 +60,10 @@ func newReplay(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "replay FILE",
 		Short: "Show the events before an incident, and replay the placement decisions",
-		Long: `Show the events of a bundle (cairn debug bundle), merged over all nodes by their clocks. Then run this
-binary's planner on each recorded input of that time, and report whether it decides the same. The same version
-always does, so a difference shows what another version would have done. The filters apply only to events. No
-cluster is needed.`,
+		Long: `Show the events of a bundle (cairn debug bundle), from all nodes in the order of their timestamps.
+Then run this binary's planner on each input that was recorded in that period, and compare its decisions with the
+recorded ones. The planner is deterministic, so they differ only if this binary has another version. The filters
+apply only to events. No cluster is needed.`,
 		Example: `  cairn replay incident.zip
   cairn replay incident.zip --until 2026-12-25T12:43:00Z --since 2m --kind health,election
   cairn replay incident.zip -o json | jq '.passes[] | select(.same | not)'`,
@@ -71,8 +71,8 @@ cluster is needed.`,
 	}
 	describeExit(c, exitDiffers, "The planner decides differently than it did in the recording.")
 	var f eventFlags
-	f.add(c)
-	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "start this `DURATION` before --until")
+	f.register(c)
+	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "cover the `DURATION` that precedes --until")
 	until := c.Flags().String("until", "",
 		"end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
 	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *eventpb.Event) string {
@@ -81,7 +81,7 @@ cluster is needed.`,
 	completeFlag(c, "range", bundleCompleter(func(_ *nodeDirectory, e *eventpb.Event) string {
 		return fmt.Sprintf("r%d", e.RangeId)
 	}))
-	output := addOutput(c)
+	output := addOutputFlag(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {
@@ -117,7 +117,8 @@ cluster is needed.`,
 	return c
 }
 
-// bundleCompleter completes the nodes or ranges of the events in the bundle that is the argument.
+// bundleCompleter returns a completion that opens the bundle given on the command line, and offers the result of name
+// for each of its events.
 func bundleCompleter(name func(*nodeDirectory, *eventpb.Event) string) cobra.CompletionFunc {
 	return func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		names := map[string]bool{}
@@ -131,7 +132,7 @@ func bundleCompleter(name func(*nodeDirectory, *eventpb.Event) string) cobra.Com
 				names[name(nodes, e)] = true
 			}
 		}
-		delete(names, "r0")
+		delete(names, "r0") // comes from events that concern no range
 		return slices.Sorted(maps.Keys(names)), cobra.ShellCompDirectiveNoFileComp
 	}
 }
@@ -237,7 +238,7 @@ func (r *replay) print() error {
 		r.view.Events = append(r.view.Events, r.out.eventView(e))
 	}
 	if len(r.events) == 0 {
-		text.WriteString("no events in this time: raise --since\n")
+		text.WriteString("no events in this period: raise --since\n")
 	}
 	text.WriteString("\n")
 	for _, problem := range r.view.Problems {
@@ -254,9 +255,9 @@ func (r *replay) print() error {
 	}
 	passes := plural(len(r.view.Passes), "pass", "passes")
 	if len(r.view.Passes) == 0 {
-		text.WriteString("no input of the planner was recorded in this time\n")
+		text.WriteString("no input of the planner was recorded in this period\n")
 	} else if differing == 0 {
-		fmt.Fprintf(&text, "the planner decides the same again: %s in %s\n",
+		fmt.Fprintf(&text, "the replay matches the recording: %s in %s\n",
 			plural(decisions, "decision", "decisions"), passes)
 	}
 	if err := r.out.value(r.view, "%s", &text); err != nil || differing == 0 {

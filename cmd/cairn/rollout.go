@@ -17,10 +17,10 @@ import (
 )
 
 // rolloutHelp describes how all rollouts proceed.
-const rolloutHelp = `The change goes to one node, then to the rest of its zone, to 25 % of the nodes, and finally to
-all nodes. It proceeds one zone at a time, and only while every range and shard keeps its quorum. Each batch
-must stay healthy, keep its latency, and pass your checks for the time given by --bake. Follow, pause or
-cancel the rollout with cairn op.`
+const rolloutHelp = `The change goes to one node, then to the rest of its zone, to 25 % of the nodes, and finally to all
+nodes. It proceeds one zone at a time, and only while every range and shard keeps its quorum. Each batch must stay
+healthy, not slow down, and pass your checks for the time given by --bake. Follow, pause or cancel the rollout with
+cairn op.`
 
 // rolloutFlags are the flags of a command that starts a rollout.
 type rolloutFlags struct {
@@ -32,8 +32,8 @@ type rolloutFlags struct {
 	force                  bool
 }
 
-func addRollout(c *cobra.Command) *rolloutFlags {
-	f, def := &rolloutFlags{waitFlags: addWait(c)}, rollout.WithDefaults(nil)
+func addRolloutFlags(c *cobra.Command) *rolloutFlags {
+	f, def := &rolloutFlags{waitFlags: addWaitFlags(c)}, rollout.WithDefaults(nil)
 	fs := c.Flags()
 	fs.StringSliceVar(&f.stages, "stages", def.Stages, "roll out in the stages of `LIST`, and then to all nodes; "+
 		"each stage is a total number of nodes, a percentage, or the word zone")
@@ -50,13 +50,13 @@ func addRollout(c *cobra.Command) *rolloutFlags {
 	fs.DurationVar(&f.settle, "settle", time.Duration(def.SettleMillis)*time.Millisecond,
 		"wait for `DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
 	fs.BoolVar(&f.force, "force", false,
-		"do not wait until every range and shard can spare the node, and accept that some may become unavailable")
+		"change a node even if some ranges or shards may become unavailable without it")
 	completeValues(c, "on-failure", "rollback", "pause")
 	completeValues(c, "stages", "1,zone,25%", "1,10%,50%", "1")
 	return f
 }
 
-// start starts a rollout with the policy of the flags.
+// start starts a rollout, whose policy it builds from the flags.
 func (f *rolloutFlags) start(
 	ctx context.Context, e env, cl clusterpb.ClusterClient, r *metapb.Rollout, out printer,
 ) error {
@@ -82,7 +82,7 @@ func (f *rolloutFlags) start(
 		Force:          f.force,
 	}
 	if f.slowdown == 0 {
-		r.Policy.MaxSlowdown = -1
+		r.Policy.MaxSlowdown = -1 // in the API, a negative value means no limit
 	}
 	return f.waitFlags.start(ctx, e, cl,
 		&metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
@@ -109,7 +109,7 @@ a node restarts.
 	c.MarkFlagsMutuallyExclusive("all", "zone", "nodes")
 	completeFlag(c, "nodes", completer(e, listNodes))
 	completeFlag(c, "zone", completer(e, listLocalities))
-	f := addRollout(c)
+	f := addRolloutFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		scope, err := out.nodes.parseAll(*nodes)
 		if *zone != "" {
@@ -129,7 +129,7 @@ a node restarts.
 	return c
 }
 
-// inLocality returns the members with a locality tier, given as KEY=VALUE or as the name of a zone.
+// inLocality returns the members that are in a locality. tier is KEY=VALUE, or just the name of a zone.
 func (n *nodeDirectory) inLocality(tier string) (ids []uint64, err error) {
 	records, err := n.records()
 	for _, r := range records {
@@ -157,8 +157,8 @@ func listLocalities(ctx context.Context, cl clusterpb.ClusterClient) (out []stri
 	return slices.Compact(out), err
 }
 
-// members returns the status of the nodes that have not left for good.
-func members(ctx context.Context, cl clusterpb.ClusterClient) ([]*clusterpb.NodeEntry, error) {
+// fetchMembers returns the status of all nodes, except for those that were removed or replaced.
+func fetchMembers(ctx context.Context, cl clusterpb.ClusterClient) ([]*clusterpb.NodeEntry, error) {
 	resp, err := cl.Status(ctx, &clusterpb.StatusRequest{})
 	return slices.DeleteFunc(resp.GetNodes(), func(n *clusterpb.NodeEntry) bool {
 		return liveness.IsFinal(n.Node.State)

@@ -76,7 +76,7 @@ func newShardGroupCreate(e env) *cobra.Command {
 			problems = append(problems, policy.Set(p, "leaders="+strings.Join(*leaders, ",")))
 		}
 		if *storage != "" {
-			problems = append(problems, storageDefaults(*storage, shards, election))
+			problems = append(problems, applyStorageDefaults(*storage, shards, election))
 		}
 		group := &metapb.ShardGroup{Shards: *shards}
 		group.Election = metapb.ShardElection(metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(*election)])
@@ -123,8 +123,8 @@ func newShardGroupCreate(e env) *cobra.Command {
 	return c
 }
 
-// storageDefaults applies --storage to the other flags.
-func storageDefaults(storage string, shards *uint32, election *string) error {
+// applyStorageDefaults sets the values of --shards and --election that --storage implies.
+func applyStorageDefaults(storage string, shards *uint32, election *string) error {
 	*shards = max(*shards, 1)
 	switch storage {
 	case "postgres":

@@ -49,7 +49,7 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 	return c
 }
 
-// changeShard sets up c to send req for the shard that its argument names, and to print "SHARD is " and result.
+// changeShard sets up c to send req for the shard that its argument names, and then to print "<shard> is <result>".
 func changeShard(e env, result string, req *clusterpb.ChangeShardRequest, c *cobra.Command) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)
 	completeArgs(c, e, listShards)

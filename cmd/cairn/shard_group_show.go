@@ -86,7 +86,7 @@ func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
 	shards := g.GetRecord().GetShardGroup().GetShards()
 	v := groupStatusView{Name: g.GetRecord().GetName(), Shards: shards, Leaderless: shards, Agents: []agentView{}}
 	for _, a := range g.GetAgents() {
-		// The nodes answer at different times, so two may report the same shard.
+		// The nodes answer at different times, so two may claim to lead the same shard. Do not count below zero.
 		v.Leaderless -= min(v.Leaderless, a.Leaders)
 		v.Agents = append(v.Agents, agentView{
 			Node:     a.NodeId,

@@ -41,7 +41,7 @@ func rangeName(d *metapb.RangeDescriptor) string {
 // a shard, as in "range why r212" or "r212 of orders".
 var rangeIDs = regexp.MustCompile(`\b(range (?:why |show )?)?r([1-9][0-9]{2,})\b( of [a-z][a-z0-9_-]*)?`)
 
-// withShardNames replaces the range ids of shards in a text.
+// withShardNames rewrites a text so that it refers to shards by name (orders/112) instead of by range ID (r212).
 func (n *nodeDirectory) withShardNames(text string) string {
 	if n == nil || n.groups == nil {
 		return text

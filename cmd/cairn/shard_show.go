@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -55,7 +56,7 @@ func newShardLs(e env) *cobra.Command {
 STATE:
   led           a copy serves clients
   handing over  the leader has stopped, and another copy is about to lead
-  no leader     no copy that the node at --host reaches serves clients: see cairn shard show`,
+  no leader     the node at --host cannot reach a serving copy: see cairn shard show`,
 		Example: `  cairn shard ls orders
   cairn shard ls orders -o json | jq '.[] | select(.leader == 0)'`,
 		Args: cobra.ExactArgs(1),
@@ -68,7 +69,7 @@ STATE:
 			resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{
 				Group: args[0],
 				First: uint32(len(views)),
-				Limit: ^uint32(0),
+				Limit: math.MaxUint32,
 			})
 			if cancel(); err != nil {
 				return err

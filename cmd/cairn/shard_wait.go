@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math"
 	"strings"
 	"sync"
 	"time"
@@ -15,9 +16,9 @@ import (
 )
 
 const (
-	// shardPoll is the interval at which commands ask whether shards serve. It is short compared with the promotion of
-	// a database server.
-	shardPoll = 50 * time.Millisecond
+	// shardPollInterval is the interval at which commands ask whether shards serve. It is short compared with the
+	// promotion of a database server.
+	shardPollInterval = 50 * time.Millisecond
 	// progressInterval is the minimum time between two lines that report why a command waits.
 	progressInterval = 2 * time.Second
 )
@@ -39,7 +40,7 @@ func newShardWait(e env, cl clusterpb.ClusterClient, out printer) *shardWait {
 
 // awaitComplete waits until all shards of a group serve and have all their copies.
 func (w *shardWait) awaitComplete(ctx context.Context, group string) error {
-	req := &clusterpb.ListShardsRequest{Group: group, Limit: ^uint32(0)}
+	req := &clusterpb.ListShardsRequest{Group: group, Limit: math.MaxUint32}
 	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
 		total := resp.Group.GetRecord().GetShardGroup().GetShards()
 		for _, st := range resp.Shards {
@@ -70,11 +71,14 @@ func (w *shardWait) transfer(
 	if reporter.Wait(); err != nil {
 		return nil, err
 	}
-	return resp, w.awaitLeader(ctx, name, 0)
+	return resp, w.awaitLeader(ctx, name, anyNode)
 }
 
-// awaitLeader waits until a shard serves on a node. A database may need some time after Cairn has chosen the leader. If
-// node is 0, any leader will do.
+// anyNode makes awaitLeader accept a leader on any node.
+const anyNode = 0
+
+// awaitLeader waits until a shard serves clients on a node. That may be some time after Cairn has chosen the leader,
+// because the database has to promote its copy.
 func (w *shardWait) awaitLeader(ctx context.Context, name string, node uint64) error {
 	group, n, err := parseShard(name)
 	if err != nil {
@@ -83,7 +87,7 @@ func (w *shardWait) awaitLeader(ctx context.Context, name string, node uint64) e
 	req := &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1}
 	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
 		leader := toShardView(resp.Shards[0]).Leader
-		if leader != 0 && (node == 0 || leader == node) {
+		if leader != 0 && (node == anyNode || leader == node) {
 			return "", true
 		}
 		return cmp.Or(whyNotReady(resp.Shards[0]), fmt.Sprintf("n%d has not handed over yet", leader)), false
@@ -111,7 +115,7 @@ func (w *shardWait) poll(
 			fmt.Fprintf(w.stderr, "waiting for %s: %s\n", name, w.names.withNames(w.reason))
 		}
 		select {
-		case <-time.After(shardPoll):
+		case <-time.After(shardPollInterval):
 		case <-ctx.Done():
 			return fmt.Errorf("%s is not ready yet: %s: see cairn shard show %[1]s",
 				name, cmp.Or(w.reason, "no answer"))
@@ -120,7 +124,7 @@ func (w *shardWait) poll(
 }
 
 // whyNotReady returns why a shard does not serve, or why one of its copies has not caught up. It returns "" if the
-// shard serves and all copies have caught up. Nodes appear as ids.
+// shard serves and all copies have caught up. The text refers to nodes by ID, such as n3.
 func whyNotReady(st *clusterpb.ShardStatus) string {
 	v := toShardView(st)
 	var reasons, silent []string

@@ -48,13 +48,13 @@ which also shows the syntax.`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	describeExit(c, exitFailed, "An expectation of the scenario was not met, or the simulation could not run.")
-	f := simFlags{host: addHost(c, e)}
+	f := simFlags{host: addHostFlags(c, e)}
 	c.Flags().BoolVar(&f.fromCluster, "from-cluster", false, "start with the state of the cluster at --host")
 	c.Flags().StringVar(&f.example, "example", "", "print the built-in scenario `NAME`")
 	c.Flags().BoolVar(&f.examples, "examples", false, "list the built-in scenarios")
 	c.Flags().Uint64Var(&f.seed, "seed", 0, "use `SEED` for the random numbers (default: the seed of the scenario)")
 	c.Flags().StringVar(&f.svg, "svg", "", "write a diagram of the simulation to `FILE`")
-	f.output = addOutput(c)
+	f.output = addOutputFlag(c)
 	completeValues(c, "example", simulate.Examples()...)
 	c.MarkFlagsMutuallyExclusive("example", "examples", "from-cluster")
 	c.RunE = func(c *cobra.Command, args []string) error { return f.run(c.Context(), e, c.InOrStdin(), args) }

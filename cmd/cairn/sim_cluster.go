@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// loadCluster loads the cluster at --host into a scenario. It needs only the requests that every version of a node
-// supports, and uses the others, for loads and policies, if they are available.
+// loadCluster loads the cluster at --host into a scenario. If the node is too old to report loads and policies,
+// loadCluster continues without them.
 func loadCluster(ctx context.Context, host *hostFlag, s *simulate.Scenario) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -47,9 +47,9 @@ func loadCluster(ctx context.Context, host *hostFlag, s *simulate.Scenario) erro
 		return host.explain("sim", err)
 	}
 	l := liveCluster{loads: map[uint64]*metapb.NodeLoad{}, live: simulate.Live{Names: map[base.KeyspaceID]string{}}}
-	l.nodes(infos)
-	l.ranges(state, listed)
-	if err := l.policies(ctx, cl); err != nil {
+	l.addNodes(infos)
+	l.addRanges(state, listed)
+	if err := l.loadPolicies(ctx, cl); err != nil {
 		return host.explain("sim", err)
 	}
 	if err := s.Load(l.live); err != nil {
@@ -64,7 +64,7 @@ type liveCluster struct {
 	loads map[uint64]*metapb.NodeLoad
 }
 
-func (l *liveCluster) nodes(infos *clusterpb.ListNodesResponse) {
+func (l *liveCluster) addNodes(infos *clusterpb.ListNodesResponse) {
 	for _, info := range infos.Nodes {
 		r := info.Record
 		if liveness.IsFinal(r.State) {
@@ -92,9 +92,9 @@ var nodeStates = map[metapb.NodeState]allocator.NodeState{
 	metapb.NodeState_NODE_STATE_LEAVING: allocator.Leaving,
 }
 
-// ranges adds the ranges of the index, and the range "root", which the index does not list. Leaders and rates come from
-// the status of the nodes.
-func (l *liveCluster) ranges(state *clusterpb.StatusResponse, listed *clusterpb.ListRangesResponse) {
+// addRanges adds the ranges of the index, and the range "root", which the index does not list. Leaders and rates come
+// from the status of the nodes.
+func (l *liveCluster) addRanges(state *clusterpb.StatusResponse, listed *clusterpb.ListRangesResponse) {
 	seen := map[uint64]*clusterpb.RangeEntry{}
 	descriptors := map[uint64]*clusterpb.IndexedRange{}
 	for _, r := range state.Ranges {
@@ -115,7 +115,7 @@ func (l *liveCluster) ranges(state *clusterpb.StatusResponse, listed *clusterpb.
 			Generation: base.Generation(d.Generation),
 			Leader:     base.NodeID(entry.GetLeaderNode()),
 			Load:       entry.GetRate(),
-			Bytes:      l.bytes(d),
+			Bytes:      l.estimateBytes(d),
 		}
 		for _, p := range d.Replicas {
 			out.Replicas = append(out.Replicas, allocator.Replica{
@@ -136,8 +136,8 @@ var replicaRoles = map[metapb.ReplicaRole]allocator.Role{
 	metapb.ReplicaRole_REPLICA_ROLE_OUTGOING: allocator.Outgoing,
 }
 
-// bytes estimates the size of a range, as the average replica size on its nodes.
-func (l *liveCluster) bytes(d *metapb.RangeDescriptor) int64 {
+// estimateBytes estimates the size of a range, as the average replica size on its nodes.
+func (l *liveCluster) estimateBytes(d *metapb.RangeDescriptor) int64 {
 	sum, n := uint64(0), uint64(0)
 	for _, p := range d.Replicas {
 		if load := l.loads[p.NodeId]; load.GetReplicas() > 0 {
@@ -150,8 +150,8 @@ func (l *liveCluster) bytes(d *metapb.RangeDescriptor) int64 {
 	return int64(sum / n)
 }
 
-// policies loads the stored policies. A node that does not support the request uses the defaults.
-func (l *liveCluster) policies(ctx context.Context, cl clusterpb.ClusterClient) error {
+// loadPolicies loads the stored policies. If the node does not support the request, the defaults apply.
+func (l *liveCluster) loadPolicies(ctx context.Context, cl clusterpb.ClusterClient) error {
 	names := map[base.KeyspaceID]string{0: ""} // the policy of the cluster
 	maps.Copy(names, l.live.Names)
 	var stored []*metapb.PolicyRecord

@@ -52,14 +52,14 @@ current each replica was.`,
   cairn snapshot save /backup/n1.snap --store /var/lib/cairn`,
 		Args: cobra.ExactArgs(1),
 	}
-	host := addHost(c, e)
+	host := addHostFlags(c, e)
 	local := c.Flags().Bool("local", false,
 		"save only the replicas of the node at --host, without a quorum; they may be stale")
 	dir := c.Flags().String("store", "",
 		"save only the replicas of the stopped node whose store is in `DIR`; they may be stale")
 	c.MarkFlagsMutuallyExclusive("local", "store")
 	c.MarkFlagsMutuallyExclusive("host", "store")
-	output := addOutput(c)
+	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {
@@ -81,7 +81,7 @@ current each replica was.`,
 		if !*local && *dir == "" {
 			host.warnOfShardGroups(c.Context(), e.err)
 		}
-		return out.contents(args[0], contents)
+		return out.snapshotContents(args[0], contents)
 	}
 	return c
 }
@@ -143,7 +143,8 @@ func writeSnapshot(path string, write func(*os.File) error) error {
 }
 
 // lockPart keeps other commands from writing the temporary file part. It locks a separate file, because bbolt locks the
-// file that it writes, and SMB refuses to read a locked one. A file system without locks gives no protection.
+// snapshot itself while writing it, and because a locked file cannot be read on an SMB share. If the file system does
+// not support locks, lockPart succeeds without one.
 func lockPart(part string) (unlock func(), err error) {
 	name := part + ".lock"
 	f, err := os.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
@@ -224,7 +225,7 @@ func newSnapshotStatus(e env) *cobra.Command {
 		Example: `  cairn snapshot status /backup/monday.snap -o json`,
 		Args:    cobra.ExactArgs(1),
 	}
-	output := addOutput(c)
+	output := addOutputFlag(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {
@@ -234,7 +235,7 @@ func newSnapshotStatus(e env) *cobra.Command {
 		if err != nil {
 			return fmt.Errorf("%s: %w", args[0], err)
 		}
-		return out.contents(args[0], contents)
+		return out.snapshotContents(args[0], contents)
 	}
 	return c
 }
@@ -255,12 +256,12 @@ users, roles, passwords or configuration documents: create them again.`,
 	cfg := maintenance.RestoreConfig{}
 	c.Flags().StringVar(&cfg.Dir, "store", "", "`DIR` of the new store, which must be empty or not exist (required)")
 	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0,
-		"increase the revisions by `N` (in sharded and converted keyspaces: at least to the current time), "+
-			"to exceed all that clients of the old cluster have seen; requires --mark-compacted")
+		"increase the revisions by `N`, so that they exceed any that clients of the old cluster have seen; sharded "+
+			"and converted keyspaces advance at least to the current time; requires --mark-compacted")
 	c.Flags().BoolVar(&cfg.MarkCompacted, "mark-compacted", false,
 		"mark all history as compacted, so that watches from older revisions fail instead of missing changes")
 	_ = c.MarkFlagRequired("store") // the flag was defined above
-	output := addOutput(c)
+	output := addOutputFlag(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {
@@ -341,7 +342,7 @@ type replicaCopyView struct {
 	LastWrite string `json:"last_write,omitempty"`
 }
 
-func (p printer) contents(file string, c *maintenance.Contents) error {
+func (p printer) snapshotContents(file string, c *maintenance.Contents) error {
 	v := snapshotView{
 		File:      file,
 		Bytes:     c.Bytes,
@@ -386,11 +387,12 @@ func (p printer) contents(file string, c *maintenance.Contents) error {
 	if err := p.rows(v, rows); err != nil || p.json || v.OnlyNode == 0 {
 		return err
 	}
-	return p.copies(&v)
+	return p.snapshotReplicas(&v)
 }
 
-// copies prints the applied index of each replica in a snapshot without a quorum, and the missing spans of keys.
-func (p printer) copies(v *snapshotView) error {
+// snapshotReplicas describes a snapshot that was taken without a quorum. It prints the applied index of each replica,
+// and the spans of keys that are missing.
+func (p printer) snapshotReplicas(v *snapshotView) error {
 	if _, err := fmt.Fprintf(p.writer, "\nRead only from n%d, without a quorum. The newest writes may be missing:\n",
 		v.OnlyNode); err != nil {
 		return err

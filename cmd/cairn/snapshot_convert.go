@@ -18,8 +18,9 @@ func newSnapshotConvert(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "convert FILE NEW_FILE",
 		Short: "Convert a snapshot of etcd to one of Cairn, or back",
-		Long: `Convert a snapshot of etcd to one for cairn snapshot restore, or a keyspace of a Cairn snapshot to one
-for etcdutl snapshot restore. FILE may also be member/snap/db in the data directory of a stopped etcd.
+		Long: `Convert an etcd snapshot so that cairn snapshot restore can read it, or convert one keyspace of a
+Cairn snapshot so that etcdutl snapshot restore can read it. FILE may also be member/snap/db in the data directory
+of a stopped etcd.
 
 Keys keep their history, revisions and leases, so watches and sessions continue. Users and roles are not
 converted. The command holds all data in memory. docs/how-to/replace-etcd.md has the whole procedure.`,
@@ -30,7 +31,7 @@ converted. The command holds all data in memory. docs/how-to/replace-etcd.md has
 	}
 	keyspace := c.Flags().String("keyspace", base.KeyspaceDefault.String(),
 		"from a Cairn snapshot, convert the keyspace `NAME`")
-	output := addOutput(c)
+	output := addOutputFlag(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {

@@ -126,7 +126,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		go agent.supervise(running, cfg.Logger)
 	}
 	if e.getenv("GOGC") == "" {
-		paceGC(debug.SetMemoryLimit(-1))
+		paceGC(debug.SetMemoryLimit(-1)) // -1 only reads the limit
 	}
 	p := &process{
 		store:      f.store,
@@ -203,7 +203,8 @@ func (f *startFlags) invalid(problems ...error) error {
 	return usage
 }
 
-// withExitCode adds exitPermanent to errors that a restart cannot fix, and the next step if the store is lost.
+// withExitCode adds exitPermanent to errors that a restart cannot fix. If the store is missing or corrupt, it also adds
+// advice on how to recover.
 func withExitCode(err error) error {
 	const replace = "if the other nodes have a quorum, move the store directory away and start this node once with " +
 		"--replace-lost; if not, see cairn recover --help, or restore a snapshot"
@@ -274,7 +275,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	return cfg, nil
 }
 
-// flatten returns the errors that errors.Join has joined.
+// flatten undoes errors.Join. Any other error becomes a list of one.
 func flatten(err error) []error {
 	if err == nil {
 		return nil

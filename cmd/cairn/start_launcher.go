@@ -17,9 +17,9 @@ import (
 // launchedEnv tells a node that a launcher has started it. Its value is the version of the launcher.
 const launchedEnv = "CAIRN_LAUNCHED"
 
-// A new binary is on trial until it has served for trialTime. The launcher returns to the former binary after
-// trialAttempts starts that fail, or that do not end the trial within trialTimeout. All attempts together fit into the
-// default deadline of a rollout.
+// A new binary is on trial until it has served for trialTime. An attempt fails if the node exits with an error, or is
+// still on trial after trialTimeout. After trialAttempts failures, the launcher returns to the former binary. All
+// attempts together fit into the default deadline of a rollout.
 const (
 	trialTime     = 30 * time.Second
 	trialTimeout  = 150 * time.Second
@@ -58,8 +58,8 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 			}
 		case code == exitPermanent && !retriedTarget && after.Failure != "" &&
 			after.Target != "" && after.Target != after.Binary:
-			// The former binary may have failed for another reason, such as wrong permissions. So the new binary is put
-			// on trial again.
+			// If the upgrade was finalized meanwhile, only the new binary can run. But the former binary may also have
+			// failed for another reason, such as wrong permissions, so the new binary must pass its trial again.
 			log.Error("the former binary cannot run; trying the new one again, in case the upgrade was finalized",
 				"version", after.Target)
 			retriedTarget = true
@@ -83,7 +83,8 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 func runChild(ctx context.Context, path, store string, started launch) (code int, err error) {
 	cmd := exec.Command(path, os.Args[1:]...)
 	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), launchedEnv+"="+version), os.Stdout, os.Stderr
-	// In its own group, the child gets a terminal's Ctrl-C only once. It must not outlive a launcher that is killed.
+	// Give the child its own process group. Otherwise Ctrl-C would signal it twice, from the terminal and from the
+	// launcher, and the second signal would kill it. The child also must not outlive a launcher that is killed.
 	cmd.SysProcAttr = platform.DependentChild()
 	runtime.LockOSThread() // the child is killed when this thread ends
 	defer runtime.UnlockOSThread()

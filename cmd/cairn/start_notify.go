@@ -10,8 +10,9 @@ import (
 // notifyEnv names the socket at which systemd waits for the state of a service with Type=notify (man sd_notify).
 const notifyEnv = "NOTIFY_SOCKET"
 
-// startWait is how long systemctl start waits for a running node to serve. After that the node probably needs other
-// nodes or cairn init, and must block neither the boot nor the operator who is about to start them.
+// startWait is how long systemctl start waits for a running node to serve. A node that takes longer is probably waiting
+// for other nodes or for cairn init. It then reports that it is ready anyway, so that it blocks neither the boot nor
+// the operator's next command.
 const startWait = 10 * time.Second
 
 // notifyTimeout keeps a supervisor that does not read its socket from blocking the node.
@@ -23,8 +24,8 @@ type notifier struct {
 	log    *slog.Logger
 }
 
-// takeNotifier removes the socket from the environment. Otherwise the node's children, such as PostgreSQL, would report
-// their own state as that of the node.
+// takeNotifier returns a notifier, and removes notifyEnv from the environment. Otherwise the node's children, such as
+// PostgreSQL, would report their own state as that of the node.
 func takeNotifier(e env, log *slog.Logger) notifier {
 	n := notifier{e.getenv(notifyEnv), log}
 	_ = os.Unsetenv(notifyEnv) // cannot fail for a valid name

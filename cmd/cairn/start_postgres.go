@@ -54,7 +54,7 @@ func findPostgresAgent(file string) (a *postgresAgent, err error) {
 }
 
 // supervise starts the agent whenever none is running, until ctx ends. The agent outlives this process, so that its
-// standbys continue while Cairn restarts.
+// PostgreSQL standbys keep running while Cairn restarts.
 func (a *postgresAgent) supervise(ctx context.Context, log *slog.Logger) {
 	logFile := filepath.Join(filepath.Dir(a.group.Socket), "agent.log")
 	for ctx.Err() == nil {

@@ -81,7 +81,7 @@ type process struct {
 	systemd    notifier
 	log        *slog.Logger
 	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
-	onStopped  func()                     // stops restarting agents, so that command can stop them
+	onStopped  func()                     // ends the supervision of agents, so that command can stop them
 	// checkSettings returns an error if the next process, of the given release, would not accept its settings.
 	checkSettings func(release string) error
 }
@@ -108,8 +108,8 @@ func (p *process) Restart(t *metapb.RestartTarget) error {
 	return nil
 }
 
-// checkBinary returns an error unless an installed binary runs on this machine, and is the version that its directory
-// says.
+// checkBinary returns an error unless an installed binary runs on this machine, and reports the version after which its
+// directory is named.
 func checkBinary(dir, want string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), versionTimeout)
 	defer cancel()

@@ -70,7 +70,7 @@ them now. It queries all other nodes. The last lines name each problem that it f
 // unavailable.
 func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool) (d diagnosis, err error) {
 	d.members, err = cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
-	if _, unreachable := errors.AsType[*noResponse](err); unreachable {
+	if _, unreachable := errors.AsType[*noResponseError](err); unreachable {
 		return d, err
 	}
 	var wg sync.WaitGroup
@@ -91,8 +91,8 @@ func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool)
 	return d, err
 }
 
-// listSmallGroups returns the shards of as many groups as inspectedShards allows. It returns none while a member is
-// unreachable, because each request would wait for that node.
+// listSmallGroups returns the shards of each group, but skips a group if the total would exceed maxInspectedShards. It
+// returns none while a member is unreachable, because each request would wait for that node.
 func listSmallGroups(
 	ctx context.Context, cl clusterpb.ClusterClient, status *clusterpb.StatusResponse,
 ) (lists []*clusterpb.ListShardsResponse) {
@@ -101,7 +101,7 @@ func listSmallGroups(
 			return nil
 		}
 	}
-	left := uint32(inspectedShards)
+	left := uint32(maxInspectedShards)
 	for _, g := range status.GetShardGroups() {
 		if n := g.Record.GetShardGroup().GetShards(); n <= left {
 			left -= n
@@ -237,7 +237,7 @@ func toStatusView(s *clusterpb.StatusResponse) *statusView {
 }
 
 func isInsecure(n *clusterpb.NodeEntry) bool {
-	if n.Security == clusterpb.Security_SECURITY_UNSPECIFIED { // a version without TLS
+	if n.Security == clusterpb.Security_SECURITY_UNSPECIFIED { // the node's version predates TLS support
 		return n.Reachable && !membership.IsLoopback(n.Node.Address)
 	}
 	return n.Security == clusterpb.Security_SECURITY_INSECURE
@@ -314,7 +314,7 @@ func (p printer) status(v *statusView, ranges bool) error {
 	return p.rows(nil, rows)
 }
 
-// lease formats the time left on a lease and the nodes that support it: 182ms n2 n3.
+// lease formats the time left on a lease and the nodes that support it, such as "182ms n2 n3".
 func (p printer) lease(l leaseView) string {
 	if l.LeftMicros == 0 {
 		return "-"

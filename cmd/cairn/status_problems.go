@@ -17,11 +17,11 @@ const (
 	// fullDiskPercent is the disk usage at which cairn status reports a problem. It is well below 100, because the last
 	// heartbeat of a node that ran out of space may show a much lower usage.
 	fullDiskPercent = 80
-	// shownProblems limits the problems in the table. JSON has all.
+	// shownProblems limits the problems in the table. The JSON output lists all problems.
 	shownProblems = 10
-	// inspectedShards limits the number of shards whose copies cairn status asks for warnings. It skips the groups that
+	// maxInspectedShards limits the number of shards for which cairn status fetches warnings. It skips the groups that
 	// exceed the limit; cairn shard show prints their warnings.
-	inspectedShards = 32
+	maxInspectedShards = 32
 )
 
 // problemView is something that needs an operator. The texts are for people, and may change.
@@ -112,7 +112,7 @@ func (d *diagnosis) checkAlarms() {
 
 // checkNodes reports the unreachable members, with one problem per reason.
 func (d *diagnosis) checkNodes() {
-	heardBy := d.reporters(true)
+	heardBy := d.reporters(true /* support */)
 	byReason := map[string][]uint64{}
 	for _, n := range d.status.Nodes {
 		switch id := n.Node.NodeId; {
@@ -135,7 +135,7 @@ func (d *diagnosis) checkNodes() {
 }
 
 func (d *diagnosis) checkDatabases() {
-	heardBy := d.reporters(true)
+	heardBy := d.reporters(true /* support */)
 	for _, g := range d.status.ShardGroups {
 		v := toGroupStatusView(g)
 		if v.Leaderless > 0 {
@@ -199,7 +199,7 @@ func (d *diagnosis) checkHealth() {
 // checkLinks reports each reachable node that another reachable node does not support, which suggests a broken link
 // between the two.
 func (d *diagnosis) checkLinks() {
-	notHeardBy := d.reporters(false)
+	notHeardBy := d.reporters(false /* support */)
 	for _, id := range slices.Sorted(maps.Keys(notHeardBy)) {
 		if name := d.names.name(id); d.reachable[id] {
 			d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix",
@@ -233,19 +233,19 @@ func (d *diagnosis) checkClocks() {
 		if wrong[id] < 0 {
 			direction = "behind"
 		}
-		d.add("set it (NTP). Until then, the node uses the time of the majority, if there is one",
+		d.add("correct the clock with NTP. Until then, the node uses the time on which a majority agrees, if any",
 			"the clock of %s is %s %s the others", d.names.name(id), wrong[id].Abs(), direction)
 	}
 	for _, a := range d.status.Ahead {
-		lead := time.UnixMicro(a.LeadMicros).Sub(time.UnixMicro(0)).Round(time.Minute)
+		aheadBy := time.UnixMicro(a.LeadMicros).Sub(time.UnixMicro(0)).Round(time.Minute)
 		d.add("check the clocks. Requests and compaction work as before. To restore a snapshot from before the fault, "+
 			fmt.Sprintf("add %d to --bump-revision", a.LeadMicros),
 			"the revision of r%d is %s ahead of the time (ranges of keyspace %s that are ahead: %d)",
-			a.RangeId, lead, a.Keyspace, a.Ranges)
+			a.RangeId, aheadBy, a.Keyspace, a.Ranges)
 	}
 }
 
-// checkCopies reports the warnings of the databases, such as a full disk that is not the store's.
+// checkCopies reports the warnings of the databases, for example that a database's own disk is full.
 func (d *diagnosis) checkCopies() {
 	for _, list := range d.shards {
 		for _, st := range list.GetShards() {
@@ -265,7 +265,7 @@ func (p printer) problems(problems []problemView) error {
 		fmt.Fprintf(&b, "PROBLEM: %s\n  next: %s\n", problem.Cause, problem.Next)
 	}
 	if more := len(problems) - shownProblems; more > 0 {
-		fmt.Fprintf(&b, "%d more with -o json\n", more)
+		fmt.Fprintf(&b, "%d more: list all problems with -o json\n", more)
 	}
 	_, err := fmt.Fprint(p.writer, "\n",
 		cmp.Or(b.String(), "No problems found with nodes, links, disks, clocks, databases or alarms.\n"))

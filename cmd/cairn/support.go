@@ -15,10 +15,11 @@ func newNodeMatrix(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "matrix",
 		Short: "Show the round trips between nodes, and the support on which leases depend",
-		Long: `Show the support between nodes. Leases depend on it: a leader has a lease while the nodes of a majority
-of its range's replicas support its node. Each row is a supporting node, and each column a supported one:
+		Long: `Show which nodes support each other. Support is a node's promise not to replace another node's
+leaders. A leader has a lease while the nodes of a majority of its range's replicas support its node. Each row is a
+supporting node, and each column a supported one:
 
-  1.2ms  support, and the recent round trip of the requests for it
+  1.2ms  the row's node supports the column's node; the time is their recent round trip
   yes    the row's node gives support, but the column's node did not confirm it: it did not respond, or does not
          receive messages
   no     no support: the row's node receives no messages from the column's node, or the disk of the column's node
@@ -38,7 +39,7 @@ of its range's replicas support its node. Each row is a supporting node, and eac
 			return err
 		}
 		_, err = fmt.Fprintln(out.writer,
-			"\nA row hears and supports a column. A time is their round trip; no: not heard. More in --help.")
+			"\nEach cell shows whether the row's node supports the column's node; a time is their round trip. See --help.")
 		return err
 	}
 	runWithClient(c, e, statusTimeout, action)
@@ -105,17 +106,18 @@ func supportMatrix(s *clusterpb.StatusResponse, names *nodeDirectory) [][]string
 	return rows
 }
 
-func supportCell(p supportPair, known, self, answered bool) string {
+// supportCell returns a cell of the matrix. The help of cairn node matrix explains the values.
+func supportCell(p supportPair, reported, sameNode, eitherReachable bool) string {
 	switch {
-	case self:
+	case sameNode:
 		return "-"
 	case p.LeftMicros != nil && *p.LeftMicros > 0 && p.RoundTripMicros > 0:
 		return fmt.Sprintf("%.1fms", float64(p.RoundTripMicros)/1000)
 	case p.LeftMicros != nil && *p.LeftMicros > 0, p.Promised != nil && *p.Promised:
 		return "yes"
-	case known:
+	case reported:
 		return "no"
-	case answered:
+	case eitherReachable:
 		return "-"
 	}
 	return "?"

@@ -48,8 +48,8 @@ func newTokenCreate(e env) *cobra.Command {
 		Short: "Create a join token",
 		Long: `Create a join token and print it. It cannot be shown again.
 
-With --bootstrap, the command needs no cluster: start all nodes of a new one with the token. It then admits
-the nodes of --bootstrap-expect or --join, for one hour from the creation of the cluster.`,
+With --bootstrap, the token is for a cluster that does not exist yet. Start all initial nodes with it. It admits the
+nodes counted by --bootstrap-expect or listed in --join, and expires one hour after the cluster is created.`,
 		Example: `  cairn token create --ttl 10m --uses 1
   export CAIRN_TOKEN=$(cairn token create --bootstrap)`,
 		Args: cobra.NoArgs,
@@ -121,7 +121,7 @@ func newTokenRevoke(e env) *cobra.Command {
 	c.ValidArgsFunction = connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (ids []string, err error) {
 		resp, err := trustpb.NewTrustClient(conn).ListTokens(ctx, &trustpb.ListTokensRequest{})
 		for _, t := range resp.GetTokens() {
-			ids = append(ids, t.Id+"\texpires "+expiry(t.ExpiresUnixMicros))
+			ids = append(ids, t.Id+"\texpires "+formatExpiry(t.ExpiresUnixMicros))
 		}
 		return ids, err
 	})
@@ -148,13 +148,15 @@ type tokenView struct {
 }
 
 func toTokenView(t *trustpb.TokenRecord) tokenView {
-	return tokenView{ID: t.Id, Uses: t.Uses, Used: len(t.UsedBy), Expires: expiry(t.ExpiresUnixMicros)}
+	return tokenView{ID: t.Id, Uses: t.Uses, Used: len(t.UsedBy), Expires: formatExpiry(t.ExpiresUnixMicros)}
 }
 
-func expiry(unixMicros int64) string { return time.UnixMicro(unixMicros).UTC().Format(time.RFC3339) }
+func formatExpiry(unixMicros int64) string {
+	return time.UnixMicro(unixMicros).UTC().Format(time.RFC3339)
+}
 
-// showFirstToken tells the operator of a node that has just created a secure cluster how to add nodes. Only a terminal
-// gets the token itself.
+// showFirstToken explains how to add nodes, if this node has just created a secure cluster. It prints the token itself
+// only to a terminal, so that the token does not end up in a log.
 func showFirstToken(e env, cfg *node.Config) {
 	path := filepath.Join(cfg.StoreDir, authn.TokenFile)
 	info, err := os.Stat(path)

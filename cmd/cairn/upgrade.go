@@ -55,7 +55,7 @@ func newUpgradeStatus(e env) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		nodes, err := members(ctx, cl)
+		nodes, err := fetchMembers(ctx, cl)
 		if err != nil {
 			return err
 		}
@@ -99,7 +99,7 @@ func newUpgradeStatus(e env) *cobra.Command {
 	return c
 }
 
-// mixedPatchesHint returns a remark if the nodes run different binaries of the cluster's version, as after a machine
+// mixedPatchesHint returns a remark if the nodes run different patch releases, for example because a machine
 // was replaced from an old image.
 func mixedPatchesHint(nodes []versionView) string {
 	for _, n := range nodes {
@@ -124,14 +124,14 @@ again. To go back before the upgrade is finalized, give the former version.
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, func(ctx context.Context, cl clusterpb.ClusterClient) (versions []string, err error) {
-		nodes, err := members(ctx, cl)
+		nodes, err := fetchMembers(ctx, cl)
 		for _, n := range nodes {
 			versions = append(versions, n.Report.GetBinaries()...)
 		}
 		slices.Sort(versions)
 		return slices.Compact(versions), err
 	})
-	f := addRollout(c)
+	f := addRolloutFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		binary := strings.TrimPrefix(args[0], "v")
 		upgrade := &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: binary}
@@ -140,7 +140,7 @@ again. To go back before the upgrade is finalized, give the former version.
 			return err
 		}
 		// A real rollout checks in its first step that all nodes have the binary. For a dry run, check it here.
-		nodes, err := members(ctx, cl)
+		nodes, err := fetchMembers(ctx, cl)
 		for _, n := range nodes {
 			if n.Reachable && n.Node.Version != binary && !slices.Contains(n.Report.GetBinaries(), binary) {
 				return fmt.Errorf(
@@ -158,8 +158,8 @@ func newUpgradeFinalize(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "finalize",
 		Short: "Switch on the features of the version that all nodes run",
-		Long: `Raise the cluster version to the one that all nodes run. This cannot be undone: older binaries can then
-neither join nor open their stores. Nodes that are down count with the version that they ran last. The policy
+		Long: `Raise the cluster version to the one that all nodes run. This cannot be undone: older binaries can
+then neither join nor open their stores. For a node that is down, the version that it last ran counts. The policy
 finalize_after does the same automatically.`,
 		Example: "  cairn upgrade finalize --dry-run\n  cairn upgrade finalize",
 		Args:    cobra.NoArgs,

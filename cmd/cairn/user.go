@@ -51,7 +51,7 @@ func addRoleFlags(c *cobra.Command, e env) (role, keyspace *string) {
 	_ = c.MarkFlagRequired("role") // the flag was just defined
 	completeValues(c, "role", "readwrite", "root", "viewer", "operator", "admin")
 	return role, addKeyspaceFlag(c, e,
-		"the role belongs to the keyspace `NAME` (default: the cluster for its roles, otherwise default)")
+		"apply the role to the keyspace `NAME` instead of \"default\"; omit it for viewer, operator and admin")
 }
 
 func addKeyspaceFlag(c *cobra.Command, e env, usage string) *string {
@@ -76,7 +76,7 @@ from your own CA, use cairn user grant.`,
 		Args: cobra.ExactArgs(1),
 	}
 	role, keyspace := addRoleFlags(c, e)
-	dir := addOut(c)
+	dir := addOutDirFlag(c)
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		if err := pki.CheckUser(args[0]); err != nil {
@@ -90,7 +90,7 @@ from your own CA, use cairn user grant.`,
 		if err != nil || *dir == toStdout {
 			return err
 		}
-		until := expiry(record.ExpiresUnixMicros)
+		until := formatExpiry(record.ExpiresUnixMicros)
 		return out.value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
 			"user %s has the role %s, and a certificate until %s\nTo use it: . %s\n",
 			args[0], *role, until, strings.TrimSuffix(*dir, "/")+"/env")
@@ -111,7 +111,7 @@ user's previous one.`,
 	}
 	role, keyspace := addRoleFlags(c, e)
 	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
-		isNew := noUser(ctx, cl, func(u *accesspb.UserInfo) bool { return u.Name == user })
+		isNew := noUserMatches(ctx, cl, func(u *accesspb.UserInfo) bool { return u.Name == user })
 		_, err := cl.GrantRole(ctx, &accesspb.GrantRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
 		if err == nil && isNew {
 			fmt.Fprintf(e.err, "created user %s; if it needs a certificate, run cairn cert create %[1]s --out DIR\n",
@@ -122,17 +122,19 @@ user's previous one.`,
 	return c
 }
 
-// noUser reports whether no user matches. It is for notices, so it returns false if the users cannot be listed.
-func noUser(ctx context.Context, cl accesspb.UsersClient, match func(*accesspb.UserInfo) bool) bool {
+// noUserMatches reports whether no user matches. If the users cannot be listed, it returns false, because callers use
+// the result only to print a hint.
+func noUserMatches(ctx context.Context, cl accesspb.UsersClient, match func(*accesspb.UserInfo) bool) bool {
 	resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
 	return err == nil && !slices.ContainsFunc(resp.Users, match)
 }
 
 func newUserRevoke(e env) *cobra.Command {
 	c := &cobra.Command{
-		Use:     "revoke USER",
-		Short:   "Take a role from a user",
-		Long:    `Take a role from a user. Its open watches and other streams are checked again.`,
+		Use:   "revoke USER",
+		Short: "Take a role from a user",
+		Long: `Take a role from a user. The permissions of the user's open watches and other streams are checked
+again.`,
 		Example: `  cairn user revoke app --role readwrite --keyspace shards`,
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}
@@ -152,13 +154,13 @@ func newUserLimit(e env) *cobra.Command {
 separately. Without USER, the limits apply to all users of the keyspace together. Admins have no limits.
 
 A request over a limit fails with "too many requests"; a stream over a rate is slowed down. Limits that are
-not given stay as they are, and 0 restores the default: %d streams and %d watches for a user, and otherwise
-none.`, auth.DefaultStreams, auth.DefaultWatches),
+not given stay as they are, and 0 restores the default. By default, a user may have %d streams and %d watches,
+and nothing else is limited.`, auth.DefaultStreams, auth.DefaultWatches),
 		Example: `  cairn user limit app --requests 1000 --bytes 10000000
   cairn user limit --keyspace shards --watches 100000`,
 		Args: cobra.MaximumNArgs(1), ValidArgsFunction: completeUsers(e),
 	}
-	keyspace := addKeyspaceFlag(c, e, "limit the keyspace `NAME` (default: default)")
+	keyspace := addKeyspaceFlag(c, e, "apply the limits to the keyspace `NAME` instead of \"default\"")
 	c.Flags().Uint64("requests", 0, "allow at most `N` requests per second")
 	c.Flags().Uint64("bytes", 0, "allow at most `N` bytes of requests and responses per second")
 	c.Flags().Uint64("streams", 0, "allow at most `N` open streams and unanswered requests")
@@ -183,7 +185,8 @@ none.`, auth.DefaultStreams, auth.DefaultWatches),
 	return c
 }
 
-// runWithUsers makes a command change the user that its argument names, if any, and print the result.
+// runWithUsers makes a command call change, and then print the user's roles and limits. The user is the command's
+// argument, or "" if there is none.
 func runWithUsers(
 	c *cobra.Command, e env, change func(ctx context.Context, cl accesspb.UsersClient, user string) error,
 ) {
@@ -275,7 +278,7 @@ type userView struct {
 	Keyspace string            `json:"keyspace"` // empty: the cluster
 	Roles    []string          `json:"roles"`
 	Password bool              `json:"password"`
-	Limits   map[string]uint64 `json:"limits"` // by flag of cairn user limit
+	Limits   map[string]uint64 `json:"limits"` // the keys are the flag names of cairn user limit
 }
 
 func (p printer) users(users []*accesspb.UserInfo) error {

@@ -46,7 +46,7 @@ func describeWaitExits(c *cobra.Command) {
 	describeExit(c, exitStillRunning, "The command stopped waiting, but the operation is still running.")
 }
 
-func addWait(c *cobra.Command) waitFlags {
+func addWaitFlags(c *cobra.Command) waitFlags {
 	describeWaitExits(c)
 	return waitFlags{
 		dryRun: dryRunFlag(c),
@@ -66,7 +66,7 @@ func (w waitFlags) start(
 		return err
 	}
 	if *w.wait && !*w.dryRun {
-		return waitFor(ctx, e, cl, resp.Operation.OpId, *w.limit, out)
+		return awaitOperation(ctx, e, cl, resp.Operation.OpId, *w.limit, out)
 	}
 	if out.json {
 		return out.encode(struct {
@@ -77,7 +77,7 @@ func (w waitFlags) start(
 	var b strings.Builder
 	if *w.dryRun {
 		fmt.Fprintf(&b, "would start: %s\n", out.nodes.withNames(operation.Describe(resp.Operation)))
-	} else if resp.Operation.Generation > 1 && resp.Operation.Rollout != nil {
+	} else if resp.Operation.Generation > 1 && resp.Operation.Rollout != nil { // the rollout existed already
 		fmt.Fprintf(&b, "operation %d: %s\n",
 			resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
 	} else {
@@ -94,8 +94,8 @@ func (w waitFlags) start(
 	return err
 }
 
-// waitFor watches an operation until it has finished, then prints it.
-func waitFor(
+// awaitOperation watches an operation until it has finished, then prints it.
+func awaitOperation(
 	ctx context.Context, e env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
 ) error {
 	if limit > 0 {
@@ -107,7 +107,7 @@ func waitFor(
 		ctx = limited
 	}
 	p := newProgress(e.err, out.nodes)
-	last, err := watch(ctx, cl, id, p.show)
+	last, err := watchOperation(ctx, cl, id, p.show)
 	p.end()
 	switch {
 	case err != nil && last == nil && ctx.Err() == nil:
@@ -134,9 +134,9 @@ func waitFor(
 	return nil
 }
 
-// watch calls show for each change of an operation, and returns its last state. It restarts the watch when the stream
-// breaks.
-func watch(
+// watchOperation calls show for each change of an operation, and returns its last state. It restarts the watch when the
+// stream breaks.
+func watchOperation(
 	ctx context.Context, cl clusterpb.ClusterClient, id uint64, show func(*metapb.Operation),
 ) (last *metapb.Operation, err error) {
 	for tries := 0; tries < waitTries; tries++ {
@@ -207,7 +207,7 @@ func (p *progress) show(op *metapb.Operation) {
 		line += "  " + p.nodes.withNames(v.Waiting)
 	}
 	if r := op.Rollout; r != nil {
-		if line = p.rollout(&v); line == "" {
+		if line = p.reportRollout(&v); line == "" {
 			return
 		}
 	}
@@ -226,9 +226,9 @@ func (p *progress) show(op *metapb.Operation) {
 	fmt.Fprintf(p.stderr, "\r\x1b[K[%s%s] %s", strings.Repeat("#", full), strings.Repeat(" ", barWidth-full), line)
 }
 
-// rollout returns the line for a rollout, or "" if there is no news. A verdict or a failure is shown once, and stays on
-// the screen.
-func (p *progress) rollout(v *opView) string {
+// reportRollout prints each new verdict or failure of a rollout on its own line. It returns the text for the progress
+// line, or "" if the rollout is not waiting for anything.
+func (p *progress) reportRollout(v *opView) string {
 	for _, news := range []string{v.Verdict, v.Failure} {
 		if news != "" && !slices.Contains(p.shown, news) {
 			p.shown = append(p.shown, news)

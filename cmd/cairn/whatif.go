@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// shownForecasts limits the ranges with a problem that the table of cairn what-if lists.
+// shownForecasts is the maximum number of unavailable or blocked ranges that cairn what-if prints as text.
 const shownForecasts = 20
 
 // whatIfView is the output of cairn what-if. Scripts rely on its JSON: fields may only be added.
@@ -60,9 +60,9 @@ takes, use cairn sim --from-cluster.`,
 		Example: `  cairn what-if --stop n3
   cairn what-if --decommission n5 --shard orders/112 constraints=+dedicated:2
   cairn what-if --keyspace orders replicas=5 -o json | jq .moves`,
-		ValidArgsFunction: policyKeys,
+		ValidArgsFunction: completePolicyKeys,
 	}
-	scope := addPolicyScope(c, e, "assume the keys for")
+	scope := addPolicyScope(c, e, "apply the KEY=VALUE arguments to")
 	stop := c.Flags().StringSlice("stop", nil, "assume that these `NODES` stop and do not return")
 	drain := c.Flags().StringSlice("drain", nil, "assume that these `NODES` are drained")
 	decommission := c.Flags().StringSlice("decommission", nil, "assume that these `NODES` are decommissioned")
@@ -82,7 +82,7 @@ takes, use cairn sim --from-cluster.`,
 			return joinUsageErrors(errors.New("failover_after cannot be assumed: it does not affect placement"))
 		}
 		if len(args) > 0 {
-			before, change, err := scope.change(ctx, cl, args)
+			before, change, err := scope.buildChange(ctx, cl, args)
 			if err != nil {
 				return err
 			}
@@ -132,7 +132,8 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 		plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
 		plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
 	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
-	fmt.Fprintf(&b, "Two random failures would take some quorum in %.0f%% of the cases (now: %.0f%%)\n",
+	fmt.Fprintf(&b,
+		"Two random node failures would leave a range without a quorum in %.0f%% of the cases (now: %.0f%%)\n",
 		100*resp.RiskAfter, 100*resp.RiskBefore)
 	for i, r := range resp.Ranges { // ranges with a problem come first
 		v.Ranges = append(v.Ranges, rangeForecastView{

@@ -32,7 +32,7 @@ const usage = `shardkv is a small database whose shards Cairn manages.
 	`run one process beside a Cairn node
   shardkv put KEY VALUE        write a key
   shardkv get KEY              read a key
-  shardkv load                 write all the time, and print the rate and the longest wait of each second
+  shardkv load                 write continuously, and print the rate and the longest wait of each second
 
 Create its shards first:  cairn shard-group create demo --shards 24
 `
@@ -60,7 +60,8 @@ func run(ctx context.Context, args []string) error {
 	dir := f.String("dir", "shardkv-data", "serve: directory of the database and of Cairn")
 	name := f.String("name", "", "serve: name of the node in the cluster")
 	listen := f.String("listen", "127.0.0.1:7500", "serve: address for clients of the database")
-	cairnAddr := f.String("cairn", "127.0.0.1:7400", "address of Cairn: of its node in this process, or of any node")
+	cairnAddr := f.String("cairn", "127.0.0.1:7400",
+		"address of any Cairn node; for serve, the address on which the embedded node listens")
 	join := f.String("join", "", "serve: addresses of the cluster's first Cairn nodes, this one included")
 	locality := f.String("locality", "", "serve: location of the node, such as zone=a")
 	replaceLost := f.Bool("replace-lost", false, "serve: retire the previous node at this address, whose store is lost")
@@ -101,7 +102,7 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	defer c.Close()
-	m, err := c.ShardMap(ctx, *group, "")
+	m, err := c.ShardMap(ctx, *group, "" /* cache */)
 	if err != nil {
 		return err
 	}
@@ -169,7 +170,7 @@ func serve(
 	return db.Close()
 }
 
-var errRestart = errors.New("cairn restart has reached this node")
+var errRestart = errors.New(`restart requested by "cairn restart"`)
 
 // withNode lets a Cairn node in this process manage the shards.
 func withNode(cfg cairn.Config, group string) func(context.Context, *shardkv.DB, string) error {

@@ -83,7 +83,7 @@ func run(ctx context.Context, dir string) error {
 	if _, err := c.CreateShardGroup(ctx, "orders", client.ShardGroupOptions{Shards: 12}); err != nil {
 		return err
 	}
-	routes, err := c.ShardMap(ctx, "orders", "")
+	routes, err := c.ShardMap(ctx, "orders", "" /* cache */)
 	if err != nil {
 		return err
 	}

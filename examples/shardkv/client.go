@@ -75,14 +75,14 @@ func (c *Client) Put(ctx context.Context, key string, value []byte) error {
 // taken effect.
 func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	var route client.ShardRoute
-	endpoint, mayHold, lastErr := "", true, errors.New("no copy serves")
+	endpoint, mayDelay, lastErr := "", true, errors.New("no copy serves")
 	for attempt, next := 0, 0; ctx.Err() == nil; attempt++ {
 		if attempt > 3 { // a normal change of leader takes fewer attempts, so back off
 			sleep(ctx, min(time.Duration(attempt)*time.Millisecond, retryPause))
 		}
 		knownEpoch := route.Epoch
 		if route = c.routes.Route(id); route.Epoch > knownEpoch {
-			endpoint, mayHold = route.Leader.Endpoint, true
+			endpoint, mayDelay = route.Leader.Endpoint, true
 			// If this leader did not answer last time, ask the next copy first. The map may be stale, because it may
 			// come from a Cairn node on the same dead machine.
 			if _, silent := c.silent.Load(endpoint); silent {
@@ -94,7 +94,7 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Resu
 			endpoint, next = route.Copies[next%len(route.Copies)].Endpoint, next+1
 		}
 		req := &kvpb.DoRequest{Shard: uint32(id), Txn: txn}
-		if mayHold { // a copy that knows no newer leader holds the request briefly (awaitServing)
+		if mayDelay { // let the copy delay its answer briefly, until it knows a newer leader (see awaitServing)
 			req.Epoch = uint64(route.Epoch)
 		}
 		var sent peer.Peer // gRPC fills it in once the request has been sent
@@ -113,9 +113,9 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Resu
 		case err != nil:
 			lastErr = err
 		}
-		// A copy that answers without naming a leader may be about to lead. Return to it soon, instead of letting its
-		// followers hold the request.
-		mayHold = err != nil || endpoint != ""
+		// A copy that answers without naming a leader may be about to lead. Do not let the other copies delay the next
+		// attempts, so that the client soon asks this copy again.
+		mayDelay = err != nil || endpoint != ""
 	}
 	return nil, fmt.Errorf("shard %d: %w: %w", id, lastErr, ctx.Err())
 }

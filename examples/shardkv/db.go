@@ -41,9 +41,9 @@ type DB struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 
-	mu      sync.Mutex
-	copies  map[shard.ID]*replica
-	leaders map[string]*queue // by a leader's endpoint: the local copies that have a fetch to send there
+	mu          sync.Mutex
+	copies      map[shard.ID]*replica
+	fetchQueues map[string]*queue // by a leader's endpoint: the local copies that have a fetch to send there
 }
 
 // Open opens a database, and creates it if necessary.
@@ -56,11 +56,11 @@ func Open(dir string) (*DB, error) {
 		return nil, err
 	}
 	d := &DB{
-		dir:      dir,
-		pebble:   p,
-		copies:   map[shard.ID]*replica{},
-		leaders:  map[string]*queue{},
-		throttle: throttle{rate: math.MaxInt64},
+		dir:         dir,
+		pebble:      p,
+		copies:      map[shard.ID]*replica{},
+		fetchQueues: map[string]*queue{},
+		throttle:    throttle{rate: math.MaxInt64},
 	}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
 	d.server = grpc.NewServer(
@@ -72,7 +72,7 @@ func Open(dir string) (*DB, error) {
 	)
 	kvpb.RegisterShardKVServer(d.server, d)
 	for k, v := range scan(p, []byte{kindMeta}, []byte{kindMeta + 1}) {
-		r := d.lock(shard.ID(binary.BigEndian.Uint32(k[1:])), true)
+		r := d.lockCopy(shard.ID(binary.BigEndian.Uint32(k[1:])), true /* create */)
 		must(proto.Unmarshal(v, r.meta))
 		r.mu.Unlock()
 	}
@@ -91,9 +91,9 @@ func (d *DB) Close() error {
 	return d.pebble.Close()
 }
 
-// lock returns the locked copy of a shard. If there is none, it returns an empty one, which the database keeps only if
-// create is set.
-func (d *DB) lock(id shard.ID, create bool) *replica {
+// lockCopy locks the local copy of a shard, and returns it. If there is none, it returns an empty copy, which the
+// database keeps only if create is set.
+func (d *DB) lockCopy(id shard.ID, create bool) *replica {
 	d.mu.Lock()
 	r := d.copies[id]
 	if r == nil {
@@ -117,7 +117,7 @@ func (d *DB) eachLocked(ids ...shard.ID) iter.Seq[*replica] {
 	}
 	return func(yield func(*replica) bool) {
 		for i, more := 0, true; more && i < len(ids); i++ {
-			r := d.lock(ids[i], false)
+			r := d.lockCopy(ids[i], false /* create */)
 			more = yield(r)
 			r.mu.Unlock()
 		}
@@ -129,7 +129,7 @@ func (d *DB) sync() { must(d.pebble.LogData(nil, pebble.Sync)) }
 
 // A key in Pebble starts with its kind and its shard.
 const (
-	kindItems = 0 // items use the kinds 0 and 1 in turn; see Meta.Slot
+	kindItems = 0 // items have the kind 0 or 1 (Meta.Slot); an incoming snapshot is written to the other one
 	kindLog   = 2
 	kindMeta  = 3
 )

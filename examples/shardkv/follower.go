@@ -21,9 +21,9 @@ import (
 func (d *DB) queueFor(endpoint string) *queue {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.leaders[endpoint] == nil {
+	if d.fetchQueues[endpoint] == nil {
 		q := newQueue()
-		d.leaders[endpoint] = q
+		d.fetchQueues[endpoint] = q
 		d.wg.Go(func() {
 			for q.take(d.ctx) != nil {
 				_ = d.fetchFrom(endpoint, q) // the leader may be down: retry while any copy follows it
@@ -32,12 +32,12 @@ func (d *DB) queueFor(endpoint string) *queue {
 			}
 		})
 	}
-	return d.leaders[endpoint]
+	return d.fetchQueues[endpoint]
 }
 
 func (d *DB) enqueueFollowers(q *queue) {
 	for r := range d.eachLocked() {
-		if r.source == q {
+		if r.fetchQueue == q {
 			q.add(r.id)
 		}
 	}
@@ -68,8 +68,8 @@ func (d *DB) fetchFrom(endpoint string, q *queue) error {
 	for ids := q.take(ctx); ids != nil; ids = q.take(ctx) {
 		req, unsynced := &kvpb.ReplicateRequest{}, false
 		for r := range d.eachLocked(ids...) {
-			if r.source == q && r.stopCopy == nil {
-				req.Fetches, unsynced = append(req.Fetches, r.fetch()), unsynced || r.unsynced
+			if r.fetchQueue == q && r.stopSnapshot == nil {
+				req.Fetches, unsynced = append(req.Fetches, r.nextFetch()), unsynced || r.unsynced
 			}
 		}
 		if unsynced {
@@ -82,7 +82,7 @@ func (d *DB) fetchFrom(endpoint string, q *queue) error {
 	return nil
 }
 
-func (r *replica) fetch() *kvpb.Fetch {
+func (r *replica) nextFetch() *kvpb.Fetch {
 	return &kvpb.Fetch{
 		GroupId: r.assignment.GroupID,
 		Shard:   uint32(r.id),
@@ -94,17 +94,17 @@ func (r *replica) fetch() *kvpb.Fetch {
 }
 
 func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
-	r := d.lock(shard.ID(b.Fetch.GetShard()), false)
+	r := d.lockCopy(shard.ID(b.Fetch.GetShard()), false /* create */)
 	defer r.mu.Unlock()
-	if r.source == nil || r.stopCopy != nil || !proto.Equal(b.Fetch, r.fetch()) {
+	if r.fetchQueue == nil || r.stopSnapshot != nil || !proto.Equal(b.Fetch, r.nextFetch()) {
 		return // the copy was fenced or dropped, or has moved on since this fetch
 	}
-	// A copy that replaces a lost one is complete when it reaches Floor, the end of the leader's log at their first
-	// contact.
+	// A copy that replaces a lost one is complete when its log reaches Floor, which is where the leader's log ended
+	// when the copy first heard from it.
 	if r.leaderEnd = b.End; r.meta.Lost && r.meta.Floor == nil {
 		r.meta.Floor = b.End
 	}
-	r.source.add(r.id)
+	r.fetchQueue.add(r.id)
 	switch {
 	case b.Truncate != nil && *b.Truncate < r.meta.Committed:
 		r.fail(fmt.Errorf("the leader lacks the committed record %d", r.meta.Committed))
@@ -112,7 +112,7 @@ func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
 		if b.Truncate != nil || r.meta.Applied > r.meta.Committed {
 			r.setTailAside(r.meta.Committed)
 		}
-		r.startCopy(conn)
+		r.startSnapshot(conn)
 	case b.Truncate != nil:
 		r.setTailAside(*b.Truncate)
 		r.meta.Last = r.positionAt(*b.Truncate) // new records overwrite the rest
@@ -145,7 +145,7 @@ var errChecksum = errors.New("checksum mismatch in data from the leader")
 func (r *replica) fail(err error) {
 	r.stop()
 	r.failure = err.Error()
-	r.notify()
+	r.notifyCairn()
 }
 
 // setTailAside saves the transactions after an offset to a file before they are discarded. It does so only with
@@ -165,5 +165,5 @@ func (r *replica) setTailAside(offset uint64) {
 	}
 	must(errors.Join(f.Sync(), f.Close()))
 	r.setAside = fmt.Sprintf("records %d to %d are in %s", offset+1, r.meta.Last.Offset, f.Name())
-	r.notify()
+	r.notifyCairn()
 }

@@ -68,7 +68,7 @@ func (d *DB) Replicate(rpc kvpb.ShardKV_ReplicateServer) error {
 func (d *DB) receiveFetches(rpc kvpb.ShardKV_ReplicateServer, s *stream) {
 	for req, err := rpc.Recv(); err == nil; req, err = rpc.Recv() {
 		for _, fetch := range req.Fetches {
-			r := d.lock(shard.ID(fetch.Shard), false)
+			r := d.lockCopy(shard.ID(fetch.Shard), false /* create */)
 			r.onFetch(s, fetch)
 			r.mu.Unlock()
 		}
@@ -78,7 +78,7 @@ func (d *DB) receiveFetches(rpc kvpb.ShardKV_ReplicateServer, s *stream) {
 		for id, f := range r.followers {
 			if f.stream == s {
 				delete(r.followers, id)
-				r.notify()
+				r.notifyCairn()
 			}
 		}
 	}
@@ -91,26 +91,27 @@ func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
 		return
 	}
 	if old != nil && old.stream != s {
-		old.stream.cancel() // only one stream is alive; if that was the old one, the follower reconnects
+		// A follower uses one stream at a time. If this cancels its current stream, the follower reconnects.
+		old.stream.cancel()
 	}
 	f := &follower{stream: s, fetch: fetch}
 	r.followers[id] = f
-	if r.serves(fetch) && r.has(fetch.Last) {
+	if r.isLeaderFor(fetch) && r.logContains(fetch.Last) {
 		f.synced = fetch.Last.Offset
 		f.caughtUp = !fetch.Lost &&
 			(f.synced == r.meta.Last.Offset || old != nil && !old.sentAt.IsZero() && f.synced >= old.sentEnd)
-		r.advance()
+		r.advanceCommit()
 	}
 	if f.caughtUp != (old != nil && old.caughtUp) {
-		r.notify()
+		r.notifyCairn()
 	}
-	r.feedFollowers()
+	r.wakeStreams()
 }
 
 func (r *replica) leadsAt(epoch uint64) bool { return r.leader != nil && r.meta.Epoch == epoch }
 
-// serves reports whether this copy is the leader that a fetch is meant for.
-func (r *replica) serves(f *kvpb.Fetch) bool {
+// isLeaderFor reports whether this copy is the leader that a fetch is meant for.
+func (r *replica) isLeaderFor(f *kvpb.Fetch) bool {
 	return r.leadsAt(f.GetEpoch()) && f.GetGroupId() == r.assignment.GroupID
 }
 
@@ -119,17 +120,18 @@ func (r *replica) follower(m shard.Member) *follower {
 	return r.followers[copyID{r.assignment.GroupID, m.Replica}]
 }
 
-// has reports whether the log contains a position. Two logs with a common position are equal up to it.
-func (r *replica) has(p *kvpb.Position) bool {
+// logContains reports whether the log contains a position. Two logs with a common position are equal up to it.
+func (r *replica) logContains(p *kvpb.Position) bool {
 	return r.meta.Start.Offset <= p.Offset && p.Offset <= r.meta.Last.Offset && r.positionAt(p.Offset).Epoch == p.Epoch
 }
 
 // canAnswer reports whether the follower has an unanswered fetch, and the leader has something to send.
 func (r *replica) canAnswer(f *follower) bool {
-	return r.serves(f.fetch) && f.sentAt.IsZero() && (f.synced < r.meta.Last.Offset || f.fetch.Lost)
+	return r.isLeaderFor(f.fetch) && f.sentAt.IsZero() && (f.synced < r.meta.Last.Offset || f.fetch.Lost)
 }
 
-func (r *replica) feedFollowers() {
+// wakeStreams wakes the stream of each follower whose fetch can now be answered.
+func (r *replica) wakeStreams() {
 	for _, f := range r.followers {
 		if r.canAnswer(f) {
 			f.stream.add(r.id)
@@ -150,7 +152,7 @@ func (r *replica) answer(f *follower) *kvpb.Batch {
 	switch {
 	case followerEnd.Offset < r.meta.Start.Offset, followerEnd.Offset == 0 && r.meta.Bytes > 0:
 		b.Snapshot = true
-	case r.has(followerEnd):
+	case r.logContains(followerEnd):
 		for at, size := followerEnd.Offset+1, 0; at <= r.meta.Last.Offset && size < batchBytes; at++ {
 			rec := r.record(at)
 			b.Records, size = append(b.Records, rec), size+proto.Size(rec)
@@ -167,8 +169,8 @@ func (r *replica) answer(f *follower) *kvpb.Batch {
 	return b
 }
 
-// synced returns the offset up to which a member has the leader's log on disk.
-func (r *replica) synced(m shard.Member) uint64 {
+// syncedOffset returns the offset up to which a member has the leader's log on disk.
+func (r *replica) syncedOffset(m shard.Member) uint64 {
 	if m.Replica == r.assignment.Replica {
 		return r.leader.synced
 	}
@@ -179,10 +181,10 @@ func (r *replica) synced(m shard.Member) uint64 {
 }
 
 // majorityOffset returns the offset up to which a majority has the leader's log on disk.
-func (r *replica) majorityOffset() uint64 { return r.assignment.Committed(r.synced) }
+func (r *replica) majorityOffset() uint64 { return r.assignment.Committed(r.syncedOffset) }
 
-// advance applies and acknowledges the writes that enough members have.
-func (r *replica) advance() {
+// advanceCommit applies and acknowledges the writes that enough members have.
+func (r *replica) advanceCommit() {
 	// A record of an earlier epoch commits only together with one of this epoch: until then another leader could
 	// replace it.
 	if m := r.majorityOffset(); m >= r.leader.first {

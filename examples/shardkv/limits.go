@@ -19,19 +19,19 @@ const (
 	minFreeBytes = 64 << 20
 	// maxSamples limits the request durations that are kept between two calls of Latency.
 	maxSamples = 4096
-	// maxHold is how long a request waits for a leader. It is longer than a hand-over takes.
-	maxHold = 100 * time.Millisecond
+	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes.
+	maxLeaderWait = 100 * time.Millisecond
 	// maxLag is how long a follower may take to acknowledge records and still count as caught up.
 	maxLag = time.Second
 	// retryPause is the pause after a failed connection. It is short, because a restarted process soon leads again.
 	retryPause = 100 * time.Millisecond
-	// maxCopyPause limits the pause between failed snapshots. It is below the 4 s after which Cairn forgets that a node
-	// has refused a copy.
-	maxCopyPause = 3 * time.Second
+	// maxSnapshotPause limits the pause between failed snapshots. It is below 4 s, because Cairn avoids a node with a
+	// failing copy only for that long after the last failure.
+	maxSnapshotPause = 3 * time.Second
 	// pingInterval is how often gRPC checks for a dead connection. gRPC allows no shorter interval.
 	pingInterval = 10 * time.Second
-	// pingTimeout also limits TCP's retransmissions, whose backoff would stall a connection long after a partition
-	// ends.
+	// pingTimeout is how long gRPC waits for the answer to a ping. It also limits TCP's retransmissions, whose backoff
+	// would stall a connection long after a partition ends.
 	pingTimeout = 3 * time.Second
 	// closeTimeout is how long Close waits for running requests, which may never reach a majority.
 	closeTimeout = time.Second

@@ -32,10 +32,10 @@ type replica struct {
 	leader    *leader              // nil unless the copy leads
 	followers map[copyID]*follower // not part of leader, because fetches may arrive before Cairn calls Lead
 
-	source    *queue             // the queue of fetches to the leader; nil unless the copy follows
-	leaderEnd *kvpb.Position     // the last known end of the leader's log
-	stopCopy  context.CancelFunc // nil unless a snapshot is being received
-	copyPause time.Duration      // pause before the next snapshot; doubles after each failure
+	fetchQueue    *queue             // the queue of fetches to the leader; nil unless the copy follows
+	leaderEnd     *kvpb.Position     // the last known end of the leader's log
+	stopSnapshot  context.CancelFunc // nil unless a snapshot is being received
+	snapshotPause time.Duration      // pause before the next snapshot; doubles after each failure
 }
 
 func emptyMeta() *kvpb.Meta { return &kvpb.Meta{Start: &kvpb.Position{}, Last: &kvpb.Position{}} }
@@ -44,8 +44,8 @@ func position(p *kvpb.Position) shard.Position {
 	return shard.Position{Epoch: shard.Epoch(p.GetEpoch()), Offset: p.GetOffset()}
 }
 
-// accept makes the copy refuse all epochs below e. The caller must call persist before it unlocks the copy.
-func (r *replica) accept(e shard.Epoch) error {
+// acceptEpoch makes the copy refuse all epochs below e. The caller must call persist before it unlocks the copy.
+func (r *replica) acceptEpoch(e shard.Epoch) error {
 	if uint64(e) < r.meta.Epoch {
 		return fmt.Errorf("shard %d: epoch %d is below the accepted epoch %d", r.id, e, r.meta.Epoch)
 	}
@@ -59,15 +59,15 @@ func (r *replica) accept(e shard.Epoch) error {
 
 // stop ends leading and following.
 func (r *replica) stop() {
-	if r.stopCopy != nil {
-		r.stopCopy()
+	if r.stopSnapshot != nil {
+		r.stopSnapshot()
 	}
 	if r.leader != nil {
 		for _, done := range r.leader.writes {
 			close(done)
 		}
 	}
-	r.leader, r.source, r.stopCopy, r.route = nil, nil, nil, nil
+	r.leader, r.fetchQueue, r.stopSnapshot, r.route = nil, nil, nil, nil
 	r.wake()
 }
 
@@ -87,7 +87,7 @@ func (r *replica) wait(ctx context.Context) {
 	}
 }
 
-func (r *replica) notify() {
+func (r *replica) notifyCairn() {
 	if r.assignment.Notify != nil {
 		r.assignment.Notify()
 	}
@@ -146,8 +146,8 @@ func (r *replica) positionAt(offset uint64) *kvpb.Position {
 	return &kvpb.Position{Epoch: r.record(offset).Epoch, Offset: offset}
 }
 
-// trim deletes old records.
-func (r *replica) trim(b *pebble.Batch) {
+// trimLog deletes old records from the log. It keeps more of them while a follower is catching up.
+func (r *replica) trimLog(b *pebble.Batch) {
 	keep := uint64(logKeep)
 	for _, f := range r.followers {
 		if !f.caughtUp {

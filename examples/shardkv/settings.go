@@ -16,7 +16,9 @@ import (
 //
 //	echo 'commit_delay: 1ms' | cairn config set demo --file - && cairn config rollout demo --wait
 type settings struct {
-	commitDelay atomic.Int64 // a time.Duration; writes wait for its next multiple, so that they share syncs
+	// commitDelay is a time.Duration. Each write waits until the clock reaches a multiple of it, so that concurrent
+	// writes share one disk sync.
+	commitDelay atomic.Int64
 }
 
 func parseSettings(c shard.Config) (commitDelay time.Duration, err error) {

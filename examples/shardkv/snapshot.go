@@ -13,10 +13,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Snapshot implements kvpb.ShardKVServer. It does not throttle voters, because writes may be waiting for them.
+// Snapshot implements kvpb.ShardKVServer. A snapshot for a voter is not throttled, because writes may be waiting for
+// that voter's acknowledgement.
 func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer) error {
-	r := d.lock(shard.ID(req.Fetch.GetShard()), false)
-	if !r.serves(req.Fetch) {
+	r := d.lockCopy(shard.ID(req.Fetch.GetShard()), false /* create */)
+	if !r.isLeaderFor(req.Fetch) {
 		r.mu.Unlock()
 		return errNotLeader
 	}
@@ -31,7 +32,7 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 	for _, v := range scan(snap, key(kind, r.id), key(kind, r.id+1)) {
 		part.Items, part.Checksum = append(part.Items, slices.Clone(v)), crc32.Update(part.Checksum, crc32.IEEETable, v)
 		if size += len(v); size > batchBytes {
-			d.admit(rpc.Context(), part)
+			d.awaitRateLimit(rpc.Context(), part)
 			if err := rpc.Send(part); err != nil {
 				return err
 			}
@@ -39,19 +40,19 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 		}
 	}
 	part.Meta = meta
-	d.admit(rpc.Context(), part)
+	d.awaitRateLimit(rpc.Context(), part)
 	return rpc.Send(part)
 }
 
-// startCopy receives a snapshot in the background, and then fetches again.
-func (r *replica) startCopy(conn *grpc.ClientConn) {
+// startSnapshot receives a snapshot in the background, and then fetches again.
+func (r *replica) startSnapshot(conn *grpc.ClientConn) {
 	ctx, cancel := context.WithCancel(r.db.ctx)
-	r.stopCopy = cancel
-	b, req := r.db.pebble.NewBatch(), &kvpb.SnapshotRequest{Fetch: r.fetch()}
+	r.stopSnapshot = cancel
+	b, req := r.db.pebble.NewBatch(), &kvpb.SnapshotRequest{Fetch: r.nextFetch()}
 	r.erase(b, kindItems+1-r.meta.Slot) // an earlier snapshot may have failed halfway
 	r.write(b)
-	pause := r.copyPause // back off, because each attempt makes the leader read the whole shard
-	r.copyPause = min(max(2*pause, retryPause), maxCopyPause)
+	pause := r.snapshotPause // back off, because each attempt makes the leader read the whole shard
+	r.snapshotPause = min(max(2*pause, retryPause), maxSnapshotPause)
 	r.db.wg.Go(func() {
 		defer cancel()
 		sleep(ctx, pause)
@@ -59,10 +60,10 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 		for part := (&kvpb.SnapshotResponse{}); err == nil && part.Meta == nil; {
 			sum := part.Checksum
 			if part, err = rpc.Recv(); err == nil {
-				r.db.admit(ctx, part)
+				r.db.awaitRateLimit(ctx, part)
 				err = r.install(ctx, part, sum)
 			}
-			if err == nil && sum == 0 {
+			if err == nil && sum == 0 { // this was the first part
 				slog.Info("copy started", "shard", r.id)
 			}
 		}
@@ -70,11 +71,11 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if err == nil {
-			r.copyPause = 0
+			r.snapshotPause = 0
 		}
 		if ctx.Err() == nil {
-			r.stopCopy = nil
-			r.source.add(r.id)
+			r.stopSnapshot = nil
+			r.fetchQueue.add(r.id)
 		}
 	})
 }

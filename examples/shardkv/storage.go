@@ -17,9 +17,9 @@ var errNotLeader = errors.New("the copy does not lead at this epoch")
 
 // Fence implements shard.Storage.
 func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
-	r := d.lock(id, true)
+	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
-	if err := r.accept(e); err != nil {
+	if err := r.acceptEpoch(e); err != nil {
 		return shard.Held{}, err
 	}
 	r.persist()
@@ -31,30 +31,30 @@ func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, e
 
 // Follow implements shard.Storage.
 func (d *DB) Follow(_ context.Context, c shard.Copy) error {
-	r := d.lock(c.ID, true)
+	r := d.lockCopy(c.ID, true /* create */)
 	defer r.mu.Unlock()
 	if !r.meta.Exists {
 		if disk, err := vfs.Default.GetDiskUsage(d.dir); err == nil && disk.AvailBytes < minFreeBytes {
 			return fmt.Errorf("disk full: %d bytes are free", disk.AvailBytes)
 		}
 	}
-	if err := r.accept(c.Epoch); err != nil {
+	if err := r.acceptEpoch(c.Epoch); err != nil {
 		return err
 	}
 	r.meta.Exists, r.meta.Lost = true, r.meta.Lost || c.Lost
 	r.persist()
-	r.assignment, r.source = c, d.queueFor(c.Leader.Endpoint)
+	r.assignment, r.fetchQueue = c, d.queueFor(c.Leader.Endpoint)
 	r.route = &kvpb.Route{Epoch: uint64(c.Epoch), Endpoint: c.Leader.Endpoint}
-	r.source.add(r.id)
+	r.fetchQueue.add(r.id)
 	r.wake()
 	return nil
 }
 
 // Lead implements shard.Storage.
 func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
-	r := d.lock(c.ID, true)
+	r := d.lockCopy(c.ID, true /* create */)
 	defer r.mu.Unlock()
-	if err := r.accept(c.Epoch); err != nil {
+	if err := r.acceptEpoch(c.Epoch); err != nil {
 		return err
 	}
 	r.assignment, r.route, r.meta.Exists = c, nil, true
@@ -68,8 +68,8 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 		}
 	}
 	l := r.leader
-	r.advance()
-	r.feedFollowers()
+	r.advanceCommit()
+	r.wakeStreams()
 	err := r.await(ctx, func() bool { return r.majorityOffset() >= max(l.first, r.meta.Committed) })
 	l.serving = err == nil
 	r.wake()
@@ -78,7 +78,7 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 
 // Confirm implements shard.Storage.
 func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
-	r := d.lock(c.ID, false)
+	r := d.lockCopy(c.ID, false /* create */)
 	defer r.mu.Unlock()
 	if !r.leadsAt(uint64(c.Epoch)) {
 		return errNotLeader
@@ -86,30 +86,32 @@ func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
 	if c.Generation >= r.assignment.Generation { // a cancelled call may arrive late
 		r.assignment = c
 	}
-	r.advance() // a majority of the new members may have more records than a majority of the old ones
+	r.advanceCommit() // a majority of the new members may have more records than a majority of the old ones
 	acknowledged := r.meta.Applied
 	return r.await(ctx, func() bool { return r.majorityOffset() >= acknowledged })
 }
 
 // Yield implements shard.Storage. It completes the writes that are in the log.
 func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
-	r := d.lock(id, false)
+	r := d.lockCopy(id, false /* create */)
 	defer r.mu.Unlock()
 	if !r.leadsAt(uint64(e)) || ctx.Err() != nil { // a cancelled call may arrive after the next Lead
 		return shard.Position{}, errNotLeader
 	}
 	r.leader.serving = false
-	if err := r.await(ctx, func() bool { return min(r.synced(to), r.meta.Applied) == r.meta.Last.Offset }); err != nil {
+	if err := r.await(ctx, func() bool {
+		return min(r.syncedOffset(to), r.meta.Applied) == r.meta.Last.Offset
+	}); err != nil {
 		return shard.Position{}, err
 	}
-	r.route = &kvpb.Route{Epoch: uint64(e), Endpoint: to.Endpoint} // clients wait at the successor
+	r.route = &kvpb.Route{Epoch: uint64(e), Endpoint: to.Endpoint} // redirect clients to the successor
 	r.wake()
 	return position(r.meta.Last), nil
 }
 
 // Drop implements shard.Storage.
 func (d *DB) Drop(_ context.Context, id shard.ID) error {
-	r := d.lock(id, true)
+	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
 	r.stop()
 	clear(r.followers)
@@ -125,7 +127,7 @@ func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ e
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
 		for _, m := range r.assignment.Members {
 			if r.leader != nil && m.Replica != r.assignment.Replica {
-				f, missingShare := r.follower(m), 1-float64(r.synced(m))/float64(r.meta.Last.Offset)
+				f, missingShare := r.follower(m), 1-float64(r.syncedOffset(m))/float64(r.meta.Last.Offset)
 				caughtUp := f != nil && f.caughtUp && (f.sentAt.IsZero() || time.Since(f.sentAt) < maxLag)
 				s.Followers = append(s.Followers, shard.Follower{
 					Replica:   m.Replica,

@@ -37,7 +37,7 @@ func (t *throttle) LimitCopying(_ context.Context, bytesPerSecond int64) error {
 	return nil
 }
 
-func (t *throttle) observe(start time.Time) {
+func (t *throttle) recordLatency(start time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.samples) < maxSamples {
@@ -45,8 +45,8 @@ func (t *throttle) observe(start time.Time) {
 	}
 }
 
-// admit waits until the rate limit allows a part of a snapshot, or ctx ends.
-func (t *throttle) admit(ctx context.Context, part *kvpb.SnapshotResponse) {
+// awaitRateLimit waits until the rate limit allows a part of a snapshot, or ctx ends.
+func (t *throttle) awaitRateLimit(ctx context.Context, part *kvpb.SnapshotResponse) {
 	for admitted := !part.Throttled; !admitted && ctx.Err() == nil; {
 		t.mu.Lock()
 		wait := time.Until(t.next)

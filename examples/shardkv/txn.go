@@ -28,12 +28,12 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 		delay = time.Until(time.Now().Truncate(every).Add(every))
 		sleep(ctx, delay)
 	}
-	r := d.lock(shard.ID(req.Shard), false)
+	r := d.lockCopy(shard.ID(req.Shard), false /* create */)
 	defer r.mu.Unlock()
 	if !r.awaitServing(ctx, req.Epoch) {
 		return &kvpb.DoResponse{Leader: r.route}, nil
 	}
-	defer d.observe(time.Now().Add(-delay))
+	defer d.recordLatency(time.Now().Add(-delay))
 	resp := &kvpb.DoResponse{Leader: &kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.assignment.Leader.Endpoint}}
 	if isWrite(req.Txn) {
 		resp.Result, err = r.propose(ctx, encode(req.Txn))
@@ -52,21 +52,21 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 
 func isWrite(t *kvpb.Txn) bool { return len(t.GetPuts())+len(t.GetDeletes()) > 0 }
 
-// awaitServing reports whether the copy may serve requests. It waits up to maxHold for that, so that clients need not
-// poll during a change of leader. epoch is the latest epoch that the client knows. The wait ends early if the copy can
-// redirect the client to a newer leader.
+// awaitServing reports whether the copy may serve requests. It waits up to maxLeaderWait for that, so that clients need
+// not poll during a change of leader. epoch is the latest epoch that the client knows. The wait ends early if the copy
+// can redirect the client to a newer leader.
 func (r *replica) awaitServing(ctx context.Context, epoch uint64) bool {
 	for start := time.Now(); ; {
 		waited := time.Since(start)
-		pause := maxHold - waited
+		pause := maxLeaderWait - waited
 		if r.leader != nil && r.leader.serving {
 			if r.assignment.Leads() {
 				return true
 			}
-			pause = maxHold/500 + waited/2 // poll, because nothing signals the start of the lease
+			pause = maxLeaderWait/500 + waited/2 // poll, because nothing signals the start of the lease
 		}
 		yielded := r.leader != nil && r.route != nil && r.route.Epoch == epoch
-		if waited >= maxHold || ctx.Err() != nil || r.meta.Epoch == 0 || yielded || r.route.GetEpoch() > epoch {
+		if waited >= maxLeaderWait || ctx.Err() != nil || r.meta.Epoch == 0 || yielded || r.route.GetEpoch() > epoch {
 			return false
 		}
 		limit, cancel := context.WithTimeout(ctx, pause)
@@ -80,12 +80,12 @@ func (r *replica) propose(ctx context.Context, txn []byte) (result *kvpb.Result,
 	r.append(&kvpb.Record{Epoch: r.meta.Epoch, Txn: txn, Checksum: crc32.ChecksumIEEE(txn)})
 	l, offset, done := r.leader, r.meta.Last.Offset, make(chan *kvpb.Result, 1)
 	l.writes[offset] = done
-	r.feedFollowers()
+	r.wakeStreams()
 	r.mu.Unlock()
 	r.db.sync()
 	r.mu.Lock()
 	if l.synced = max(l.synced, offset); r.leader == l {
-		r.advance()
+		r.advanceCommit()
 	}
 	r.mu.Unlock()
 	select {
@@ -99,14 +99,14 @@ func (r *replica) propose(ctx context.Context, txn []byte) (result *kvpb.Result,
 	return result, nil
 }
 
-// apply applies the records up to an offset to the items.
+// apply executes the transactions in the log up to an offset, and passes their results to the waiting requests.
 func (r *replica) apply(offset uint64) {
 	for r.meta.Applied < offset {
 		r.meta.Applied++
 		b, txn := r.db.pebble.NewIndexedBatch(), &kvpb.Txn{}
 		must(proto.Unmarshal(r.record(r.meta.Applied).Txn, txn))
 		result := r.execute(b, txn)
-		r.trim(b)
+		r.trimLog(b)
 		r.write(b) // no sync is needed: after a crash, the record is applied again
 		if l := r.leader; l != nil && l.writes[result.Offset] != nil {
 			result.Items = r.read(txn)

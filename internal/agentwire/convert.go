@@ -1,5 +1,6 @@
 // Package agentwire contains what both ends of the agent protocol share: its constants, the encoding of the types of
-// package shard, and the table of rights. docs/how-to/agents.md describes the protocol.
+// package shard, and the table of the copies that may serve clients (Rights). docs/how-to/agents.md describes the
+// protocol.
 package agentwire
 
 import (
@@ -79,7 +80,7 @@ func DecodeMember(m *agentpb.Member) shard.Member {
 	}
 }
 
-// EncodeCopy encodes a copy without its functions.
+// EncodeCopy encodes a shard.Copy, except for its function fields.
 func EncodeCopy(c shard.Copy) *agentpb.Copy {
 	return &agentpb.Copy{
 		Group:      c.Group,

@@ -42,7 +42,7 @@ func (e *RangeMoved) Error() string {
 }
 
 // SeveralRanges reports that the keys of a request are in several ranges, although it must be in one. The request had
-// no effect. Descriptors are those of the first key's range and of known ranges after it.
+// no effect. Descriptors lists the range of the first key, and any later ranges that the node knows.
 type SeveralRanges struct{ Descriptors []*metapb.RangeDescriptor }
 
 func (e *SeveralRanges) Error() string {
@@ -91,8 +91,8 @@ type Ambiguous struct{ Cause error }
 func (e *Ambiguous) Error() string { return fmt.Sprintf("outcome unknown: %v", e.Cause) }
 func (e *Ambiguous) Unwrap() error { return e.Cause }
 
-// Fenced reports that this node must not serve, because the cluster has removed it or has not registered its start yet.
-// The request had no effect.
+// Fenced reports that this node must not serve, because the cluster has removed it or has not registered its current
+// incarnation yet. The request had no effect.
 type Fenced struct{ Reason string }
 
 func (e *Fenced) Error() string { return e.Reason }
@@ -107,7 +107,8 @@ func (e *Throttled) Error() string {
 	return fmt.Sprintf("%s: busy; retry after %s", e.What, e.RetryAfter)
 }
 
-// Corruption reports that stored data differs from what was written. The store stops and preserves the evidence.
+// Corruption reports that stored data differs from what was written. The store stops, and leaves the damaged files in
+// place for diagnosis.
 type Corruption struct {
 	Where string
 	Cause error
@@ -130,7 +131,8 @@ const (
 	RefusedChanged                     // an object that it depends on has changed: read it again
 )
 
-// Refused reports that an operator's request was rejected and had no effect. Instead suggests an alternative.
+// Refused reports that an operator's request was rejected and had no effect. The field Instead tells the operator what
+// to do.
 type Refused struct {
 	For             RefusedFor
 	Reason, Instead string

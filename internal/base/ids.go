@@ -93,7 +93,7 @@ func ParseKeyspaceID(name string) (KeyspaceID, bool) {
 
 // These bits give the kind of a keyspace that a user has created (see Single and Managed). The kind is part of the ID
 // because it must be known wherever a command is applied, and never changes. If a single keyspace is converted to a
-// sharded one, it keeps its ID, and only its descriptors say so (meta/desc/convert.go).
+// sharded one, it keeps its ID, and only its descriptors record the conversion (meta/desc/convert.go).
 const (
 	singleKeyspace  KeyspaceID = 1 << 62
 	managedKeyspace KeyspaceID = 1 << 61
@@ -114,8 +114,9 @@ func (k KeyspaceID) Managed() bool { return k&managedKeyspace != 0 }
 // Single reports whether the keyspace was created with a single range, whose revisions count 1, 2, 3, … as in etcd.
 func (k KeyspaceID) Single() bool { return k == KeyspaceDefault || k&singleKeyspace != 0 }
 
-// Splits reports whether the ranges of the keyspace may split from its creation on. `sys` may not: a node's record and
-// the counter of node IDs change in one transaction, which must be in one range.
+// Splits reports whether the ranges of the keyspace may split, judging by its ID alone. It is false for a single
+// keyspace even after a conversion. `sys` never splits, because a node's record and the counter of node IDs change in
+// one transaction, which must be in one range.
 func (k KeyspaceID) Splits() bool {
 	return k != KeyspaceRoot && k != KeyspaceSys && !k.Single() && !k.Managed()
 }

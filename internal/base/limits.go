@@ -21,8 +21,8 @@ const (
 	// ThrottleRetry is the suggested pause after a throttled request. A loaded Raft loop makes a few passes in that
 	// time.
 	ThrottleRetry = 10 * time.Millisecond
-	// RetryMin and RetryMax limit the pause before a request that had no effect is retried, unless an event ends it
-	// earlier. They are below the duration of an election, so that a new leader is found soon.
+	// RetryMin and RetryMax bound the backoff before retrying a request that had no effect. An event may end the
+	// backoff early. They are below the duration of an election, so that a new leader is found soon.
 	RetryMin = 20 * time.Millisecond
 	RetryMax = 500 * time.Millisecond
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// Settings names settings of a node by their flags, without the dashes.
+// Settings is a list of a node's settings. Each is named like its flag without the dashes, such as "store".
 type Settings []string
 
 // SettingNamer returns the name by which a user knows a setting: a flag, a variable, a key or a field.
@@ -35,7 +35,7 @@ var (
 // that has placeholders, because fmt.Errorf would replace them with the names of flags at once.
 func SettingErrorf(format string, args ...any) error { return Settings{}.Errorf(format, args...) }
 
-// Errorf is like SettingErrorf, and reports that s is invalid.
+// Errorf is like SettingErrorf, and also marks the settings in s as the invalid ones.
 func (s Settings) Errorf(format string, args ...any) error {
 	return &SettingError{Settings: s, format: format, args: args, wrapped: fmt.Errorf(format, args...)}
 }
@@ -47,7 +47,7 @@ func (e *SettingError) Error() string { return e.Describe(FlagName) }
 
 func (e *SettingError) Unwrap() error { return e.wrapped }
 
-// Describe returns the message with the given names of settings.
+// Describe returns the message, and calls name to fill in each placeholder.
 func (e *SettingError) Describe(name SettingNamer) string {
 	format := settingPlaceholder.ReplaceAllStringFunc(e.format, func(placeholder string) string {
 		return name(strings.Trim(placeholder, "{}"))
@@ -61,7 +61,7 @@ func (e *SettingError) Describe(name SettingNamer) string {
 	return fmt.Errorf(format, args...).Error()
 }
 
-// DescribeError returns the message of any error, or of joined errors, with the given names of settings.
+// DescribeError is like SettingError.Describe, but accepts any error, including joined errors.
 func DescribeError(err error, name SettingNamer) string {
 	if e, ok := err.(interface{ Describe(SettingNamer) string }); ok {
 		return e.Describe(name)

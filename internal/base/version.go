@@ -14,7 +14,8 @@ const Release = "0.3.0-dev"
 // format, message or feature.
 type Version struct{ Major, Minor uint32 }
 
-// VersionOldest is the oldest cluster version in which this release runs. Its formats need no gate.
+// VersionOldest is the oldest cluster version in which this release runs. Every node understands the formats of this
+// version, so they need no version gate (see below).
 var VersionOldest = Version{0, 2}
 
 // Version gates. Code that writes something that older binaries would misread first checks that the cluster version has
@@ -26,8 +27,8 @@ var (
 	// VersionLeadDelays lets a shard prefer the copy that can serve first. An older node would pass the leadership back
 	// to the copy that has the longest log.
 	VersionLeadDelays = Version{0, 3}
-	// VersionFailoverAfter lets ranges wait for a silent leader. An older leader would step down while its followers
-	// wait.
+	// VersionFailoverAfter enables the policy failover_after, with which followers wait longer for an unresponsive
+	// leader. An older leader would step down while its followers wait.
 	VersionFailoverAfter = Version{0, 3}
 	// VersionCopysets places the initial copies of a group's shards on a limited number of node combinations
 	// (copysets). An older node would derive different descriptors from the same keyspace record.

@@ -14,11 +14,11 @@ import (
 type Kind uint8
 
 const (
-	// Anonymous has proved nothing: a TLS connection without a client certificate. It may still log in with a password.
+	// Anonymous is a caller that uses TLS without a client certificate. It may still log in with a password.
 	// It is the zero value, so a request whose caller was never set is refused.
 	Anonymous Kind = iota
-	// Insecure came over a plain connection to a node that accepts those. It has every right that `auth enable` has not
-	// taken away.
+	// Insecure is a caller without TLS, on a node that permits that. It has all rights, except where `etcdctl auth
+	// enable` restricts them.
 	Insecure
 	// User has shown a client certificate.
 	User

@@ -45,7 +45,7 @@ func Start(h slog.Handler) (log *slog.Logger, stop func()) {
 // Flush writes the queued lines of a logger from Start. Call it before the process is replaced.
 func Flush(log *slog.Logger) { logqueue.New(log.Handler()).Flush() }
 
-// PrintError prints the last line of a process. It gives up if w blocks, so that the process can exit.
+// PrintError prints the error with which a process exits. It gives up if w blocks, so that the process can exit.
 func PrintError(w io.Writer, program string, err error) {
 	printed := make(chan struct{})
 	go func() {
@@ -58,8 +58,8 @@ func PrintError(w io.Writer, program string, err error) {
 	}
 }
 
-// RouteGRPCLog sends gRPC's errors to the default logger instead of the standard error, unless gRPC's own variable asks
-// for its log. Call it before any use of gRPC.
+// RouteGRPCLog sends gRPC's errors to the default logger instead of the standard error, unless the user has configured
+// gRPC's log with GRPC_GO_LOG_SEVERITY_LEVEL. Call it before any use of gRPC.
 func RouteGRPCLog() {
 	if os.Getenv("GRPC_GO_LOG_SEVERITY_LEVEL") == "" {
 		grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, grpcErrors{}))

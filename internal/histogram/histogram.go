@@ -37,7 +37,8 @@ func (h *Histogram) Record(d time.Duration) {
 	h.micros.Add(uint64(max(0, d.Microseconds())))
 }
 
-// SetExemplar replaces the exemplar of similar durations, unless e has no trace. It does not count the duration.
+// SetExemplar makes e the exemplar of its bucket in Totals.Below, unless e has no trace. The caller must still call
+// Record.
 func (h *Histogram) SetExemplar(e Exemplar) {
 	if e.TraceID != "" {
 		h.exemplars[min(bits.Len64(uint64(max(0, e.Took.Microseconds()))>>firstDoubling), len(h.exemplars)-1)].Store(&e)
@@ -66,7 +67,7 @@ func (h *Histogram) Totals() Totals {
 	at := 0
 	for n := firstDoubling; n <= lastDoubling; n++ {
 		bound := time.Microsecond << n
-		for ; at < buckets && upper(at) <= bound; at++ {
+		for ; at < buckets && upperBound(at) <= bound; at++ {
 			t.Count += h.counts[at].Load()
 		}
 		t.Below[bound] = t.Count
@@ -94,8 +95,8 @@ func bucket(d time.Duration) int {
 	return min((n-2)*subBuckets+int(us>>(n-3)&(subBuckets-1)), buckets-1)
 }
 
-// upper returns the exclusive upper bound of bucket b.
-func upper(b int) time.Duration {
+// upperBound returns the exclusive upper bound of bucket b.
+func upperBound(b int) time.Duration {
 	if b < subBuckets {
 		return time.Duration(b+1) * time.Microsecond
 	}
@@ -140,10 +141,10 @@ func (w *Window) LatestP99() (percentile time.Duration, count uint64) {
 	return p99(w.ring[(w.next+slots-1)%slots])
 }
 
-func p99(looks ...[buckets]uint64) (percentile time.Duration, count uint64) {
+func p99(intervals ...[buckets]uint64) (percentile time.Duration, count uint64) {
 	var sums [buckets]uint64
-	for s := range looks {
-		for i, n := range looks[s] {
+	for s := range intervals {
+		for i, n := range intervals[s] {
 			sums[i] += n
 			count += n
 		}
@@ -157,9 +158,9 @@ func p99(looks ...[buckets]uint64) (percentile time.Duration, count uint64) {
 	}
 	for i, n := range sums {
 		if n >= rank {
-			return upper(i), count
+			return upperBound(i), count
 		}
 		rank -= n
 	}
-	return upper(buckets - 1), count
+	return upperBound(buckets - 1), count
 }

@@ -12,11 +12,11 @@ func TestBuckets(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		d := time.Duration(rapid.Int64Range(0, int64(time.Hour)).Draw(t, "d")).Truncate(time.Microsecond)
 		b := bucket(d)
-		if d >= upper(b) || b > 0 && d < upper(b-1) {
-			t.Fatalf("%s is in bucket %d, up to %s", d, b, upper(b))
+		if d >= upperBound(b) || b > 0 && d < upperBound(b-1) {
+			t.Fatalf("%s is in bucket %d, up to %s", d, b, upperBound(b))
 		}
-		if d > 4*time.Microsecond && upper(b) > d+d/4+time.Microsecond {
-			t.Fatalf("%s is told as %s", d, upper(b))
+		if d > 4*time.Microsecond && upperBound(b) > d+d/4+time.Microsecond {
+			t.Fatalf("%s is told as %s", d, upperBound(b))
 		}
 	})
 	if b := bucket(1 << 62); b != buckets-1 {

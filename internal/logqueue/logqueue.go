@@ -27,7 +27,7 @@ type queue struct {
 	entries []entry
 	drained chan struct{} // closed when the writing goroutine ends; nil if there is none
 	dropped uint64
-	// reported is the part of dropped that the log has been notified of.
+	// reported is the number of dropped records that the log already mentions.
 	reported uint64
 	// stalled is set if a Flush has timed out, and no record was written since.
 	stalled bool
@@ -109,7 +109,7 @@ func (q *queue) Flush() {
 	}
 }
 
-// Close discards all later records, and flushes the earlier ones.
+// Close flushes the queue. Records that are logged after the call are discarded.
 func (q *queue) Close() {
 	q.mu.Lock()
 	q.closed = true

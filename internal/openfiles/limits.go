@@ -4,8 +4,8 @@ import (
 	"time"
 )
 
-// Each use of file descriptors gets the process's limit divided by one of these numbers. That leaves an eighth of the
-// limit for connections to other nodes and for all remaining files.
+// These divisors share out the process's limit of open files: a value of 4 means a quarter of the limit. They leave an
+// eighth of the limit for connections to other nodes and for all remaining files.
 const (
 	// ClientsShare is for the connections that clients use.
 	ClientsShare = 2
@@ -14,7 +14,8 @@ const (
 	SpareShare = 8
 	// StoreShare is for the tables that the store keeps open.
 	StoreShare = 4
-	// auxiliaryShare applies twice to each Listener: to its kept connections, and to its spare connections.
+	// auxiliaryShare is for each Listener. It gets one such share for kept connections, and one for spare connections
+	// (see Table).
 	auxiliaryShare = 32
 )
 

@@ -42,7 +42,8 @@ type Slot struct {
 	kept    bool
 }
 
-// NewTable returns a table that keeps up to keep connections, and has room for at least spare more.
+// NewTable returns an empty table. keep is the maximum number of kept connections, and spare is the additional room for
+// spare connections.
 func NewTable(keep, spare int, logger *slog.Logger) *Table {
 	return &Table{
 		keepMax: keep,
@@ -61,7 +62,7 @@ func (t *Table) Add(c net.Conn) *Slot {
 		s.host = address.IP.String()
 	}
 	if victim := t.add(s); victim != nil {
-		_ = victim.conn.Close() // its server notices, and closes it too
+		_ = victim.conn.Close() // the goroutine that serves it gets an error, and cleans up
 		t.warning.Do(func() {
 			t.logger.Warn("too many connections: closing the least recently used", "host", victim.host,
 				"limit", t.max, "remedy", "find the client that leaks connections, or raise the limit of open files")

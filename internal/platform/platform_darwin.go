@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// bootClock reads mach_continuous_time, which advances during sleep, unlike Linux's clock of the same name.
-// CLOCK_UPTIME_RAW stops during sleep, and CLOCK_MONOTONIC is computed from the wall clock.
+// bootClock reads mach_continuous_time, which advances during sleep, unlike Linux's CLOCK_MONOTONIC_RAW. The
+// alternatives do not work: CLOCK_UPTIME_RAW stops during sleep, and CLOCK_MONOTONIC is computed from the wall clock.
 const bootClock = unix.CLOCK_MONOTONIC_RAW
 
 // DependentChild equals OwnGroup. macOS has no parent-death signal, so the child outlives a parent that is killed.

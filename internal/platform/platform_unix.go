@@ -26,8 +26,8 @@ func CheckNode() error {
 	return nil
 }
 
-// SinceBoot reads the clock of leases, which all processes of the machine share. Unlike Go's monotonic clock, it
-// advances while the machine sleeps. It panics on a machine that fails CheckNode.
+// SinceBoot returns the time since the machine booted. Leases use this clock, which all processes of the machine share.
+// Unlike Go's monotonic clock, it advances while the machine sleeps. It panics on a machine that fails CheckNode.
 func SinceBoot() time.Duration {
 	var ts unix.Timespec
 	if err := unix.ClockGettime(bootClock, &ts); err != nil {

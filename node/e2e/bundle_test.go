@@ -84,7 +84,7 @@ func TestBundleAndReplay(t *testing.T) {
 		`db1 +placement +r\d +decided: add a replica on db`,
 		`db1 +health +- +db3 is unreachable`,
 		`warning: records of db2 are missing`,
-		`the planner decides the same again: [1-9]`,
+		`the replay matches the recording: [1-9]`,
 	} {
 		if !regexp.MustCompile(pattern).MatchString(out) {
 			t.Errorf("cairn replay: want %#q, got:\n%s", pattern, out)

@@ -21,11 +21,11 @@ type leaseFile struct {
 	file   *os.File
 	node   *atomic.Uint64 // ID of the node that owns the storage; 0 until the first Attach
 	rights agentwire.Rights
-	wait   *atomic.Uint64 // nanoseconds for which a request should wait for a missing right
+	wait   *atomic.Uint64 // nanoseconds for which a request should wait until its copy may serve
 }
 
-// openLeaseFile opens or creates the file, and ends the rights of an earlier process. The file is never replaced,
-// because readers may have mapped it.
+// openLeaseFile opens or creates the file, and revokes any rights to serve that an earlier process has left in it. The
+// file is never replaced, because readers may have mapped it.
 func openLeaseFile(path string) (_ *leaseFile, err error) {
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o644)
 	if err != nil {

@@ -31,7 +31,7 @@ type server struct {
 	agentpb.UnimplementedAgentServer
 	storage shard.Storage
 	file    *leaseFile
-	calls   sync.RWMutex // read-locked by calls of the storage; Attach waits for them
+	calls   sync.RWMutex // read-locked during each call to the storage, so that Attach can wait for them
 
 	failoverAfter atomic.Uint64 // nanoseconds; 0 without a session
 
@@ -52,7 +52,7 @@ type session struct {
 	notify   chan struct{} // capacity 1
 }
 
-var errSession = status.Error(codes.FailedPrecondition, "the session has ended: attach again")
+var errSessionEnded = status.Error(codes.FailedPrecondition, "the session has ended: attach again")
 
 // Serve lets the Cairn node of this machine manage the copies of s through a Unix socket. Start that node with
 //
@@ -122,14 +122,14 @@ func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.L
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if s != a.session || req.Number != s.lastLend+1 {
-		return nil, errSession
+		return nil, errSessionEnded
 	}
 	if slices.ContainsFunc(req.Changes, func(r *agentpb.Right) bool { return r.Shard >= maxShards }) {
-		return nil, errShard
+		return nil, errShardNumber
 	}
 	s.lastLend++
 	a.file.rights.Apply(req)
-	a.setPatience(req)
+	a.publishFailoverAfter(req)
 	if req.HandedOver {
 		s.end()
 	}
@@ -159,26 +159,27 @@ func (a *server) Watch(_ *agentpb.WatchRequest, stream agentpb.Agent_WatchServer
 		select {
 		case <-s.notify:
 		case <-s.ctx.Done():
-			return errSession
+			return errSessionEnded
 		case <-stream.Context().Done():
-			return errSession
+			return errSessionEnded
 		}
 	}
 }
 
-// endSession ends a session whose node has gone. Its rights never return, so nothing should wait for them.
+// endSession ends a session whose node has gone. The node cannot renew the session's rights to serve, so requests
+// should no longer wait for that.
 func (a *server) endSession(s *session) {
 	s.end()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if s == a.session {
-		a.setPatience(nil)
+		a.publishFailoverAfter(nil)
 	}
 }
 
-// setPatience publishes how long the database should delay a request while its copy lacks the right to serve. A nil req
-// means that it should not wait. The caller holds a.mu.
-func (a *server) setPatience(req *agentpb.LendRequest) {
+// publishFailoverAfter publishes how long the database should delay a request while its copy lacks the right to serve.
+// A nil req means that it should not wait. The caller holds a.mu.
+func (a *server) publishFailoverAfter(req *agentpb.LendRequest) {
 	wait := req.GetFailoverAfter()
 	if a.failoverAfter.Store(wait); !req.GetLeading() {
 		wait = 0
@@ -217,7 +218,7 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 		return status.Errorf(codes.PermissionDenied,
 			"the storage belongs to shard group %q, not %q: use one socket per group", old.group, req.Group)
 	case req.Session <= old.id:
-		return errSession
+		return errSessionEnded
 	default:
 		old.end()
 	}
@@ -253,7 +254,7 @@ func (a *server) sessionOf(ctx context.Context) (*session, error) {
 	s := a.session
 	ids := metadata.ValueFromIncomingContext(ctx, agentwire.SessionHeader)
 	if s == nil || s.ctx.Err() != nil || !slices.Contains(ids, strconv.FormatUint(s.id, 10)) {
-		return nil, errSession
+		return nil, errSessionEnded
 	}
 	return s, nil
 }

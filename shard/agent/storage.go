@@ -16,7 +16,7 @@ import (
 
 // This file passes the node's calls to the storage.
 
-var errShard = status.Errorf(codes.InvalidArgument, "shard numbers must be below %d", maxShards)
+var errShardNumber = status.Errorf(codes.InvalidArgument, "shard numbers must be below %d", maxShards)
 
 // Fence implements agentpb.AgentServer.
 func (a *server) Fence(ctx context.Context, req *agentpb.FenceRequest) (*agentpb.FenceResponse, error) {
@@ -33,7 +33,7 @@ func (a *server) Follow(ctx context.Context, req *agentpb.FollowRequest) (*agent
 func (a *server) Lead(ctx context.Context, req *agentpb.LeadRequest) (*agentpb.LeadResponse, error) {
 	c := a.decode(req.Copy)
 	if c.ID >= maxShards {
-		return nil, errShard
+		return nil, errShardNumber
 	}
 	return &agentpb.LeadResponse{}, a.storage.Lead(ctx, c)
 }

@@ -38,11 +38,11 @@ func lowerEpochsAreRefused(g *group) {
 			old.Epoch--
 			where := " succeeded at a lower epoch on node " + n.name + when
 			g.mustNot("Fence"+where, func(ctx context.Context) error {
-				_, err := n.Fence(ctx, id, old.Epoch)
+				_, err := n.Fence(ctx, testShard, old.Epoch)
 				return err
 			})
 			g.mustNot("Follow"+where, func(ctx context.Context) error { return n.Follow(ctx, old) })
-			// As the only member, it cannot fail for lack of a majority.
+			// Make the node the only member, so that Lead cannot fail merely for lack of a majority.
 			old.Leader, old.Members = n.Member, []shard.Member{n.Member}
 			g.mustNot("Lead"+where, func(ctx context.Context) error { return n.Lead(ctx, old) })
 		}
@@ -53,7 +53,7 @@ func lowerEpochsAreRefused(g *group) {
 }
 
 func leadWaitsForMajority(g *group) {
-	g.begin(g.a)
+	g.beginEpoch(g.a)
 	g.mustNot("Lead returned before a majority had its first record", g.lead)
 	g.elect(g.a, g.b)
 	if held := g.fence(g.b, g.epoch+1); held.Position.Epoch != g.epoch {
@@ -68,7 +68,7 @@ func fencedFollowerDoesNotAcknowledge(g *group) {
 	g.mustNotPut("b", "after its only follower was fenced")
 	ctx, cancel := context.WithTimeout(g.ctx, g.refusalWait)
 	defer cancel()
-	if got, err := g.a.Get(ctx, id, "b"); err == nil && got != "" {
+	if got, err := g.a.Get(ctx, testShard, "b"); err == nil && got != "" {
 		g.Fatalf("a read returned a write that no majority has")
 	}
 	if held := g.fence(g.b, g.epoch+1); held.Position != fenced.Position {
@@ -79,11 +79,13 @@ func fencedFollowerDoesNotAcknowledge(g *group) {
 func onlyLeaderWithLeaseServes(g *group) {
 	g.elect(g.a, g.b, g.c)
 	g.put("a")
-	g.mustNot("a follower acknowledged a write", func(ctx context.Context) error { return g.b.Put(ctx, id, "b", "b") })
+	g.mustNot("a follower acknowledged a write", func(ctx context.Context) error {
+		return g.b.Put(ctx, testShard, "b", "b")
+	})
 	g.lease.Store(0)
 	g.mustNotServe("while Copy.Leads returned false")
 	g.lease.Store(uint64(g.epoch))
-	g.want("a", "a")
+	g.wantValue("a", "a")
 	g.restart(g.a)
 	g.mustNotServe("after a restart, without a call of Lead")
 }
@@ -100,8 +102,8 @@ func failoverKeepsAcknowledgedWrites(g *group) {
 		g.Fatalf("the only follower holds %+v after a restart, want a whole copy at %+v", held, leader.Held.Position)
 	}
 	g.elect(g.b, g.c)
-	g.want("a", "a")
-	g.want("b", "b")
+	g.wantValue("a", "a")
+	g.wantValue("b", "b")
 }
 
 func followerDiscardsDivergingRecords(g *group) {
@@ -117,16 +119,16 @@ func followerDiscardsDivergingRecords(g *group) {
 	g.awaitCaughtUp(g.a)
 	g.yield(g.a)
 	g.elect(g.a, g.b)
-	g.want("a", "a")
-	g.want("b", "b")
-	g.want("diverging", "")
+	g.wantValue("a", "a")
+	g.wantValue("b", "b")
+	g.wantValue("diverging", "")
 }
 
 func yieldWaitsForSuccessor(g *group) {
 	g.elect(g.a, g.b)
 	g.put("a")
 	g.mustNot("Yield returned before the successor had a copy", func(ctx context.Context) error {
-		_, err := g.a.Yield(ctx, id, g.epoch, g.c.Member)
+		_, err := g.a.Yield(ctx, testShard, g.epoch, g.c.Member)
 		return err
 	})
 	g.must("Lead after a failed Yield", g.a, g.lead(g.ctx))
@@ -139,24 +141,24 @@ func yieldWaitsForSuccessor(g *group) {
 		g.Fatalf("the successor holds %+v, want a whole copy at %+v, which Yield returned", held, closed)
 	}
 	g.elect(g.c, g.a)
-	g.want("b", "b")
+	g.wantValue("b", "b")
 }
 
-// copyMoves takes the steps with which Cairn replaces c by d.
+// copyMoves takes the steps with which Cairn moves a copy from node c to node d.
 func copyMoves(g *group) {
 	g.elect(g.a, g.b, g.c)
 	g.put("a")
 	g.awaitCaughtUp(g.c)
-	g.change(g.a, g.b, g.c, g.d)
+	g.changeMembers(g.a, g.b, g.c, g.d)
 	g.follow(g.d)
 	g.awaitCaughtUp(g.d)
 	g.c.Leaving, g.d.Voter, g.d.Joining = true, true, true
-	g.change(g.a, g.b, g.c, g.d)
+	g.changeMembers(g.a, g.b, g.c, g.d)
 	g.put("b")
 	g.d.Joining = false
-	g.change(g.a, g.b, g.d)
+	g.changeMembers(g.a, g.b, g.d)
 	for range 2 { // Cairn repeats calls
-		g.must("Drop", g.c, g.c.Drop(g.ctx, id))
+		g.must("Drop", g.c, g.c.Drop(g.ctx, testShard))
 	}
 	g.stop(g.b)
 	g.put("c")
@@ -168,15 +170,15 @@ func copyMoves(g *group) {
 	g.restart(g.b)
 	g.elect(g.d, g.b)
 	for _, key := range []string{"a", "b", "c"} {
-		g.want(key, key)
+		g.wantValue(key, key)
 	}
 }
 
-// confirmChangesQuorum starts to replace b by d, while c is down.
+// confirmChangesQuorum starts to move a copy from node b to node d, while node c is down.
 func confirmChangesQuorum(g *group) {
 	g.elect(g.a, g.b)
 	g.put("a")
-	g.change(g.a, g.b, g.c, g.d)
+	g.changeMembers(g.a, g.b, g.c, g.d)
 	late := g.copyFor(g.a)
 	g.b.Leaving, g.d.Voter, g.d.Joining = true, true, true
 	g.generation++
@@ -192,7 +194,9 @@ func confirmChangesQuorum(g *group) {
 	g.mustNotPut("d", "by the members of a late Confirm with a lower Generation")
 }
 
-// lostCopyDoesNotUnderstate checks that b cannot help c to become the leader without a write that only a and b had.
+// lostCopyDoesNotUnderstate checks that a copy whose disk was lost does not report a position below what it had
+// acknowledged. Here only nodes a and b have a write. If b reported an empty log, b and c could elect a leader that
+// lacks the write.
 func lostCopyDoesNotUnderstate(g *group) {
 	g.elect(g.a, g.b)
 	g.put("a")
@@ -206,7 +210,7 @@ func lostCopyDoesNotUnderstate(g *group) {
 	g.must("Follow", g.b, g.b.Follow(g.ctx, lost))
 	g.restart(g.b)
 	g.follow(g.b) // Lost is set only once
-	held, err := g.b.Fence(g.ctx, id, g.epoch+1)
+	held, err := g.b.Fence(g.ctx, testShard, g.epoch+1)
 	if err == nil && !held.Missing && (held.Whole || before(held.Position, acknowledged)) {
 		g.Fatalf(
 			"Fence of a lost copy that has not reached a leader: got %+v, want an error, because it had acknowledged %+v",
@@ -217,7 +221,7 @@ func lostCopyDoesNotUnderstate(g *group) {
 	g.awaitCaughtUp(g.b)
 	g.yield(g.b)
 	g.elect(g.b, g.c)
-	g.want("a", "a")
+	g.wantValue("a", "a")
 }
 
 // droppedFollowerDoesNotAcknowledge checks that a leader compares Copy.GroupID. Node b has missed the drop of its
@@ -238,7 +242,7 @@ func droppedFollowerDoesNotAcknowledge(g *group) {
 }
 
 // droppedLeaderGetsNoAcknowledgement checks the other direction. Node a has missed the drop, and still leads the old
-// group. It is also the leader of the new group, and its follower b has learned that first.
+// group. Cairn has also chosen node a to lead the new group, but so far has told only the follower b.
 func droppedLeaderGetsNoAcknowledgement(g *group) {
 	g.elect(g.a, g.b)
 	g.put("a")

@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// id is the shard that the checks use. It is not 0, so that a database cannot pass by ignoring it.
-const id shard.ID = 3
+// testShard is the shard that the checks use. It is not 0, so that a database cannot pass by ignoring it.
+const testShard shard.ID = 3
 
 // group is a shard on the nodes a, b and c, and a spare node d. Its methods fail the test on errors.
 type group struct {
@@ -29,7 +29,7 @@ type group struct {
 	generation uint64
 	epoch      shard.Epoch
 	leader     *node
-	lease      atomic.Uint64 // the epoch that may serve
+	lease      atomic.Uint64 // the epoch whose leader has a lease; 0 if none has
 }
 
 type node struct {
@@ -104,7 +104,7 @@ func (g *group) restart(n *node) {
 func (g *group) copyFor(n *node) shard.Copy {
 	epoch, leads := g.epoch, n == g.leader
 	c := shard.Copy{
-		Group: "shardtest", GroupID: g.groupID, ID: id, Replica: n.Replica,
+		Group: "shardtest", GroupID: g.groupID, ID: testShard, Replica: n.Replica,
 		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation,
 		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) }, Notify: func() {},
 	}
@@ -115,8 +115,8 @@ func (g *group) copyFor(n *node) shard.Copy {
 	return c
 }
 
-// begin starts the next epoch, but does not call Lead.
-func (g *group) begin(leader *node, followers ...*node) {
+// beginEpoch starts the next epoch, but does not call Lead.
+func (g *group) beginEpoch(leader *node, followers ...*node) {
 	g.Helper()
 	g.lease.Store(0)
 	g.epoch, g.leader = g.epoch+1, leader
@@ -126,10 +126,11 @@ func (g *group) begin(leader *node, followers ...*node) {
 	}
 }
 
-// elect starts the next epoch. The other nodes do not learn of it.
+// elect starts the next epoch, and calls Lead on its leader. Nodes that are not among the arguments do not learn of the
+// epoch.
 func (g *group) elect(leader *node, followers ...*node) {
 	g.Helper()
-	g.begin(leader, followers...)
+	g.beginEpoch(leader, followers...)
 	g.must("Lead", leader, g.lead(g.ctx))
 }
 
@@ -138,7 +139,7 @@ func (g *group) elect(leader *node, followers ...*node) {
 func (g *group) recreate(reached ...*node) {
 	g.Helper()
 	for _, n := range reached {
-		g.must("Drop", n, n.Drop(g.ctx, id))
+		g.must("Drop", n, n.Drop(g.ctx, testShard))
 	}
 	g.groupID++
 }
@@ -162,24 +163,24 @@ func (g *group) follow(n *node) {
 
 func (g *group) fence(n *node, e shard.Epoch) shard.Held {
 	g.Helper()
-	held, err := n.Fence(g.ctx, id, e)
+	held, err := n.Fence(g.ctx, testShard, e)
 	g.must("Fence", n, err)
 	return held
 }
 
 func (g *group) confirm(ctx context.Context) error { return g.leader.Confirm(ctx, g.copyFor(g.leader)) }
 
-// change makes the leader confirm the given members, with their present roles.
-func (g *group) change(members ...*node) {
+// changeMembers makes the leader confirm the given members, with their present roles.
+func (g *group) changeMembers(members ...*node) {
 	g.Helper()
 	g.members, g.generation = members, g.generation+1
 	g.must("Confirm", g.leader, g.confirm(g.ctx))
 }
 
-// yield closes the epoch in favour of a follower.
+// yield makes the leader stop serving, and wait until a follower has its whole log.
 func (g *group) yield(to *node) shard.Position {
 	g.Helper()
-	p, err := g.leader.Yield(g.ctx, id, g.epoch, to.Member)
+	p, err := g.leader.Yield(g.ctx, testShard, g.epoch, to.Member)
 	g.must("Yield", g.leader, err)
 	return p
 }
@@ -187,28 +188,28 @@ func (g *group) yield(to *node) shard.Position {
 // put writes a key with itself as the value.
 func (g *group) put(key string) {
 	g.Helper()
-	g.must("Put", g.leader, g.leader.Put(g.ctx, id, key, key))
+	g.must("Put", g.leader, g.leader.Put(g.ctx, testShard, key, key))
 }
 
 func (g *group) mustNotPut(key, when string) {
 	g.Helper()
 	g.mustNot("the leader acknowledged a write "+when, func(ctx context.Context) error {
-		return g.leader.Put(ctx, id, key, key)
+		return g.leader.Put(ctx, testShard, key, key)
 	})
 }
 
 func (g *group) mustNotServe(when string) {
 	g.Helper()
 	g.mustNot("the leader served a read "+when, func(ctx context.Context) error {
-		_, err := g.leader.Get(ctx, id, "refused")
+		_, err := g.leader.Get(ctx, testShard, "refused")
 		return err
 	})
 	g.mustNotPut("refused", when)
 }
 
-func (g *group) want(key, want string) {
+func (g *group) wantValue(key, want string) {
 	g.Helper()
-	got, err := g.leader.Get(g.ctx, id, key)
+	got, err := g.leader.Get(g.ctx, testShard, key)
 	if g.must("Get", g.leader, err); got != want {
 		g.Fatalf("key %q on node %s at epoch %d: got %q, want %q", key, g.leader.name, g.epoch, got, want)
 	}
@@ -216,12 +217,12 @@ func (g *group) want(key, want string) {
 
 func (g *group) status(n *node) (_ shard.Status, exists bool) {
 	g.Helper()
-	all, err := n.Status(g.ctx, id)
+	all, err := n.Status(g.ctx, testShard)
 	if g.must("Status", n, err); len(all) == 0 {
 		return shard.Status{}, false
 	}
-	if len(all) > 1 || all[0].ID != id {
-		g.Fatalf("Status of shard %d on node %s: got %+v, want only that shard", id, n.name, all)
+	if len(all) > 1 || all[0].ID != testShard {
+		g.Fatalf("Status of shard %d on node %s: got %+v, want only that shard", testShard, n.name, all)
 	}
 	return all[0], true
 }
@@ -246,7 +247,7 @@ func (g *group) awaitCaughtUp(n *node) {
 	}
 }
 
-// before reports whether Cairn prefers a copy at q to one at p.
+// before reports whether position p precedes position q.
 func before(p, q shard.Position) bool {
 	return p.Epoch < q.Epoch || p.Epoch == q.Epoch && p.Offset < q.Offset
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Database is one node of the database under test. Put and Get take the path of a client's request on this node. They
-// must not forward it to another node, and must return when ctx ends.
+// Database is one node of the database under test. Put and Get must run the same code as a client's request to this
+// node. They must not forward the request to another node, and must return when ctx ends.
 type Database interface {
 	shard.Storage
 	// Put returns nil if the write is acknowledged.

@@ -15,10 +15,11 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/tarball"
 )
 
-// imageUser is the user and group of the container. Images without a distribution use this number by convention.
+// imageUser is the user and group of the container. Distroless images use this number by convention.
 const imageUser = 65532
 
-// writeImage writes the container image in the format of docker save. It has no agents, because it has no databases.
+// writeImage writes the container image in the format of docker save. The image omits cairn-postgres and cairn-etcd,
+// because it does not contain the databases that they manage.
 func (t *target) writeImage(w io.Writer) error {
 	writableDir := &file{Mode: fs.ModeDir | 0o700, Sys: &tar.Header{Uid: imageUser, Gid: imageUser}}
 	files := tree{

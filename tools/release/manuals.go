@@ -60,7 +60,7 @@ func (r *release) generateManuals(dir string) (tree, error) {
 	return files, nil
 }
 
-// addPages adds the page of the command that words name, such as "cairn node", and those of its subcommands.
+// addPages adds the man pages of a command and of its subcommands. words is the command, such as {"cairn", "node"}.
 func (r *release) addPages(files tree, dir string, words []string, summary string) error {
 	cmd := exec.Command(filepath.Join(dir, words[0]), words[1:]...)
 	cmd.Args = append(cmd.Args, "--help")

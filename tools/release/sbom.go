@@ -23,7 +23,7 @@ import (
 // standardLibrary is the name of Go's own code in databases of vulnerabilities.
 const standardLibrary = "stdlib"
 
-// licenceFile matches the files that a module's licence may require in every copy.
+// licenceFile matches the files of a module that we may have to distribute along with its code.
 var licenceFile = regexp.MustCompile(`(?i)^(licen[cs]e|copying|notice)(\.md|\.txt|-.*)?$`)
 
 // escapeURL escapes the characters of names and versions that have a meaning in a package URL.

@@ -18,7 +18,8 @@ type tree fstest.MapFS
 
 type file = fstest.MapFile
 
-// withDate returns a copy of the tree that includes all parent directories, and in which every entry has the date.
+// withDate returns a copy of the tree that includes all parent directories, and in which every entry has date as its
+// modification time.
 func (t tree) withDate(date time.Time) tree {
 	dated := tree{}
 	for name, f := range t {
