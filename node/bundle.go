@@ -18,7 +18,7 @@ func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, da
 		var goroutines bytes.Buffer
 		// This format omits the arguments of calls, which may be secret, and hardly pauses the process.
 		_ = pprof.Lookup("goroutine").WriteTo(&goroutines, 1)
-		config, err := json.MarshalIndent(n.cfg.public(), "", "  ")
+		config, err := json.MarshalIndent(n.cfg.publicSettings(), "", "  ")
 		if err != nil {
 			return err
 		}
@@ -30,7 +30,7 @@ func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, da
 		}
 		scrape, _ := http.NewRequest(http.MethodGet, "/metrics", nil) // the arguments are valid
 		var metrics responseBuffer
-		server.MetricsHandler(n.reading, n.cfg.Logger).ServeHTTP(&metrics, scrape)
+		server.MetricsHandler(n.readMetrics, n.cfg.Logger).ServeHTTP(&metrics, scrape)
 		if err := add("metrics.txt", metrics.Bytes()); err != nil {
 			return err
 		}
@@ -48,8 +48,8 @@ func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, da
 	}
 }
 
-// public returns the settings that are safe to include in a support bundle.
-func (c *Config) public() map[string]any {
+// publicSettings returns the settings that are safe to include in a support bundle.
+func (c *Config) publicSettings() map[string]any {
 	groups := map[string]string{}
 	for _, g := range c.Shards {
 		groups[g.Name] = g.Endpoint

@@ -41,8 +41,8 @@ type Config struct {
 	// Join lists addresses of nodes in the cluster: HOST:PORT, or DNS names as dns:NAME:PORT and srv:NAME. One node is
 	// enough; this node may be listed.
 	Join []string
-	// BootstrapExpect is the number of nodes of Join that create a cluster once they all wait for one. 0: an operator
-	// has to call Init.
+	// BootstrapExpect creates a new cluster automatically once this many of the nodes listed in Join are waiting for a
+	// cluster. If it is 0, an operator has to call Init.
 	BootstrapExpect int
 	// ReplaceLost joins as a new node, and retires the node that had this address before, whose store is lost.
 	ReplaceLost bool
@@ -54,7 +54,8 @@ type Config struct {
 	Attributes []string
 	// Shards lists the shard groups of the database for which this node has storage.
 	Shards []shards.Group
-	// Receivers take the settings of configuration documents, in addition to the storages of Shards.
+	// Receivers are given the settings of configuration documents. The storages in Shards get their settings without
+	// being listed here.
 	Receivers []configsync.Receiver
 	// Process restarts the node for rolling restarts and upgrades. If it is nil, these operations fail before they
 	// change anything.
@@ -84,8 +85,8 @@ type Config struct {
 	OwnHistory time.Duration
 	// UnsafeTesting lets any client inject disk and clock faults. Use it only in tests, with disposable data.
 	UnsafeTesting bool
-	// SupportInterval is how often the node requests the support that its leases need, and SupportDuration how long a
-	// promise lasts. 0: the defaults of package support. Failover takes about SupportDuration.
+	// SupportInterval is how often the node requests the support that its leases need, and SupportDuration is how long
+	// that support lasts. 0: the defaults of package support. Failover takes about SupportDuration.
 	SupportInterval, SupportDuration time.Duration
 	// WatchProgressInterval is how often idle watches receive the progress notifications they asked for. 0: etcd's
 	// default.
@@ -187,7 +188,7 @@ func (c *Config) checkLimits() (errs []error) {
 			"{watch-progress-notify-interval} %s: must not be negative", c.WatchProgressInterval))
 	}
 	if c.OwnHistory < retention.RetentionMin {
-		errs = append(errs, fmt.Errorf("history of Cairn's own keyspaces of %s: want at least %s",
+		errs = append(errs, fmt.Errorf("history of Cairn's own keyspaces is set to %s: want at least %s",
 			c.OwnHistory, retention.RetentionMin))
 	}
 	if c.MaxRequestBytes < 0 || c.MaxTxnOps < 0 {

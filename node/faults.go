@@ -63,7 +63,7 @@ func (f *faults) SetFaults(_ context.Context, req *faultpb.SetFaultsRequest) (*f
 		FailSyncs:  d.GetFailSyncs(),
 		Full:       d.GetFull(),
 	})
-	f.skew.set(0, c.GetDriftMillionths(), false)
+	f.skew.set(0, c.GetDriftMillionths(), false /* frozen */)
 	f.wall.set(time.Duration(c.GetStepNanos()), c.GetDriftMillionths(), c.GetFrozen())
 	return &faultpb.SetFaultsResponse{ClockNanos: int64(f.skew.now())}, nil
 }

@@ -28,7 +28,7 @@ import (
 )
 
 // member holds the parts that a node runs once it has joined a cluster, in the order of their layers. Each part is
-// built from the parts before it. startMember registers the callbacks in the other direction.
+// built from the parts before it. startMember registers the callbacks from lower layers to higher ones.
 type member struct {
 	events      *events.Log
 	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn replay
@@ -109,7 +109,7 @@ func (n *Node) addReplicationParts(m *member) error {
 	return nil
 }
 
-// addServingParts creates the event logs, and the parts that make the node a member that serves clients and shards.
+// addServingParts creates the event logs, and the parts for membership, security, shards, client leases and watches.
 func (n *Node) addServingParts(m *member) (err error) {
 	self, log := n.disk.Node(), n.cfg.Logger
 	m.events = events.Open(events.Config{
@@ -121,7 +121,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 	})
 	m.passes = recorder.Open(recorder.Config{
 		Path:     filepath.Join(n.cfg.StoreDir, "passes"),
-		MaxBytes: passesBytes,
+		MaxBytes: plannerPassesBytes,
 		Logger:   log,
 	})
 	shardsConfig := shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}
@@ -145,7 +145,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 	if err != nil {
 		return err
 	}
-	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.joinPeers()))
+	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.numJoinPeers()))
 	m.users = auth.NewStore(auth.StoreConfig{
 		Node:      self,
 		Guard:     n.guard,

@@ -108,8 +108,8 @@ func (n *Node) Start(ctx context.Context) error {
 		return err
 	}
 	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support
-	// for MaxLoan. Without support the node would lose any leadership that it got, so it stays unreachable for that
-	// time.
+	// for MaxLoan. Without support the node would lose any leadership that it was given, so it serves no connection
+	// until then.
 	usesAgent := func(g shards.Group) bool { return g.Socket != "" }
 	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, usesAgent) {
 		<-time.After(n.lockedAt.Add(lending.MaxLoan).Sub(n.faults.clock()))
@@ -172,7 +172,7 @@ func (n *Node) open() (err error) {
 	}
 	n.joiner, err = membership.NewJoiner(membership.JoinConfig{
 		Store:       n.disk,
-		Self:        n.record(),
+		Self:        n.ownRecord(),
 		Lineage:     n.disk.Lineage(),
 		Addresses:   n.cfg.Join,
 		Expect:      n.cfg.BootstrapExpect,
@@ -200,7 +200,7 @@ func (n *Node) open() (err error) {
 		ConnectionAge:   n.connectionAge(),
 		Tracer:          n.tracer,
 		UnixMicros:      n.faults.unixMicros,
-		Leaving:         n.leaving,
+		Leaving:         n.isLeaving,
 	})
 	if err != nil {
 		return err
@@ -212,7 +212,7 @@ func (n *Node) open() (err error) {
 		&nodepb.Shards_ServiceDesc, &accesspb.Enforcement_ServiceDesc,
 		&trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
 	faultpb.RegisterFaultsServer(n.server, n.faults)
-	n.http, err = n.server.AlsoServeHTTP(n.live, server.MetricsHandler(n.reading, n.cfg.Logger))
+	n.http, err = n.server.AlsoServeHTTP(n.checkLiveness, server.MetricsHandler(n.readMetrics, n.cfg.Logger))
 	return err
 }
 
@@ -246,20 +246,20 @@ func (n *Node) run() error {
 	return nil
 }
 
-// setServing starts or stops serving clients. The first start closes n.serving. A node that is stopping does not start
-// again.
-func (n *Node) setServing(ok bool) {
-	if ok && n.stopping.Load() {
+// setServing starts or stops serving clients. The first call with true closes n.serving. Once the node is stopping,
+// such calls are ignored.
+func (n *Node) setServing(serving bool) {
+	if serving && n.stopping.Load() {
 		return
 	}
-	n.server.SetServing(ok)
-	if ok {
+	n.server.SetServing(serving)
+	if serving {
 		n.servingOnce.Do(func() { close(n.serving) })
 	}
 }
 
-// leaving reports whether this node is being decommissioned, or has left.
-func (n *Node) leaving() bool {
+// isLeaving reports whether this node is being decommissioned, or has left.
+func (n *Node) isLeaving() bool {
 	state := n.registry.Record(n.disk.Node()).GetState()
 	return state == metapb.NodeState_NODE_STATE_LEAVING || state == metapb.NodeState_NODE_STATE_LEFT
 }
@@ -373,8 +373,9 @@ func stopServer(ctx context.Context, s *server.Server) {
 	}
 }
 
-// live returns an error if the store that this process opened can no longer be read, or if one of its loops is stuck.
-func (n *Node) live() error {
+// checkLiveness returns an error if the store that this process opened can no longer be read, or if one of its loops is
+// stuck.
+func (n *Node) checkLiveness() error {
 	if m := n.member.Load(); m != nil {
 		if err := m.store.Stuck(); err != nil {
 			return err

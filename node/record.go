@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// eventObserver records the events of the store and the transport, which cannot do so themselves, because their layers
-// are below node/events. It is safe for concurrent use.
+// eventObserver records events on behalf of the store and the transport, which are in lower layers and cannot import
+// node/events. It is safe for concurrent use.
 type eventObserver struct {
 	events *events.Log
 
@@ -27,7 +27,7 @@ func newEventObserver(l *events.Log) *eventObserver {
 	return &eventObserver{events: l, leading: make(map[base.RangeID]uint64), down: make(map[base.NodeID]bool)}
 }
 
-// OnReplicaChanged implements store.ReplicaObserver. Shards record their leaders themselves.
+// OnReplicaChanged implements store.ReplicaObserver. It skips shards, because node/shards records their leader changes.
 func (o *eventObserver) OnReplicaChanged(c raftgroup.StateChange) {
 	if c.Woken || c.Descriptor.GetShard() != nil {
 		return
@@ -51,11 +51,13 @@ func (o *eventObserver) OnReplicaChanged(c raftgroup.StateChange) {
 }
 
 // PeerUp implements transport.PeerObserver.
-func (o *eventObserver) PeerUp(node base.NodeID) { o.onPeer(node, false, "is reachable again") }
+func (o *eventObserver) PeerUp(node base.NodeID) {
+	o.onPeer(node, false /* down */, "is reachable again")
+}
 
 // PeerDown implements transport.PeerObserver.
 func (o *eventObserver) PeerDown(node base.NodeID, reason error) {
-	o.onPeer(node, true, "is unreachable: "+status.Convert(reason).Message())
+	o.onPeer(node, true /* down */, "is unreachable: "+status.Convert(reason).Message())
 }
 
 func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {
@@ -76,7 +78,7 @@ func (n *Node) recordServing(l *events.Log) func(bool) {
 	return func(ok bool) {
 		message := "stopped serving clients"
 		if ok {
-			message = fmt.Sprintf("serves clients (version %s, start %d)", n.cfg.Version, n.disk.Incarnation())
+			message = fmt.Sprintf("serves clients (version %s, incarnation %d)", n.cfg.Version, n.disk.Incarnation())
 		}
 		l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, Message: message})
 		n.setServing(ok)

@@ -35,16 +35,17 @@ func (c *Config) exposed() bool {
 	return slices.ContainsFunc(addresses, func(a string) bool { return !membership.IsLoopback(a) })
 }
 
-// joinPeers returns the number of elements of Join besides this node.
-func (c *Config) joinPeers() int {
+// numJoinPeers returns the number of elements of Join besides this node.
+func (c *Config) numJoinPeers() int {
 	return len(slices.DeleteFunc(slices.Clone(c.Join), func(a string) bool { return a == c.Advertise }))
 }
 
 // openCredentials opens the node's credentials, and its admin socket if it is secure.
 func (n *Node) openCredentials() (err error) {
-	cfg, known := &n.cfg, n.registry.Record(n.disk.Node()) // a restored store has an identity, but no record
+	cfg, ownRecord := &n.cfg, n.registry.Record(n.disk.Node()) // a restored store has an identity, but no record
 	isNew := n.disk.Node() == 0 || len(n.registry.Nodes()) == 0
-	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) && cfg.Security.Token == "" && cfg.joinPeers() > 0 {
+	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) &&
+		cfg.Security.Token == "" && cfg.numJoinPeers() > 0 {
 		return membership.Refusef(
 			"{join} needs a join token: set {token} to the output of cairn token create (for a new cluster, of " +
 				"cairn token create --bootstrap), or use {insecure} for a cluster without TLS")
@@ -74,7 +75,8 @@ func (n *Node) openCredentials() (err error) {
 	}
 	if n.creds.Security() == clusterpb.Security_SECURITY_INSECURE {
 		const remedy = "secure the cluster with cairn ca init, then restart each node without --insecure"
-		wasPrivate := known != nil && membership.IsLoopback(known.Address) && !membership.IsLoopback(cfg.Advertise)
+		wasPrivate := ownRecord != nil && membership.IsLoopback(ownRecord.Address) &&
+			!membership.IsLoopback(cfg.Advertise)
 		if !cfg.Security.Insecure && (wasPrivate || cfg.Security.Secure) {
 			return membership.Refusef(
 				"this store belongs to an insecure cluster: start the node with {insecure}; then %s", remedy)
@@ -105,7 +107,8 @@ func (n *Node) connectionAge() time.Duration {
 	return 0
 }
 
-// onRemoved stops a node that the others refuse because it was removed.
+// onRemoved is called when a peer refuses this node because it was removed from the cluster. Learning its own record,
+// which shows the removal, makes the node stop.
 func (n *Node) onRemoved(own *metapb.NodeRecord) {
 	if m := n.member.Load(); m != nil {
 		m.members.LearnRecords(own)
@@ -149,7 +152,7 @@ func DialAdmin(storeDir string, opts ...grpc.DialOption) (*grpc.ClientConn, erro
 		}))...)
 }
 
-// DialAdminSocket connects to the admin socket of a store. It serves gRPC and HTTP.
+// DialAdminSocket connects to the admin socket of a store. The socket serves gRPC and HTTP.
 func DialAdminSocket(ctx context.Context, storeDir string) (c net.Conn, err error) {
 	err = withSocketPath(storeDir, func(short string) error {
 		c, err = (&net.Dialer{}).DialContext(ctx, "unix", short)
@@ -187,8 +190,8 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 	return m.Members.Join(ctx, req)
 }
 
-// trustService implements trustpb.TrustServer. An emergency rotation also revokes all login tokens, because their keys
-// are on the same disks as the CA's key.
+// trustService implements trustpb.TrustServer. An emergency rotation also revokes all login tokens, because the keys
+// that sign them are on the same disks as the CA's key, and may have been stolen with it.
 type trustService struct {
 	*authn.Authority
 	users *auth.Store
@@ -203,7 +206,7 @@ func (s trustService) RotateAuthority(
 		return resp, err
 	}
 	// The rotation may have closed the caller's connection.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTokensTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), revokeTokensTimeout)
 	defer cancel()
 	return resp, cmp.Or(err, s.users.EndTokens(ctx))
 }

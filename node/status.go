@@ -54,8 +54,8 @@ func (b bootstrap) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 	}
 }
 
-// record returns this node's record, built from its configuration and its store.
-func (n *Node) record() *metapb.NodeRecord {
+// ownRecord returns this node's record, built from its configuration and its store.
+func (n *Node) ownRecord() *metapb.NodeRecord {
 	host, err := os.Hostname()
 	if err != nil {
 		n.cfg.Logger.Warn("cannot read the host name", "error", err)
@@ -93,8 +93,8 @@ type opsStore struct {
 }
 
 // Transfer implements operations.Store. It does nothing while the replica's node is unreachable, because clients would
-// wait until the transfer times out. The same holds for a copy of a shard that lags, unless its storage waits for the
-// copy to catch up before the leader stops.
+// wait until the transfer times out. Unless force is set, it also does nothing if the target is a lagging copy of a
+// shard, except if the shard's storage lets the copy catch up before it stops the old leader.
 func (s opsStore) Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool) {
 	st, _ := s.State(id)
 	node := base.NodeID(desc.Replica(st.Descriptor, to).GetNodeId())
@@ -131,7 +131,8 @@ type nodeStore struct {
 	disk   *store.Disk
 }
 
-// LocalReplicas implements server.Store. The storage of a shard's leader reports which copies are not complete.
+// LocalReplicas implements server.Store. For each shard that this node leads, it asks the storage which copies are
+// still catching up, or are unfit to lead.
 func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clusterpb.ReplicaStatus, error) {
 	out, err := s.Store.LocalReplicas(ctx, only)
 	for _, r := range out {
@@ -182,7 +183,7 @@ func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
 	}
 }
 
-// nodeStatus implements operations.Members. The status of this node needs no call.
+// nodeStatus implements operations.Members. It reads this node's own status directly, without an RPC.
 type nodeStatus struct {
 	*membership.Members
 	member *member
@@ -203,13 +204,13 @@ func (s nodeStatus) NodeStatus(
 	}
 	var err error
 	if ranges {
-		out.Replicas, err = s.member.store.LocalReplicas(ctx, 0)
+		out.Replicas, err = s.member.store.LocalReplicas(ctx, 0 /* all ranges */)
 	}
 	return out, err
 }
 
-// reading returns the values for a metrics scrape. It calls no other node, and waits for no loop.
-func (n *Node) reading() *server.Reading {
+// readMetrics returns the values for a metrics scrape. It calls no other node, and waits for no loop.
+func (n *Node) readMetrics() *server.Reading {
 	r := &server.Reading{
 		Version:     n.cfg.Version,
 		EtcdVersion: server.EtcdVersion,
@@ -251,7 +252,7 @@ func (n *Node) reading() *server.Reading {
 	leases := m.leases.Counts()
 	out.ClientLeases, out.LeasesExpired, out.LeasesKept = leases.Leases, leases.Expired, leases.Kept
 	out.Answered, out.Missed = m.members.Beats()
-	_, out.Failovers = m.store.Failovers(0)
+	_, out.Failovers = m.store.Failovers(0 /* period */)
 	health, reporter, age := m.members.Health()
 	out.Reported, out.ReportAge = reporter != 0, age
 	for _, h := range health {
@@ -341,7 +342,7 @@ type deliveryHost struct {
 // record. Only a default name comes from the stored record, because the cluster may have changed that name to make it
 // unique.
 func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
-	r := h.node.record()
+	r := h.node.ownRecord()
 	if !r.NameChosen {
 		r.Name = cmp.Or(h.node.registry.Record(h.node.disk.Node()).GetName(), r.Name)
 	}

@@ -84,15 +84,15 @@ func (t *GRPC) Serve(r grpc.ServiceRegistrar) {
 		desc := *s.desc
 		desc.Methods = nil
 		for _, m := range s.desc.Methods {
-			desc.Methods = append(desc.Methods, t.checked(m))
+			desc.Methods = append(desc.Methods, t.withPeerCheck(m))
 		}
 		r.RegisterService(&desc, s.impl)
 	}
 }
 
-// checked wraps a method, so that only nodes of this cluster can call it. The wrapper bypasses the server's
+// withPeerCheck wraps a method, so that only nodes of this cluster can call it. The wrapper bypasses the server's
 // interceptors, which are meant for clients.
-func (t *GRPC) checked(m grpc.MethodDesc) grpc.MethodDesc {
+func (t *GRPC) withPeerCheck(m grpc.MethodDesc) grpc.MethodDesc {
 	return grpc.MethodDesc{
 		MethodName: m.MethodName,
 		Handler: func(
@@ -140,7 +140,7 @@ func (c nodeConn) Invoke(ctx context.Context, name string, args, reply any, opts
 	if err != nil {
 		return err
 	}
-	hello, err := proto.Marshal(c.transport.hello(c.to, 0))
+	hello, err := proto.Marshal(c.transport.hello(c.to, 0 /* no class */))
 	if err != nil {
 		return err
 	}

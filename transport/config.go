@@ -28,8 +28,8 @@ type GRPCConfig struct {
 	Resolver    Resolver
 	// Credentials secure the connections to other nodes. Default: none.
 	Credentials credentials.TransportCredentials
-	// OnRefused is called whenever the machine of a node refuses or resets the connection of the class Support. It must
-	// not block.
+	// OnRefused is called whenever a peer's machine refuses or resets the connection for Support frames, which suggests
+	// that the peer's process has ended. It must not block.
 	OnRefused func(base.NodeID)
 	Logger    *slog.Logger
 }

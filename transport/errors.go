@@ -46,17 +46,17 @@ func EncodeError(err error) *rangepb.Error {
 		// The request had no effect, and another replica may become leader.
 		e.Code = rangepb.ErrorCode_ERROR_CODE_NOT_LEADER
 	case errors.As(err, &corrupt):
-		refuse(e, status.Convert(rpctypes.ErrGRPCCorrupt))
+		setRefusal(e, status.Convert(rpctypes.ErrGRPCCorrupt))
 	case errors.Is(err, context.DeadlineExceeded):
-		refuse(e, status.New(codes.DeadlineExceeded, err.Error()))
+		setRefusal(e, status.New(codes.DeadlineExceeded, err.Error()))
 	default:
-		refuse(e, status.Convert(err))
+		setRefusal(e, status.Convert(err))
 	}
 	return e
 }
 
-// refuse encodes a final error, which the client receives with the same status.
-func refuse(e *rangepb.Error, st *status.Status) {
+// setRefusal encodes a final error, which the client receives with the same status.
+func setRefusal(e *rangepb.Error, st *status.Status) {
 	e.Code = rangepb.ErrorCode_ERROR_CODE_REFUSED
 	e.GrpcCode, e.Message = uint32(st.Code()), st.Message()
 }
@@ -93,7 +93,8 @@ func DecodeError(e *rangepb.Error) error {
 }
 
 // ambiguousCause restores the cause of an ambiguous error, which the protocol identifies by its message. Callers act on
-// only one cause: a response that is too large. All others stay opaque, so that none passes for a definite failure.
+// only one cause: a response that is too large. All others stay opaque, so that no caller mistakes an ambiguous result
+// for a definite failure.
 func ambiguousCause(message string) error {
 	if message == rpctypes.ErrGRPCRequestTooLarge.Error() {
 		return rpctypes.ErrGRPCRequestTooLarge

@@ -164,7 +164,7 @@ func (t *GRPC) Frames(s grpc.ClientStreamingServer[transportpb.Frame, transportp
 	if class < Raft || class > Support {
 		return status.Errorf(codes.InvalidArgument, "unknown class %d", class)
 	}
-	ctx, from, leave, err := t.enter(s.Context(), first.GetHello())
+	ctx, from, leave, err := t.acceptStream(s.Context(), first.GetHello())
 	if err != nil {
 		return err
 	}
@@ -211,7 +211,7 @@ func (t *GRPC) Stream(s grpc.BidiStreamingServer[transportpb.StreamMessage, tran
 	if err != nil {
 		return err
 	}
-	ctx, from, leave, err := t.enter(s.Context(), first.GetHello())
+	ctx, from, leave, err := t.acceptStream(s.Context(), first.GetHello())
 	if err != nil {
 		return err
 	}
@@ -219,9 +219,9 @@ func (t *GRPC) Stream(s grpc.BidiStreamingServer[transportpb.StreamMessage, tran
 	return t.handler.HandleStream(ctx, from, StreamKind(first.GetHello().GetClass()), serverStream{s})
 }
 
-// enter checks and registers an incoming stream. A stream from a newer incarnation of the sender ends the streams of
-// its older incarnation. New streams from an older incarnation are rejected.
-func (t *GRPC) enter(ctx context.Context, h *transportpb.Hello) (context.Context, base.NodeID, func(), error) {
+// acceptStream checks and registers an incoming stream. A stream from a newer incarnation of the sender ends the
+// streams of its older incarnation. New streams from an older incarnation are rejected.
+func (t *GRPC) acceptStream(ctx context.Context, h *transportpb.Hello) (context.Context, base.NodeID, func(), error) {
 	from, inc := base.NodeID(h.GetFromNode()), base.Incarnation(h.GetFromIncarnation())
 	if err := t.admit(from, inc, h); err != nil {
 		return nil, 0, nil, err
@@ -251,7 +251,7 @@ func (t *GRPC) register(
 	}
 	switch {
 	case inc < in.incarnation:
-		return nil, nil, status.Errorf(codes.FailedPrecondition, "start %d of %s was replaced by start %d",
+		return nil, nil, status.Errorf(codes.FailedPrecondition, "incarnation %d of %s was replaced by incarnation %d",
 			inc, from, in.incarnation)
 	case inc > in.incarnation:
 		for _, cancel := range in.cancels {
@@ -278,8 +278,8 @@ func (t *GRPC) register(
 }
 
 // admit checks that a stream is meant for this node, and that neither end runs on a stale copy of its store (see
-// Witness). If the sender does, the error contains the latest start of the sender that this node has recorded, as
-// proof.
+// Witness). If the sender's store is stale, the error carries the proof: the sender's latest start, as this node has
+// recorded it.
 func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hello) error {
 	switch {
 	case h == nil || from == 0 || inc == 0:

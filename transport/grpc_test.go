@@ -218,7 +218,7 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 		{"newer version", func(h *transportpb.Hello) { h.MinProtocol = 3 }, codes.FailedPrecondition, "stop all nodes"},
 		{"unknown class", func(h *transportpb.Hello) { h.Class = 77 }, codes.InvalidArgument, "class"},
 		{"older start", func(h *transportpb.Hello) { h.FromIncarnation = 4 },
-			codes.FailedPrecondition, "replaced by start"},
+			codes.FailedPrecondition, "replaced by incarnation"},
 	} {
 		s, err := transportpb.NewTransportClient(conn).Frames(ctx)
 		if err != nil {

@@ -7,7 +7,7 @@ import (
 
 // Limits of frames and queues.
 const (
-	// RequestOverheadBytes is the margin of gRPC's receive limit above MaxRequestBytes, as in etcd.
+	// RequestOverheadBytes is how much gRPC's receive limit exceeds MaxRequestBytes, as in etcd.
 	RequestOverheadBytes = 512 * 1024
 	// maxResponseBytes limits what a node accepts from another one on a stream of requests: as much as etcd's client
 	// accepts. A lower limit would break the stream, with all requests on it, when a client reads many keys at once.

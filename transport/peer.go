@@ -24,22 +24,22 @@ var errNoAddress = errors.New("unknown address")
 
 // peer sends frames to one node. It has a queue and a sender goroutine for each class, and a common circuit breaker.
 // The breaker is open while there is no stream. Then Send fails at once, and the senders reconnect with exponential
-// backoff. A sender exits if the node has no address, for example after its removal, or if the node has got no frame of
-// any class for idleAfter. The next Send starts a new sender.
+// backoff. A sender exits if the node has no address, for example after its removal, or if no frame of any class was
+// sent to the node for idleAfter. The next Send starts a new sender.
 type peer struct {
 	transport *GRPC
 	id        base.NodeID
 
-	mu       sync.Mutex
-	queues   [Support + 1]*queue
-	conns    [Requests + 1]connection
-	up       bool
-	tried    bool  // a connection was attempted
-	err      error // reason for the last failure
-	sent     uint64
-	received atomic.Uint64 // bytes of frames received from the node
-	bytes    uint64
-	dropped  uint64
+	mu        sync.Mutex
+	queues    [Support + 1]*queue
+	conns     [Requests + 1]connection
+	up        bool
+	tried     bool  // a connection was attempted
+	err       error // reason for the last failure
+	sent      uint64
+	received  atomic.Uint64 // bytes of frames received from the node
+	sentBytes uint64
+	dropped   uint64
 }
 
 // queue contains the pending frames of one class.
@@ -90,9 +90,9 @@ func (p *peer) run(q *queue) {
 		if err == nil || p.transport.ctx.Err() != nil {
 			return
 		}
-		p.checkRejection(err)
+		p.handleRejection(err)
 		p.markDown(q, err)
-		if p.retire(q) {
+		if p.retireIfNoAddress(q) {
 			return
 		}
 		if time.Since(began) > base.ReconnectMax {
@@ -108,9 +108,9 @@ func (p *peer) run(q *queue) {
 	}
 }
 
-// checkRejection handles the error of a peer that considers this node's store a stale copy. The error contains the
+// handleRejection handles the error of a peer that considers this node's store a stale copy. The error contains the
 // latest start of this node that the peer has recorded, which the Witness compares with the store's own history.
-func (p *peer) checkRejection(refusal error) {
+func (p *peer) handleRejection(refusal error) {
 	if p.transport.cfg.Witness == nil {
 		return
 	}
@@ -126,8 +126,9 @@ func (p *peer) hasAddress() bool {
 	return ok
 }
 
-// retire reports whether the sender of q must exit because the node has no address. The next Send starts a new sender.
-func (p *peer) retire(q *queue) bool {
+// retireIfNoAddress reports whether the sender of q must exit because the node has no address. The next Send starts a
+// new sender.
+func (p *peer) retireIfNoAddress(q *queue) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.hasAddress() {
@@ -239,7 +240,7 @@ func (p *peer) takeAll(q *queue) [][]byte {
 	defer p.mu.Unlock()
 	frames := q.frames
 	p.sent += uint64(len(frames))
-	p.bytes += uint64(q.bytes)
+	p.sentBytes += uint64(q.bytes)
 	q.frames, q.bytes = nil, 0
 	return frames
 }
@@ -305,7 +306,7 @@ func (p *peer) status() (s PeerStatus, ok bool) {
 		Node:          p.id,
 		Up:            p.up || !p.tried,
 		Sent:          p.sent,
-		SentBytes:     p.bytes,
+		SentBytes:     p.sentBytes,
 		ReceivedBytes: p.received.Load(),
 		Dropped:       p.dropped,
 	}

@@ -11,8 +11,9 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// The kernel of a machine refuses and resets the connections of a process that has ended, but not those of one that is
-// paused or overloaded. gRPC reports such errors only as text, so this file observes them below gRPC.
+// When a process has ended, its kernel refuses and resets connections to it. That does not happen if the process is
+// only paused or overloaded, so these errors are early evidence that a peer has crashed. gRPC reports such errors only
+// as text, so this file observes them below gRPC.
 
 // reportRefusals returns the options for a connection that calls GRPCConfig.OnRefused.
 func (p *peer) reportRefusals() []grpc.DialOption {

@@ -24,8 +24,8 @@ const (
 // Transport sends data to other nodes. All methods are safe for concurrent use.
 type Transport interface {
 	// Send queues a frame without blocking, and takes ownership of it. It returns *base.Throttled if the queue is full,
-	// and ErrUnreachable (wrapped with the reason) while the peer's breaker is open or its address is unknown. After an
-	// error, nothing was sent. Without an error, the frame may still be lost.
+	// and ErrUnreachable (wrapped with the reason) while the connection to the peer is down or its address is unknown.
+	// After an error, nothing was sent. Without an error, the frame may still be lost.
 	Send(to base.NodeID, class Class, frame []byte) error
 	// OpenStream opens a stream with flow control. The stream ends with ctx. Each kind has its own connection.
 	OpenStream(ctx context.Context, to base.NodeID, kind StreamKind) (Stream, error)
@@ -61,7 +61,8 @@ type Handler interface {
 	HandleStream(ctx context.Context, from base.NodeID, kind StreamKind, s Stream) error
 	// PeerAddress is called when a peer opens a stream, with the address that the peer reports for itself.
 	PeerAddress(node base.NodeID, incarnation base.Incarnation, address string)
-	// PeerDown is called when a peer's breaker opens, and PeerUp when the peer is reached for the first time or again.
+	// PeerDown is called when the connection to a peer fails, and PeerUp when the peer is reached for the first time or
+	// again.
 	PeerDown(node base.NodeID, reason error)
 	PeerUp(node base.NodeID)
 }

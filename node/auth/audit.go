@@ -30,7 +30,7 @@ type audit struct {
 	events atomic.Pointer[func(*eventpb.Event)] // nil before the node has joined a cluster
 
 	mu              sync.Mutex
-	calls, refusals allowance             // rate limits for the records of calls and of refusals
+	calls, refusals tokenBucket           // rate limits for the records of calls and of refusals
 	recorded        map[refusal]time.Time // when each refusal was last recorded
 	origins         map[origin]*refusedOrigin
 }
@@ -43,7 +43,7 @@ type origin struct {
 
 // refusedOrigin limits the rate at which the refusals of one origin are recorded.
 type refusedOrigin struct {
-	records allowance
+	records tokenBucket
 	omitted int // refusals since the last one that was recorded
 }
 
@@ -53,8 +53,8 @@ type refusal struct {
 	method, request, reason string
 }
 
-// auditedFields lists the fields of requests that a record shows. They name things; all others may hold values or
-// secrets.
+// auditedFields lists the fields of requests that a record shows. These fields only identify what a request acts on;
+// all others may hold values or secrets.
 var auditedFields = []protoreflect.Name{
 	"name", "user", "role", "keyspace", "create_request", "key", "range_end", "perm", "permType",
 	"revision", "ID", "targetID", "action", "alarm", "change", "dry_run", "force",
@@ -74,22 +74,22 @@ func (a *audit) recordCall(p *Pass, err error) {
 	case p.needs == Keys:
 		if p.login != nil || p.Caller.Kind == caller.User {
 			// Calls on keys are too frequent for events, and for the default log level.
-			a.write(p, p.Request, slog.LevelDebug, status.Code(err).String())
+			a.writeLog(p, p.Request, slog.LevelDebug, status.Code(err).String())
 		}
 	case isAudited(p):
 		outcome := status.Code(err).String() // not the message, which may quote the request
-		a.write(p, p.Request, slog.LevelInfo, outcome)
+		a.writeLog(p, p.Request, slog.LevelInfo, outcome)
 		a.mu.Lock()
-		within := a.calls.spend(auditBurst, auditInterval)
+		withinLimit := a.calls.tryTake(auditBurst, auditInterval)
 		a.mu.Unlock()
-		if within {
-			a.record(p, p.Request, eventpb.Kind_KIND_CALLED, outcome)
+		if withinLimit {
+			a.recordEvent(p, p.Request, eventpb.Kind_KIND_CALLED, outcome)
 		}
 	}
 }
 
 // isAudited reports whether a call changes the cluster or its users, or takes data out of it. On a plain connection,
-// where most callers have no name, only changes of users count.
+// where most callers have no name, only changes of users and roles are audited.
 func isAudited(p *Pass) bool {
 	service, method := path.Split(p.Method.Name)
 	if p.Caller.Kind == caller.Insecure && p.login == nil && !strings.HasSuffix(service, ".Auth/") &&
@@ -106,7 +106,7 @@ func isAudited(p *Pass) bool {
 // The next record for the same origin states how many refusals were omitted.
 func (a *audit) recordRefusal(p *Pass, req any, err error) {
 	reason := refusalReason(err)
-	omitted, ok := a.admit(refusal{
+	omitted, ok := a.shouldRecord(refusal{
 		origin{p.callerName(), caller.Network(p.Caller.Address)},
 		p.Method.Name,
 		describe(req),
@@ -119,8 +119,8 @@ func (a *audit) recordRefusal(p *Pass, req any, err error) {
 	if omitted > 0 {
 		reason += fmt.Sprintf(" (earlier refusals not recorded: %d)", omitted)
 	}
-	a.write(p, req, slog.LevelWarn, reason)
-	a.record(p, req, eventpb.Kind_KIND_DENIED, reason)
+	a.writeLog(p, req, slog.LevelWarn, reason)
+	a.recordEvent(p, req, eventpb.Kind_KIND_DENIED, reason)
 }
 
 // refusalReason returns the reason for the record. It omits the time to wait, which would make all refusals differ.
@@ -146,8 +146,9 @@ func refusalReason(err error) string {
 	return status.Convert(err).Message()
 }
 
-// admit reports whether a refusal should be recorded, and how many refusals of the same origin were omitted before it.
-func (a *audit) admit(r refusal) (omitted int, ok bool) {
+// shouldRecord reports whether a refusal should be recorded, and how many refusals of the same origin were omitted
+// before it.
+func (a *audit) shouldRecord(r refusal) (omitted int, ok bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.recorded) >= rememberedRefusals {
@@ -161,8 +162,8 @@ func (a *audit) admit(r refusal) (omitted int, ok bool) {
 		from = &refusedOrigin{}
 		a.origins[r.origin] = from
 	}
-	if time.Since(a.recorded[r]) < repeatInterval || !from.records.spend(callerBurst, callerInterval) ||
-		!a.refusals.spend(auditBurst, auditInterval) {
+	if time.Since(a.recorded[r]) < repeatInterval || !from.records.tryTake(callerBurst, callerInterval) ||
+		!a.refusals.tryTake(auditBurst, auditInterval) {
 		from.omitted++
 		return 0, false
 	}
@@ -170,18 +171,19 @@ func (a *audit) admit(r refusal) (omitted int, ok bool) {
 	return omitted, true
 }
 
-// spend uses the allowance as a token bucket that holds burst tokens and gains one per interval. It takes a token, and
-// reports whether one was available.
-func (a *allowance) spend(burst int, interval time.Duration) bool {
+// tryTake takes a token if one is available, and reports whether it did. The bucket holds burst tokens, and gains one
+// per interval.
+func (a *tokenBucket) tryTake(burst int, interval time.Duration) bool {
 	now := time.Now()
-	if a.wait(now, time.Duration(burst)*interval) > 0 {
+	if a.delay(now, time.Duration(burst)*interval) > 0 {
 		return false
 	}
 	a.take(now, interval)
 	return true
 }
 
-func (a *audit) write(p *Pass, req any, level slog.Level, outcome string) {
+// writeLog writes an audit record to the node's log.
+func (a *audit) writeLog(p *Pass, req any, level slog.Level, outcome string) {
 	if ctx := context.Background(); a.log.Enabled(ctx, level) {
 		a.log.Log(ctx, level, "audit", "caller", p.callerName(), "address", p.Caller.Address,
 			"method", p.Method.Name, "keyspace", p.keyspaceName,
@@ -189,7 +191,8 @@ func (a *audit) write(p *Pass, req any, level slog.Level, outcome string) {
 	}
 }
 
-func (a *audit) record(p *Pass, req any, kind eventpb.Kind, outcome string) {
+// recordEvent adds an audit record to the node's events, once the node has joined a cluster.
+func (a *audit) recordEvent(p *Pass, req any, kind eventpb.Kind, outcome string) {
 	if record := a.events.Load(); record != nil {
 		name := p.Method.Name
 		if service, method := path.Split(name); strings.Contains(service, ".") { // a gRPC method, not an HTTP route

@@ -64,8 +64,8 @@ func (r Realm) AddUser(name string, password *accesspb.Password) error {
 	return nil
 }
 
-// ProtectRoot returns etcd's error for deleting the user root, or taking its role, after `auth enable`. Cairn's own API
-// does not need that protection: its admins can always grant the role again.
+// ProtectRoot returns etcd's error for deleting the user root, or revoking its role root, after `auth enable`. Cairn's
+// own API does not need that protection: its admins can always grant the role again.
 func (r Realm) ProtectRoot(user string) error {
 	if _, err := r.User(user); err == nil && r.GetEnabled() && user == RootName {
 		return rpctypes.ErrGRPCInvalidAuthMgmt
@@ -83,7 +83,7 @@ func (r Realm) DeleteUser(name string) error {
 	return nil
 }
 
-// GrantRole gives a role to a user. The role root, and those of the cluster, need not be added first.
+// GrantRole gives a role to a user. The role root and the cluster roles are built in, and need no AddRole.
 func (r Realm) GrantRole(user, role string) error {
 	u, err := r.User(user)
 	if err != nil {
@@ -146,7 +146,7 @@ func (r Realm) DeleteRole(name string) error {
 	return nil
 }
 
-// GrantKeys adds a grant to a role. It replaces one with the same key and range end.
+// GrantKeys adds a grant to a role. It replaces any grant with the same key and range end.
 func (r Realm) GrantKeys(role string, g *accesspb.Grant) error {
 	if len(g.Key) == 0 || len(g.RangeEnd) > 0 && !isOpenEnd(g.RangeEnd) && bytes.Compare(g.Key, g.RangeEnd) >= 0 {
 		return rpctypes.ErrGRPCInvalidAuthMgmt

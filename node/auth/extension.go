@@ -10,8 +10,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Some of etcd's clients log in only once, and rely on every use extending their token. A node extends a token in
-// memory, and shares that through `sys`, so that the client may move to another node, and nodes may restart.
+// Some of etcd's clients log in only once, and expect each use of their token to extend its lifetime. A node keeps the
+// new expiry, called an extension, in memory, and shares it through `sys`. So the token stays valid if the client moves
+// to another node, or if the node restarts.
 
 // extensions holds the expiries of used tokens, in Unix seconds by tokenID. The zero value is empty.
 type extensions struct {
@@ -21,15 +22,17 @@ type extensions struct {
 	unsaved bool             // own has changed
 }
 
-// use reports whether a token with the given signed expiry is valid, and if so extends it by TokenLifetime from now.
-func (e *extensions) use(id uint64, signed int64, now time.Time) bool {
+// extendIfValid reports whether a token is still valid, and if so extends it to TokenLifetime from now. signedExpiry is
+// the expiry that the token itself contains.
+func (e *extensions) extendIfValid(id uint64, signedExpiry int64, now time.Time) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	own, known := e.own[id]
-	if !unexpired(signed, now) && !unexpired(own, now) && !unexpired(e.others[id], now) {
+	if !unexpired(signedExpiry, now) && !unexpired(own, now) && !unexpired(e.others[id], now) {
 		return false
 	}
-	if next := now.Add(TokenLifetime).Unix(); next > signed && next != own && (known || len(e.own) < extendedTokens) {
+	if next := now.Add(TokenLifetime).Unix(); next > signedExpiry && next != own &&
+		(known || len(e.own) < maxExtendedTokens) {
 		if e.own == nil {
 			e.own = make(map[uint64]int64)
 		}

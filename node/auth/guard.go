@@ -34,7 +34,7 @@ type Guard struct {
 	audit       *audit
 
 	mu        sync.Mutex
-	longLived map[*Pass]struct{} // the calls without a time limit, such as streams; see Pass.Last
+	longLived map[*Pass]struct{} // the calls without a time limit; see Pass.MarkLongLived
 }
 
 // Call is a call that asks for admission.
@@ -67,8 +67,8 @@ type Pass struct {
 	guard          *Guard
 	login          *user                    // the owner of the token
 	needs          Permissions              // the request needs one of these permissions
-	heldRules      *rules                   // a change of these rules waits for this call; nil once released
-	cancel         context.CancelCauseFunc  // ends a long-lived call; set by Last
+	heldRules      *rules                   // replacing these rules waits until the call releases them
+	cancel         context.CancelCauseFunc  // ends a long-lived call; set by MarkLongLived
 	latestDecision atomic.Pointer[decision] // for a long-lived call, it is replaced whenever the rules change
 	firstDecision  decision                 // the decision at admission
 	meters         [2]*meter                // indexed by userMeter and keyspaceMeter; nil if that meter does not apply
@@ -76,17 +76,17 @@ type Pass struct {
 	watches atomic.Int64 // the total weight of the call's watches
 }
 
-// decision is the access of a call, and the rules that it follows from.
+// decision holds what a call may do, and the rules from which that was derived.
 type decision struct {
 	access
 	rules *rules
 }
 
 // ErrReduced ends a long-lived call whose caller has lost a permission. Its code is Unavailable, so that clients open
-// the stream again. They then get what they are still permitted, and a refusal for the rest.
+// the stream again. On the new stream, each request is checked against the remaining permissions.
 var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permissions have changed")
 
-var errNotCurrent = &base.Fenced{Reason: "this node has not read the cluster's users yet"}
+var errRulesNotLoaded = &base.Fenced{Reason: "this node has not read the cluster's users yet"}
 
 var errNoCertificate = &deniedError{
 	code:   codes.Unauthenticated,
@@ -117,11 +117,12 @@ func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
 	return g
 }
 
-// RecordEvents makes the guard pass the audit trail to record as well.
+// RecordEvents sets a function that receives each audit record as an event, in addition to the log.
 func (g *Guard) RecordEvents(record func(*eventpb.Event)) { g.audit.events.Store(&record) }
 
-// Screen refuses a call that no rules could admit for its kind of caller. It needs no rules, so it can precede the
-// checks of the node's state. For a method that only nodes may call, it is the whole check.
+// Screen refuses a call that its kind of caller may never make, such as an anonymous call of an admin's method. It does
+// not depend on users and roles, so it works before the node has read them. For a method that only nodes may call, it
+// is the whole check.
 func (g *Guard) Screen(c *Call) error {
 	bestCase := adminPermissions
 	switch c.Caller.Kind {
@@ -145,7 +146,7 @@ func (g *Guard) Screen(c *Call) error {
 
 // Admit checks a call, including the keys and leases of its request. If it returns a pass, End must be called.
 func (g *Guard) Admit(ctx context.Context, c Call) (*Pass, error) {
-	p := &Pass{Call: c, guard: g, needs: c.Method.Needs, heldRules: g.hold()}
+	p := &Pass{Call: c, guard: g, needs: c.Method.Needs, heldRules: g.acquireRules()}
 	p.firstDecision.rules = p.heldRules
 	p.latestDecision.Store(&p.firstDecision)
 	if err := p.admit(ctx); err != nil {
@@ -158,8 +159,8 @@ func (g *Guard) Admit(ctx context.Context, c Call) (*Pass, error) {
 	return p, nil
 }
 
-// hold returns the current rules, which must be released.
-func (g *Guard) hold() *rules {
+// acquireRules returns the current rules, which must be released.
+func (g *Guard) acquireRules() *rules {
 	for {
 		r := g.rules.Load()
 		r.requests.Add(1)

@@ -168,8 +168,8 @@ func TestLeaseIsCheckedAgain(t *testing.T) {
 			t.Errorf("renewing the checked lease: %t, the one that was missing: %t, revoking: %t; want only the first",
 				remembered, missing, revoke)
 		}
-		if time.Sleep(leaseMemory); renew(1) {
-			t.Errorf("the lease is renewed after %s", leaseMemory)
+		if time.Sleep(leaseCheckTTL); renew(1) {
+			t.Errorf("the lease is renewed after %s", leaseCheckTTL)
 		}
 	})
 }

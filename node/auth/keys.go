@@ -48,7 +48,7 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 		return p.refuseKeys(req)
 	}
 	if len(d.read)+len(d.write) == 0 {
-		return p.refuseKeys(req) // a user without any key has no use for leases
+		return p.refuseKeys(req) // a user who may access no key may not grant leases either
 	}
 	if d.write.containsAll(allKeys) {
 		return nil
@@ -96,8 +96,9 @@ func (p *Pass) refuseKeys(req any) error {
 // Release checks and meters the response of a unary call before it is sent. Responses about leases need this check,
 // because the request does not name their keys.
 //
-// From a list of leases, Release removes each lease with a key that the caller may not read, whereas etcd refuses the
-// whole list. It also removes the leases without keys, because any user who knows the id of such a lease can revoke it.
+// From a list of leases, CheckResponse removes each lease with a key that the caller may not read, whereas etcd refuses
+// the whole list. It also removes the leases without keys, because any user who knows the id of such a lease can revoke
+// it.
 func (p *Pass) Release(ctx context.Context, resp any) error {
 	p.meterResponse(resp)
 	readable := p.latestDecision.Load().read
@@ -144,22 +145,22 @@ func (f *footprint) add(req any) {
 		f.leases = append(f.leases, r.ID)
 	case *pb.LeaseKeepAliveRequest:
 		f.leases = append(f.leases, r.ID)
-	case *pb.LeaseGrantRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest: // Release checks the last two
+	case *pb.LeaseGrantRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest: // see CheckResponse
 	case *lockpb.LockRequest:
-		f.addWrite(queueOf(r.Name), true)
+		f.addWrite(lockQueueSpan(r.Name), true /* reads */)
 		f.leases = append(f.leases, r.Lease)
 	case *lockpb.UnlockRequest:
-		f.addWrite(spanOf(r.Key, nil), false)
+		f.addWrite(spanOf(r.Key, nil), false /* reads */)
 	case *electionpb.CampaignRequest:
-		f.addWrite(queueOf(r.Name), true)
+		f.addWrite(lockQueueSpan(r.Name), true /* reads */)
 		f.leases = append(f.leases, r.Lease)
 	case *electionpb.ProclaimRequest:
-		f.addWrite(spanOf(r.Leader.GetKey(), nil), true)
+		f.addWrite(spanOf(r.Leader.GetKey(), nil), true /* reads */)
 		f.leases = append(f.leases, r.Leader.GetLease())
 	case *electionpb.ResignRequest:
-		f.addWrite(spanOf(r.Leader.GetKey(), nil), true)
+		f.addWrite(spanOf(r.Leader.GetKey(), nil), true /* reads */)
 	case *electionpb.LeaderRequest:
-		f.read = append(f.read, queueOf(r.Name))
+		f.read = append(f.read, lockQueueSpan(r.Name))
 	default:
 		f.unknown = true
 	}
@@ -192,12 +193,13 @@ func (f *footprint) addTxn(txn *pb.TxnRequest) {
 	}
 }
 
-// queueOf returns the keys of a lock or an election: those with the prefix name/.
-func queueOf(name []byte) span {
+// lockQueueSpan returns the keys of a lock or an election: those with the prefix name/.
+func lockQueueSpan(name []byte) span {
 	return span{append(slices.Clip(name), '/'), append(slices.Clip(name), '/'+1)}
 }
 
-// checkedLeases remembers for leaseMemory that a user may write all keys of a lease. The zero value is empty.
+// checkedLeases caches the finding that a user may write all keys of a lease. An entry lasts for leaseCheckTTL. The
+// zero value is empty.
 type checkedLeases struct {
 	mu        sync.Mutex
 	checkedAt map[userLease]time.Time
@@ -212,7 +214,7 @@ func (c *checkedLeases) has(l userLease) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	at, ok := c.checkedAt[l]
-	return ok && time.Since(at) < leaseMemory
+	return ok && time.Since(at) < leaseCheckTTL
 }
 
 func (c *checkedLeases) add(l userLease) {

@@ -4,21 +4,22 @@ import "time"
 
 // Users and their records.
 const (
-	// maxRealmBytes keeps a realm in one write. It is enough for about 8,000 users with passwords.
+	// maxRealmBytes limits a realm (a keyspace's users and roles), so that it fits in one write. It is enough for about
+	// 8,000 users with passwords.
 	maxRealmBytes = 1 << 20
-	// maxUserGrants limits the grants of a realm, counted once for each user that has their role. Every node keeps and
-	// sorts that many: up to 30 MB.
+	// maxUserGrants limits the grants of a realm, counted once for each user that has their role. Every node keeps all
+	// of them in memory, which takes up to 30 MB.
 	maxUserGrants = 250_000
 	// maxNameBytes limits the names of users and roles, which appear in tokens and events.
 	maxNameBytes = 256
 	// refreshInterval is how soon a node notices a change that was made while the node was unreachable. Each check is
 	// one read of `sys`.
 	refreshInterval = 2 * time.Second
-	// drainTimeout limits how long a change waits for the requests that were admitted before it. Only those that wait
-	// for a quorum or read a great deal take longer.
+	// drainTimeout limits how long a change waits for the requests that were admitted before it. Only requests that
+	// wait for a quorum or read a great deal take longer.
 	drainTimeout = 2 * time.Second
-	// enforceTimeout limits one attempt to bring a change to a node: drainTimeout, and a read of `sys`. enforcePause
-	// separates the attempts.
+	// enforceTimeout limits one attempt to make another node enforce a change. That node needs up to drainTimeout, plus
+	// one read of `sys`. enforcePause separates the attempts.
 	enforceTimeout = drainTimeout + time.Second
 	enforcePause   = 100 * time.Millisecond
 	// rolesWait is how long a call of Cairn's own API waits for the first read of `sys`. After that time, the roles in
@@ -31,28 +32,30 @@ const (
 	// TokenLifetime is how long a token lasts after its last use. It is etcd's default.
 	TokenLifetime = 5 * time.Minute
 	// shareInterval is how often a node saves the tokens that were used on it, and reads those of the others. Each
-	// save is a write to `sys`. Twice the interval is well below TokenLifetime.
+	// save is a write to `sys`. An extension thus reaches the other nodes within two intervals, which is well below
+	// TokenLifetime.
 	shareInterval = 30 * time.Second
-	// extendedTokens limits the tokens that a node extends, so that its record fits in one write. A user gets at most
-	// one new token per second.
-	extendedTokens = 50_000
-	// tokenSkew is how far the clock of the node that issues a token may be ahead. Tokens with a later expiry are
-	// forged.
+	// maxExtendedTokens limits the tokens that a node extends, so that its record fits in one write. A user gets at
+	// most one new token per second.
+	maxExtendedTokens = 50_000
+	// tokenSkew is how far the clock of the node that issues a token may be ahead. A token that expires more than
+	// TokenLifetime plus tokenSkew from now is rejected as forged.
 	tokenSkew = time.Hour
 	// The parameters of argon2id are OWASP's: about 30 ms on one core. They are part of the stored format.
 	argonKiB    = 19 << 10
 	argonPasses = 2
-	// waitingLogins limits the logins that wait for their hash, and waitingLoginsPerHost those of one address, so that
-	// a single address cannot fill the queue.
-	waitingLogins        = 32
-	waitingLoginsPerHost = 8
-	// failurePause is the pause after a wrong password, in multiples of the time of its hash. A flood then takes a
-	// quarter of one core.
+	// maxWaitingLogins limits the logins that wait for their hash, and maxWaitingLoginsPerHost those of one address, so
+	// that a single address cannot fill the queue.
+	maxWaitingLogins        = 32
+	maxWaitingLoginsPerHost = 8
+	// failurePause is the pause after a wrong password, in multiples of the time of its hash. A flood of wrong
+	// passwords then takes only a quarter of one core.
 	failurePause = 3
 	// An address may try guessBurst wrong passwords for a name, and then one per guessInterval.
 	guessBurst    = 10
 	guessInterval = time.Second
-	// guessBuckets is the number of such allowances per address. Names share them, so that made-up names use no memory.
+	// guessBuckets is the number of rate limiters for guesses per address. User names are hashed onto them, so that
+	// made-up names use no memory.
 	guessBuckets = 64
 	// rememberedHosts and rememberedPasswords limit what logins keep in memory: 6 MiB and 1 MiB.
 	rememberedHosts     = 1 << 12
@@ -68,19 +71,20 @@ const (
 	// A watch counts as 1 + (len(key)+len(rangeEnd))/watchKeyBytes watches, so that the limit of watches also bounds
 	// their memory.
 	watchKeyBytes = 256
-	// maxPublicCalls limits the open calls of public methods from one host: probes, and clients that log in together.
+	// maxPublicCalls limits the open calls of public methods from one host. It leaves room for health probes, and for
+	// clients that log in at the same time.
 	maxPublicCalls = 128
 	// maxKnownLogins replaces maxPublicCalls for logins with a certificate or a token. When a token expires, all
 	// requests of a client log in again at once.
 	maxKnownLogins = 8192
-	// PublicRequestBytes limits a request of a public method after decompression. It holds at most a name and a
-	// password.
+	// PublicRequestBytes limits a request of a public method after decompression. Such a request holds at most a name
+	// and a password.
 	PublicRequestBytes = 16 << 10
 	// rateBurst is the size of a burst: a caller may use at once what its rate permits in this time.
 	rateBurst = time.Second
-	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a
-	// lease may have thousands. rememberedLeases limits such results, about 100 bytes each.
-	leaseMemory      = 10 * time.Second
+	// leaseCheckTTL is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a
+	// lease may have thousands. rememberedLeases limits the cached results of that check, about 100 bytes each.
+	leaseCheckTTL    = 10 * time.Second
 	rememberedLeases = 1 << 17
 )
 

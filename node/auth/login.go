@@ -44,7 +44,7 @@ type attempt struct {
 // host is an address from which logins come.
 type host struct {
 	waiting int
-	guesses [guessBuckets]allowance
+	guesses [guessBuckets]tokenBucket
 }
 
 var errTooManyLogins = &base.Throttled{What: "limit of logins", RetryAfter: guessInterval}
@@ -61,12 +61,12 @@ func newLogins() *logins {
 	}
 }
 
-// Login returns a token for a user of a keyspace. If the caller needs none, it returns the error on which etcd's
-// clients continue without one.
+// Login returns a token for a user of a keyspace. If the caller needs no token, it returns ErrGRPCAuthNotEnabled, after
+// which etcd's clients continue without logging in.
 func (p *Pass) Login(ctx context.Context, ks base.KeyspaceID, keyspaceName, name, password string) (string, error) {
 	r := p.latestDecision.Load().rules
 	p.Keyspace, p.keyspaceName = ks, keyspaceName
-	if p.Caller.Kind != caller.Anonymous && !Enabled(r.record(ks), p.Caller) {
+	if p.Caller.Kind != caller.Anonymous && !Enabled(r.realmRecord(ks), p.Caller) {
 		return "", rpctypes.ErrGRPCAuthNotEnabled
 	}
 	u, stored := r.user(ks, name), p.guard.logins.decoy
@@ -103,7 +103,7 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 	switch {
 	case a == nil:
 		return err
-	case h == nil:
+	case h == nil: // another call is verifying the same password
 		select {
 		case <-a.done:
 			return a.err
@@ -118,7 +118,7 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 	close(a.done)
 	h.waiting--
 	if a.err == nil {
-		h.guesses[bucket].take(time.Now(), -guessInterval)
+		h.guesses[bucket].take(time.Now(), -guessInterval) // refund the guess
 		if len(l.correct) >= rememberedPasswords {
 			clear(l.correct)
 		}
@@ -131,13 +131,14 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 // caller must then compute the hash. If the attempt is nil, the error is the final result: nil for a password that is
 // remembered as correct.
 //
-// An address without guesses left is refused even the correct password, and every other answer costs it a guess.
-// Otherwise it could tell remembered passwords from wrong ones at the speed of the network.
+// An address that has used up its guesses is refused even if the password is correct, and a refusal for a full queue
+// also costs a guess. Otherwise an attacker could test passwords against the remembered ones at the speed of the
+// network, without waiting for any hash.
 func (l *logins) enqueue(from netip.Addr, bucket uint64, id string) (*attempt, *host, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	h, now := l.host(from), time.Now()
-	if h.guesses[bucket].wait(now, (guessBurst-1)*guessInterval+1) > 0 {
+	if h.guesses[bucket].delay(now, (guessBurst-1)*guessInterval+1) > 0 {
 		return nil, nil, errTooManyLogins
 	}
 	if _, ok := l.correct[id]; ok {
@@ -147,7 +148,7 @@ func (l *logins) enqueue(from netip.Addr, bucket uint64, id string) (*attempt, *
 		return a, nil, nil
 	}
 	h.guesses[bucket].take(now, guessInterval)
-	if len(l.pending) >= waitingLogins || h.waiting >= waitingLoginsPerHost {
+	if len(l.pending) >= maxWaitingLogins || h.waiting >= maxWaitingLoginsPerHost {
 		return nil, nil, errTooManyLogins
 	}
 	h.waiting++

@@ -77,8 +77,8 @@ func TestLoginQueue(t *testing.T) {
 		waiting.Wait()
 
 		g.logins.turn <- struct{}{} // until the end: the guesses below end with the test's context
-		for host := range waitingLogins / waitingLoginsPerHost {
-			for i := range waitingLoginsPerHost {
+		for host := range maxWaitingLogins / maxWaitingLoginsPerHost {
+			for i := range maxWaitingLoginsPerHost {
 				go func() { _ = login(fmt.Sprint("192.0.2.1", host), "app", fmt.Sprint(host, i)) }()
 			}
 			synctest.Wait()

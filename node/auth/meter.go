@@ -13,11 +13,11 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// meter measures what a user, or all users together, take from a keyspace on this node.
+// meter tracks the load that one user, or all users together, put on a keyspace through this node.
 type meter struct {
 	mu               sync.Mutex
 	streams, watches int64
-	requests, bytes  allowance
+	requests, bytes  tokenBucket
 	rates            limits // the limits under which requests and bytes were charged
 }
 
@@ -30,14 +30,14 @@ type meterKey struct {
 // limits is accesspb.Limits with the defaults filled in. 0: unlimited.
 type limits struct{ requests, bytes, streams, watches uint64 }
 
-// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. Costs are
+// tokenBucket is a rate limiter that can go into debt, since the size of a response is known only afterwards. Costs are
 // expressed as the time that the bucket needs to refill. The zero value is a full bucket.
-type allowance struct {
+type tokenBucket struct {
 	fullAt time.Time // the time at which the bucket is full again
 }
 
-// wait returns the time until the bucket has tokens again, or 0 if it has some now. burst is the bucket's capacity.
-func (a *allowance) wait(now time.Time, burst time.Duration) time.Duration {
+// delay returns the time until the bucket has tokens again, or 0 if it has some now. burst is the bucket's capacity.
+func (a *tokenBucket) delay(now time.Time, burst time.Duration) time.Duration {
 	if a.fullAt.Before(now) {
 		return 0
 	}
@@ -45,7 +45,7 @@ func (a *allowance) wait(now time.Time, burst time.Duration) time.Duration {
 }
 
 // take removes cost from the bucket. A negative cost is a refund.
-func (a *allowance) take(now time.Time, cost time.Duration) {
+func (a *tokenBucket) take(now time.Time, cost time.Duration) {
 	if a.fullAt.Before(now) {
 		a.fullAt = now
 	}
@@ -71,11 +71,11 @@ func (p *Pass) limits(index int) limits {
 	d := p.latestDecision.Load()
 	var set *accesspb.Limits
 	var defaults limits
-	if index == userMeter || p.unnamed() {
+	if index == userMeter || p.isUnnamedClient() {
 		defaults = limits{streams: DefaultStreams, watches: DefaultWatches}
 	}
 	if index == keyspaceMeter {
-		set = d.rules.record(p.Keyspace).GetLimits()
+		set = d.rules.realmRecord(p.Keyspace).GetLimits()
 	} else if d.user != nil {
 		set = d.user.Limits
 	}
@@ -85,9 +85,9 @@ func (p *Pass) limits(index int) limits {
 	}
 }
 
-// unnamed reports whether the caller is a client without TLS or a login. All such clients of a keyspace share the
-// default limits of one user.
-func (p *Pass) unnamed() bool {
+// isUnnamedClient reports whether the caller is a client without TLS or a login. All such clients of a keyspace share
+// the default limits of one user.
+func (p *Pass) isUnnamedClient() bool {
 	return p.Caller.Kind == caller.Insecure && p.Method.Etcd && p.firstDecision.user == nil
 }
 
@@ -106,10 +106,10 @@ func (p *Pass) startMeters() error {
 			return err
 		}
 	}
-	if d.rules.record(p.Keyspace).GetLimits() == nil && !p.unnamed() {
+	if d.rules.realmRecord(p.Keyspace).GetLimits() == nil && !p.isUnnamedClient() {
 		return nil
 	}
-	return p.startMeter(keyspaceMeter, "")
+	return p.startMeter(keyspaceMeter, "" /* all users */)
 }
 
 func (p *Pass) startMeter(index int, name string) error {
@@ -157,12 +157,13 @@ func (g *Guard) forgetMeters(r *rules) {
 	}
 }
 
-// meterRequest charges a request. Over a rate, a unary call is refused, and a stream is slowed down.
+// meterRequest charges a request. If the caller exceeds a rate limit, a unary call is refused, and a stream is slowed
+// down.
 func (p *Pass) meterRequest(ctx context.Context, req any) error {
 	for {
-		wait := p.overRate()
+		wait := p.rateLimitDelay()
 		if wait == 0 {
-			p.charge(1, req)
+			p.charge(1 /* requests */, req)
 			return nil
 		}
 		if p.Request != nil {
@@ -174,12 +175,12 @@ func (p *Pass) meterRequest(ctx context.Context, req any) error {
 	}
 }
 
-func (p *Pass) meterResponse(resp any) { p.charge(0, resp) }
+func (p *Pass) meterResponse(resp any) { p.charge(0 /* requests */, resp) }
 
-// Send charges a message that a stream is about to send, and waits while the caller is over a rate. It fails once the
-// context from Last has ended.
+// Send charges a message that a stream is about to send, and waits while the caller exceeds a rate limit. It fails once
+// the context from MarkLongLived has ended.
 func (p *Pass) Send(ctx context.Context, msg any) error {
-	for wait := p.overRate(); wait > 0; wait = p.overRate() {
+	for wait := p.rateLimitDelay(); wait > 0; wait = p.rateLimitDelay() {
 		if err := pause(ctx, min(wait, rateBurst)); err != nil {
 			return err
 		}
@@ -191,8 +192,8 @@ func (p *Pass) Send(ctx context.Context, msg any) error {
 	return nil
 }
 
-// overRate returns how long the caller has to wait until it is within its rates.
-func (p *Pass) overRate() (wait time.Duration) {
+// rateLimitDelay returns how long the caller has to wait until it is within its rates.
+func (p *Pass) rateLimitDelay() (wait time.Duration) {
 	for index, m := range p.meters {
 		if m == nil {
 			continue
@@ -205,9 +206,9 @@ func (p *Pass) overRate() (wait time.Duration) {
 		m.mu.Lock()
 		if m.rates != l {
 			// Forget the debts from the previous limits, so that a raised limit takes effect at once.
-			m.rates, m.requests, m.bytes = l, allowance{}, allowance{}
+			m.rates, m.requests, m.bytes = l, tokenBucket{}, tokenBucket{}
 		}
-		wait = max(wait, m.requests.wait(now, rateBurst), m.bytes.wait(now, rateBurst))
+		wait = max(wait, m.requests.delay(now, rateBurst), m.bytes.delay(now, rateBurst))
 		m.mu.Unlock()
 	}
 	return wait
@@ -245,8 +246,9 @@ func sizeOf(msg any) int {
 	return 0
 }
 
-// AddWatch counts a watch whose key and range end have keyBytes, even if it returns an error because a limit is
-// exceeded. The watch counts with the returned weight, which is 1 for usual keys, until DropWatch or End.
+// AddWatch counts a watch against the caller's limits. keyBytes is the size of its key and range end. If a limit is
+// exceeded, AddWatch returns an error, but still counts the watch. The watch counts with the returned weight, which is
+// 1 for usual keys, until DropWatch or End.
 func (p *Pass) AddWatch(keyBytes int) (weight int64, err error) {
 	if weight = 1 + int64(keyBytes/watchKeyBytes); p.countWatches(weight) {
 		err = p.refuse(&base.Throttled{What: "limit of watches", RetryAfter: rateBurst})
@@ -257,6 +259,7 @@ func (p *Pass) AddWatch(keyBytes int) (weight int64, err error) {
 // DropWatch reports that a watch has ended.
 func (p *Pass) DropWatch(weight int64) { p.countWatches(-weight) }
 
+// countWatches adds n to the meters' counts of watches, and reports whether a limit is now exceeded.
 func (p *Pass) countWatches(n int64) (over bool) {
 	if p.watches.Add(n) < 0 {
 		return false

@@ -33,15 +33,16 @@ const (
 // Method is a gRPC method or an HTTP route.
 type Method struct {
 	Name string
-	// Needs holds the permissions of which the caller needs one. For some requests, neededBy overrides them.
+	// Needs is a set of permissions. The caller must have at least one of them. For some requests, neededBy overrides
+	// them.
 	Needs Permissions
 	// Etcd marks etcd's API. Its calls belong to a keyspace, accept that keyspace's tokens, and fail with etcd's
 	// errors.
 	Etcd bool
 }
 
-// etcdMethods declares the methods of etcd's API, whose definitions are not Cairn's. Each is listed, so that a new one
-// is not served by accident.
+// etcdMethods declares the methods of etcd's API, whose .proto files cannot carry Cairn's permission option. Each is
+// listed, so that a new one is not served by accident.
 var etcdMethods = map[string]Permissions{
 	"/etcdserverpb.KV/Range":       Keys,
 	"/etcdserverpb.KV/RangeStream": Keys,
@@ -119,15 +120,15 @@ func Declared(name string) (*Method, error) {
 			m.Needs |= 1 << p
 		}
 	}
-	if m.Needs < Public {
+	if m.Needs < Public { // Public is the lowest valid bit
 		return nil, fmt.Errorf("method %s declares no permission: add the option cairn.access.v1.permission to it",
 			name)
 	}
 	return m, nil
 }
 
-// neededBy returns the permissions of which a request needs one. req is nil for a stream. u is the caller in the
-// request's keyspace, or nil.
+// neededBy returns the permissions for a particular request, any one of which is sufficient. req is nil for a stream. u
+// is the caller in the request's keyspace, or nil.
 func (m *Method) neededBy(req any, u *user) Permissions {
 	switch r := req.(type) {
 	case *pb.AlarmRequest:

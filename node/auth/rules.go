@@ -12,11 +12,11 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// Cluster stands for the cluster where a keyspace is expected. Its realm holds the cluster roles.
+// Cluster is a pseudo keyspace ID for the cluster as a whole. Its realm holds the cluster roles.
 const Cluster base.KeyspaceID = 0
 
-// RootName is the name of the role that may do everything in its keyspace, and of the user that etcd requires to have
-// it.
+// RootName is the name of the role that may do everything in its keyspace. As in etcd, `auth enable` requires a user
+// with the same name.
 const RootName = "root"
 
 // The permissions of the roles.
@@ -116,8 +116,8 @@ func (r *rules) release() {
 	}
 }
 
-// record returns the record of a keyspace, or nil.
-func (r *rules) record(ks base.KeyspaceID) *accesspb.Realm {
+// realmRecord returns the record of a keyspace, or nil.
+func (r *rules) realmRecord(ks base.KeyspaceID) *accesspb.Realm {
 	if found := r.realms[ks]; found != nil {
 		return found.Realm
 	}
@@ -142,15 +142,15 @@ func Enabled(r *accesspb.Realm, c caller.Caller) bool {
 }
 
 // accessOf returns what a caller may do in a keyspace, or in the Cluster. login is the user whose token the call has,
-// or nil. A token replaces the certificate, as in etcd. It never carries the cluster role of its name, because the root
-// of a keyspace can create a user with any name.
+// or nil. A token replaces the certificate, as in etcd. A token never grants the role of a cluster user with the same
+// name, because the root of a keyspace can create a user with any name.
 func (r *rules) accessOf(c caller.Caller, login *user, ks base.KeyspaceID) (access, error) {
-	enabled := Enabled(r.record(ks), c)
+	enabled := Enabled(r.realmRecord(ks), c)
 	switch {
 	case c.Kind == caller.Node, c.Kind == caller.Insecure && !enabled:
-		return everything(nodePermissions, nil), nil
+		return allKeysAccess(nodePermissions, nil), nil
 	case c.Kind == caller.LocalAdmin:
-		return everything(adminPermissions, nil), nil
+		return allKeysAccess(adminPermissions, nil), nil
 	case c.Kind == caller.Joiner:
 		return access{permissions: Public | Joiner}, nil
 	case login != nil:
@@ -159,9 +159,9 @@ func (r *rules) accessOf(c caller.Caller, login *user, ks base.KeyspaceID) (acce
 		case u == nil || login.keyspace != ks || !bytes.Equal(u.Password.GetTokenKey(), login.Password.TokenKey):
 			return access{}, rpctypes.ErrGRPCInvalidAuthToken
 		case c.Kind == caller.Insecure && u.permissions == rootPermissions:
-			return everything(adminPermissions, u), nil // as in etcd; Cairn's own API is open to this caller anyway
+			return allKeysAccess(adminPermissions, u), nil // as in etcd; Cairn's own API is open to this caller anyway
 		case !enabled:
-			return everything(rootPermissions, u), nil
+			return allKeysAccess(rootPermissions, u), nil
 		}
 		return access{u.permissions, u.read, u.write, u}, nil
 	case c.Kind == caller.User:
@@ -170,7 +170,7 @@ func (r *rules) accessOf(c caller.Caller, login *user, ks base.KeyspaceID) (acce
 	return access{}, rpctypes.ErrGRPCUserEmpty
 }
 
-// accessByName returns what the name of a certificate may do.
+// accessByName returns what the user named in a client certificate may do.
 func (r *rules) accessByName(name string, ks base.KeyspaceID, enabled bool) access {
 	a := access{permissions: Public, user: r.user(ks, name)}
 	if u := a.user; u != nil {
@@ -181,14 +181,14 @@ func (r *rules) accessByName(name string, ks base.KeyspaceID, enabled bool) acce
 	}
 	switch {
 	case a.permissions&Admin != 0, !enabled:
-		return everything(a.permissions|rootPermissions, a.user)
+		return allKeysAccess(a.permissions|rootPermissions, a.user)
 	case ks < base.KeyspaceDefault && a.permissions&Viewer != 0:
 		a.permissions, a.read = a.permissions|Keys, allKeys // Cairn's own keyspaces
 	}
 	return a
 }
 
-func everything(p Permissions, u *user) access { return access{p, allKeys, allKeys, u} }
+func allKeysAccess(p Permissions, u *user) access { return access{p, allKeys, allKeys, u} }
 
 // includes reports whether a permits everything that b does.
 func (a *access) includes(b *access) bool {

@@ -37,7 +37,7 @@ type StoreConfig struct {
 	Conn func(base.NodeID) grpc.ClientConnInterface
 	// Down reports whether the cluster suspects that a node has failed.
 	Down func(base.NodeID) bool
-	// RolesFile keeps the cluster roles for a start at which `sys` has no quorum. It holds no secret.
+	// RolesFile caches the cluster roles, in case `sys` has no quorum when the node starts. It holds no secret.
 	RolesFile string
 	Logger    *slog.Logger
 }
@@ -78,19 +78,19 @@ func NewStore(cfg StoreConfig) *Store {
 	return s
 }
 
-// Start reads the realms now and every refreshInterval, for the changes that did not reach this node. It also shares
-// the extensions of tokens.
+// Start reads the realms now and every refreshInterval, in case this node has missed the notification of a change. It
+// also shares the extensions of tokens.
 func (s *Store) Start() {
 	s.repeat(refreshInterval, s.refresh, "cannot read the users")
 	s.repeat(shareInterval, s.shareExtensions, "cannot share the login tokens in use")
 }
 
-func (s *Store) repeat(interval time.Duration, step func(context.Context) error, failure string) {
+func (s *Store) repeat(interval time.Duration, step func(context.Context) error, failureMessage string) {
 	s.wg.Go(func() {
 		for {
 			ctx, cancel := context.WithTimeout(s.ctx, base.RequestTimeout)
 			if err := step(ctx); err != nil && s.ctx.Err() == nil {
-				s.cfg.Logger.Debug(failure, "error", err)
+				s.cfg.Logger.Debug(failureMessage, "error", err)
 			}
 			cancel()
 			if pause(s.ctx, interval) != nil {
@@ -128,7 +128,7 @@ func (s *Store) Await(ctx context.Context, c *Call) error {
 		err = ctx.Err()
 	}
 	if err != nil && c.Method.Etcd {
-		return errNotCurrent
+		return errRulesNotLoaded
 	}
 	return nil
 }
@@ -147,7 +147,7 @@ func (s *Store) enforces(revision int64) bool {
 	return s.revision >= revision
 }
 
-// refresh makes the guard enforce all changes that were made before.
+// refresh makes the guard enforce all changes that were committed before the call.
 func (s *Store) refresh(ctx context.Context) error {
 	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChanged())
 	if err != nil {
@@ -177,7 +177,7 @@ func (s *Store) install(revision int64, realms []*accesspb.Realm) {
 	}
 	s.cfg.Guard.enforce(realms)
 	s.revision = revision
-	raw, err := proto.Marshal(s.cfg.Guard.rules.Load().record(Cluster))
+	raw, err := proto.Marshal(s.cfg.Guard.rules.Load().realmRecord(Cluster))
 	if err == nil && !bytes.Equal(raw, s.saved) {
 		if err = renameio.WriteFile(s.cfg.RolesFile, raw, 0o600); err == nil {
 			s.saved = raw
@@ -211,8 +211,9 @@ func (s *Store) read(ctx context.Context, ks base.KeyspaceID) (r Realm, revision
 	return r, kv.ModRevision, err
 }
 
-// Change edits the realm of a keyspace atomically; edit may run several times. It returns when all nodes that are not
-// down enforce the result, even if nothing changed: so it completes an earlier call whose outcome was ambiguous.
+// Change edits the realm of a keyspace atomically; edit may run several times. It returns when all live nodes enforce
+// the result. It waits for them even if edit changes nothing, so that a retry completes an earlier call whose outcome
+// was ambiguous.
 func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm) error) error {
 	for done := false; !done; {
 		r, revision, err := s.read(ctx, ks)

@@ -20,15 +20,15 @@ type callsByHost struct {
 	calls map[netip.Addr]int
 }
 
-// Receive is called before a request is read, which may take megabytes. It limits the calls of public methods, for
-// which there are no meters, and refuses other calls that have neither a certificate nor a token. Unless done is nil,
-// it must be called when the call ends. Receive does not block.
+// Receive is called before the server reads a request, which may have megabytes. It limits each host's concurrent calls
+// of public methods, because no user's limits apply to them. It refuses calls of other methods if the caller has
+// neither a certificate nor a token. Unless done is nil, it must be called when the call ends. Receive does not block.
 func (g *Guard) Receive(c *Call) (done func(), err error) {
 	public, known := c.Method.Needs == Public, c.Caller.Kind != caller.Anonymous
 	if known && !public {
 		return nil, nil
 	}
-	current := g.rulesLoaded.Load() // load this flag first: if it is set, the rules below are from `sys`
+	rulesLoaded := g.rulesLoaded.Load() // load this flag first: if it is set, the rules below are from `sys`
 	r := g.rules.Load()
 	if a, err := r.accessOf(c.Caller, nil, Cluster); known && err == nil && a.permissions&Admin != 0 {
 		return nil, nil
@@ -44,8 +44,8 @@ func (g *Guard) Receive(c *Call) (done func(), err error) {
 	case public:
 	case known:
 		return nil, nil
-	case c.Method.Etcd && c.Token != "" && !current:
-		return nil, errNotCurrent // the client tries again; after a refusal it would give up its watches
+	case c.Method.Etcd && c.Token != "" && !rulesLoaded:
+		return nil, errRulesNotLoaded // the client tries again; after a refusal it would give up its watches
 	case c.Method.Etcd && c.Token != "":
 		return nil, p.refuse(rpctypes.ErrGRPCInvalidAuthToken)
 	default:

@@ -13,8 +13,9 @@ import (
 )
 
 // A token is, in base64: the keyspace and the expiry in Unix seconds, eight bytes each; the user's name; and an
-// HMAC-SHA256 of all that. The key belongs to the user's password. So every node accepts the token without remembering
-// it, and a new password invalidates the token. A token outlives that expiry while it is used (extension.go).
+// HMAC-SHA256 of all that. The HMAC key is stored with the user's password. So every node accepts the token without
+// remembering it, and a new password invalidates the token. A token outlives that expiry while it is used
+// (extension.go).
 const (
 	tokenHeadBytes = 16
 	maxTokenBytes  = tokenHeadBytes + maxNameBytes + sha256.Size
@@ -34,7 +35,7 @@ func newToken(u *user, now time.Time) string {
 // which etcd's client logs in again.
 func (g *Guard) useToken(r *rules, token string) (*user, error) {
 	u, expiry := r.ownerOf(token)
-	if u == nil || !g.extensions.use(tokenID(token), expiry, g.now()) {
+	if u == nil || !g.extensions.extendIfValid(tokenID(token), expiry, g.now()) {
 		return nil, rpctypes.ErrGRPCInvalidAuthToken
 	}
 	return u, nil
@@ -46,7 +47,8 @@ func tokenID(token string) uint64 {
 	return binary.BigEndian.Uint64(sum[:])
 }
 
-// unexpired reports whether an expiry in Unix seconds is ahead, but no further than a correct clock would set it.
+// unexpired reports whether an expiry in Unix seconds is in the future, but no further away than a correct clock would
+// set it.
 func unexpired(expiry int64, now time.Time) bool {
 	return now.Unix() < expiry && expiry <= now.Add(TokenLifetime+tokenSkew).Unix()
 }

@@ -26,21 +26,22 @@ func (c *Credentials) AcceptPlain(raw net.Conn) error {
 	if c.acceptsPlain {
 		return nil
 	}
-	c.complain(raw, errPlain)
+	c.logRefusal(raw, errPlain)
 	return errPlain
 }
 
-// AcceptTLS does the handshake of an incoming connection, and returns the verified caller. It closes raw later if the
-// caller's credentials end. After an error the caller of AcceptTLS must close raw.
+// AcceptTLS does the handshake of an incoming connection, and returns the verified caller. The connection is closed
+// later if its credentials expire or are revoked. AcceptTLS does not close raw when it fails.
 func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Conn, who caller.Caller, err error) {
 	v := c.view.Load()
 	defer func() {
 		if v.state.Trust == nil && errors.Is(err, pki.ErrUnknownPeer) {
 			return // a joining node cannot verify members until it has the CA, and they retry
 		}
-		// Probes of load balancers, the end of this node, and the start of its cluster are no reason to complain.
+		// Do not log the expected failures: a load balancer's probe, this node's shutdown, or a join that comes before
+		// this node has read the tokens.
 		if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) && err != errNoTokensYet {
-			c.complain(raw, err)
+			c.logRefusal(raw, err)
 		}
 	}()
 	if v.key == nil {
@@ -48,14 +49,14 @@ func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Co
 	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	host, node := c.Origin(raw)
+	host, isNodeHost := c.Origin(raw)
 	acquireGlobal, release, err := c.slots.acquire(ctx, host)
 	if err != nil {
 		return nil, who, err
 	}
 	defer release()
 	conn = tls.Server(raw, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		if !node { // nodes need no global slot, so that a flood of clients cannot partition the cluster
+		if !isNodeHost { // nodes need no global slot, so that a flood of clients cannot partition the cluster
 			if err := acquireGlobal(); err != nil {
 				return nil, err
 			}
@@ -74,7 +75,7 @@ func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Co
 			id, err = userOf(state)
 			return err
 		}
-		id, err = c.answer(conn)
+		id, err = c.answerGreeting(conn)
 		return err
 	})
 	if err == nil {
@@ -125,7 +126,7 @@ func (c *Credentials) clientsConfig(v *view, users *x509.CertPool) *tls.Config {
 			if err != nil {
 				return err
 			}
-			return c.check(id)
+			return c.checkIdentity(id)
 		},
 	}
 }
@@ -142,8 +143,8 @@ func userOf(state tls.ConnectionState) (identity, error) {
 	}, pki.CheckUser(name)
 }
 
-// complain logs a refused connection, once for each host and reason.
-func (c *Credentials) complain(raw net.Conn, err error) {
+// logRefusal logs a refused connection, once for each host and reason.
+func (c *Credentials) logRefusal(raw net.Conn, err error) {
 	if op := (*net.OpError)(nil); errors.As(err, &op) && op.Addr != nil {
 		err = op.Err // without the port, which differs every time
 	}
@@ -153,7 +154,7 @@ func (c *Credentials) complain(raw net.Conn, err error) {
 		reason = fmt.Sprintf("the certificate of %.64q is valid only from %s to %s",
 			invalid.Cert.Subject.CommonName, invalid.Cert.NotBefore, invalid.Cert.NotAfter)
 	}
-	if host, reason := hostOf(raw), fmt.Sprintf("%.300s", reason); c.complaints.shouldLog(host+reason, c.cfg.Now()) {
+	if host, reason := hostOf(raw), fmt.Sprintf("%.300s", reason); c.logLimiter.shouldLog(host+reason, c.cfg.Now()) {
 		c.cfg.Logger.Warn("refused a connection", "host", host, "reason", reason)
 	}
 }

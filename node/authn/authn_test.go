@@ -93,7 +93,7 @@ func newNode(t testing.TB, id base.NodeID, ca *pki.Authority, o Options) *testNo
 }
 
 func (n *testNode) set(modify func(*view)) {
-	must(0, n.change(func(v *view) error { modify(v); return nil }))
+	must(0, n.updateView(func(v *view) error { modify(v); return nil }))
 }
 
 func (n *testNode) record(state metapb.NodeState) *metapb.NodeRecord {
@@ -201,11 +201,11 @@ func TestConnectionEndsWithItsCertificate(t *testing.T) {
 	} {
 		n := newNode(t, 1, ca, Options{})
 		_, conn, err, _ := n.connect(t, asClient(ca, issue(ca, pki.UserTemplate("app", time.Now(), time.Hour))))
-		if n.review(); err != nil || len(n.conns.open) != 1 {
+		if n.closeInvalid(); err != nil || len(n.conns.open) != 1 {
 			t.Fatalf("before %s: got %v and %d connections, want one", name, err, len(n.conns.open))
 		}
 		end(n)
-		if n.review(); len(n.conns.open)+len(n.conns.count) != 0 {
+		if n.closeInvalid(); len(n.conns.open)+len(n.conns.count) != 0 {
 			t.Fatalf("after %s: the connection is still tracked", name)
 		}
 		_, _ = io.Copy(io.Discard, conn) // returns only if the node has closed it
@@ -487,12 +487,12 @@ func TestNodeWithoutRecordEndsWithItsCA(t *testing.T) {
 		_, _, errAccept, errDial := n.connect(t, peer.dial)
 		must(0, errors.Join(errAccept, errDial))
 	}
-	if n.review(); len(n.conns.open) != 2 {
+	if n.closeInvalid(); len(n.conns.open) != 2 {
 		t.Fatalf("got %d connections of nodes whose records are not known yet, want 2", len(n.conns.open))
 	}
 	n.known = registry{member.record(0)}
 	n.set(func(v *view) { v.state.Trust.Authorities[0].Certificate = newCA(2).Certificate.Raw })
-	if n.review(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
+	if n.closeInvalid(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
 		t.Errorf("after a new CA: got the connections %v, want only that of node 2", n.conns.count)
 	}
 }
@@ -526,7 +526,7 @@ func TestRecordsInSysDecide(t *testing.T) {
 	}
 	n.skew = recordWait
 	must(0, n.closeUnrecorded(c.Context(), a.cluster))
-	if n.review(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
+	if n.closeInvalid(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
 		t.Errorf("got the connections %v, want only that of node 2", n.conns.count)
 	}
 }

@@ -50,8 +50,8 @@ var errInsecure = &base.Refused{
 	Instead: "create one with cairn ca init",
 }
 
-// NewAuthority returns the Authority of a member. If the node has founded the cluster, its token admits the given
-// number of other nodes, but at least TokenUses.
+// NewAuthority returns the Authority of a member. If the node has founded the cluster, the first join token can be used
+// max(others, TokenUses) times.
 func NewAuthority(creds *Credentials, cluster Cluster, others int) *Authority {
 	a := &Authority{
 		creds:       creds,
@@ -67,7 +67,7 @@ func NewAuthority(creds *Credentials, cluster Cluster, others int) *Authority {
 // Start starts the background work.
 func (a *Authority) Start() { a.wg.Go(a.run) }
 
-// Stop stops it.
+// Stop stops the background work.
 func (a *Authority) Stop() {
 	a.cancel()
 	a.wg.Wait()
@@ -75,8 +75,9 @@ func (a *Authority) Stop() {
 
 func (a *Authority) now() time.Time { return a.creds.cfg.Now() }
 
-// read returns the cluster's record and its revision. In an insecure cluster the record is empty and the revision 0.
-func (a *Authority) read(ctx context.Context) (*trustpb.TrustRecord, int64, error) {
+// readTrust returns the cluster's trust record (its CAs and revocations) and its revision. In an insecure cluster the
+// record is empty and the revision 0.
+func (a *Authority) readTrust(ctx context.Context) (*trustpb.TrustRecord, int64, error) {
 	kv, err := sysrecords.Get(ctx, a.cluster, sysrecords.TrustKey())
 	if err != nil {
 		return nil, 0, err
@@ -85,15 +86,15 @@ func (a *Authority) read(ctx context.Context) (*trustpb.TrustRecord, int64, erro
 	return r, kv.ModRevision, sysrecords.Decode(kv, r)
 }
 
-// errUnchanged tells update that its change function has nothing to write.
+// errUnchanged tells update that its callback has nothing to write.
 var errUnchanged = errors.New("unchanged")
 
-// update changes the cluster's record by compare-and-swap, together with what change adds to the transaction. All
-// records of this package are written that way, so change may rely on any record that it reads. After a conflict,
-// change is called again.
+// update lets the callback modify the trust record and add further writes, and commits both by compare-and-swap on the
+// trust record. All records of this package are written that way, so none that the callback has read can have changed
+// before the commit. After a conflict, the callback runs again.
 func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord, *sysrecords.Txn) error) error {
 	for range updateTries {
-		r, revision, err := a.read(ctx)
+		r, revision, err := a.readTrust(ctx)
 		if err != nil {
 			return err
 		}
@@ -150,7 +151,7 @@ func (a *Authority) InitAuthority(
 			if signingCA(r) != nil {
 				return errUnchanged
 			}
-			if err := a.creds.change(func(v *view) error { return ensureKeys(v.state) }); err != nil {
+			if err := a.creds.updateView(func(v *view) error { return ensureKeys(v.state) }); err != nil {
 				return err
 			}
 			return a.addAuthority(r, nil)
@@ -172,13 +173,13 @@ func (a *Authority) InitAuthority(
 	return &trustpb.InitAuthorityResponse{Nodes: nodes}, err
 }
 
-// RotateAuthority implements trustpb.TrustServer. One step is enough: nodes know each other by their keys, and
-// certificates of the new CA come with that CA's cross-signed certificate, so they are valid for clients and nodes that
-// know only the previous CA.
+// RotateAuthority implements trustpb.TrustServer. A rotation needs no separate phase to distribute the new CA: nodes
+// know each other by their keys, and certificates of the new CA come with that CA's cross-signed certificate, so they
+// are valid for clients and nodes that know only the previous CA.
 func (a *Authority) RotateAuthority(
 	ctx context.Context, req *trustpb.RotateAuthorityRequest,
 ) (*trustpb.RotateAuthorityResponse, error) {
-	r, _, err := a.read(ctx)
+	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -194,7 +195,7 @@ func (a *Authority) RotateAuthority(
 			return errors.Join(err, a.addAuthority(r, nil))
 		})
 	} else {
-		err = a.onHolder(r, func(holder trustpb.SignerClient) error {
+		err = a.callKeyHolder(r, func(holder trustpb.SignerClient) error {
 			_, err := holder.Succeed(ctx, &trustpb.SucceedRequest{Authority: signingCA(r).Number})
 			return err
 		})
@@ -206,7 +207,7 @@ func (a *Authority) RotateAuthority(
 	return &trustpb.RotateAuthorityResponse{Authority: signingCA(r).Number + 1, Nodes: nodes}, err
 }
 
-// Succeed implements trustpb.SignerServer.
+// Succeed implements trustpb.SignerServer. It creates the successor of the current CA.
 func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*trustpb.SucceedResponse, error) {
 	return &trustpb.SucceedResponse{}, a.update(ctx, func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
 		if signingCA(r).GetNumber() != req.Authority {
@@ -221,12 +222,12 @@ func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*
 		if err != nil {
 			return err
 		}
-		keepUntil(signingCA(r), a.now().Add(NodeLifetime))
+		trustUntil(signingCA(r), a.now().Add(NodeLifetime))
 		return a.addAuthority(r, previous)
 	})
 }
 
-func keepUntil(a *trustpb.Authority, t time.Time) {
+func trustUntil(a *trustpb.Authority, t time.Time) {
 	a.NeededUntilUnixMicros = max(a.NeededUntilUnixMicros, t.UnixMicro())
 }
 
@@ -234,7 +235,7 @@ func keepUntil(a *trustpb.Authority, t time.Time) {
 func (a *Authority) GetAuthority(
 	ctx context.Context, _ *trustpb.GetAuthorityRequest,
 ) (*trustpb.GetAuthorityResponse, error) {
-	r, _, err := a.read(ctx)
+	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -64,7 +64,7 @@ func (a *Authority) IssueCertificate(
 		for _, ca := range r.Authorities {
 			resp.Authorities = append(resp.Authorities, ca.Certificate)
 		}
-		keepUntil(signingCA(r), leaf.NotAfter) // after a concurrent rotation, the transaction fails and is retried
+		trustUntil(signingCA(r), leaf.NotAfter) // after a concurrent rotation, the transaction fails and is retried
 		txn.PutMessage(sysrecords.CertificateKey(resp.Record.Serial), resp.Record)
 		return nil
 	})
@@ -72,7 +72,8 @@ func (a *Authority) IssueCertificate(
 		return nil, err
 	}
 	if ca := a.creds.view.Load().files.serverCA(a.now()); ca != nil {
-		// Clients see the certificate of --cert, which the cluster's CAs do not verify, so they need its CA too.
+		// Clients see the certificate given with --cert, which the cluster's CAs do not verify, so they need its CA
+		// too.
 		resp.Authorities = append(resp.Authorities, ca.Raw)
 	}
 	for _, n := range a.creds.cfg.Registry.Nodes() {
@@ -94,7 +95,7 @@ func (a *Authority) validCertificates(
 func (a *Authority) ListCertificates(
 	ctx context.Context, _ *trustpb.ListCertificatesRequest,
 ) (*trustpb.ListCertificatesResponse, error) {
-	r, _, err := a.read(ctx)
+	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
 	}

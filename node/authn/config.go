@@ -15,23 +15,23 @@ import (
 	"github.com/cairndb/cairn/node/pki"
 )
 
-// Options are the operator's choices. With the zero value, a new store is secure unless the node is reachable only over
-// loopback, and a store that belongs to a cluster stays as it is.
+// Options are the operator's choices. With the zero value, a new node uses TLS unless it is reachable only over
+// loopback, and a node that already belongs to a cluster keeps its current mode.
 type Options struct {
 	// Insecure accepts plain connections, whose callers are not authenticated. A new store without Token or Secure uses
 	// no TLS at all.
 	Insecure bool
-	// Secure makes a new store secure on loopback, too. Token and the files imply it.
+	// Secure makes a new store secure on loopback, too. Token, CertFile and ClientCAFile imply Secure.
 	Secure bool
 	// Token is the join token. It is used only until the node is a member. The founder of a cluster needs none.
 	Token string
-	// Hosts are further names and IP addresses in the node's certificate, besides its advertised host and those of
-	// loopback.
+	// Hosts are further names and IP addresses in the node's certificate, besides its advertised host and the loopback
+	// names.
 	Hosts []string
 	// CertFile and KeyFile are a chain and key in PEM that clients see instead of the node's certificate. ClientCAFile
 	// has further CAs that vouch for users, but never for nodes. All are read again when they change.
 	CertFile, KeyFile, ClientCAFile string
-	// Lifetime is that of the node's certificate. Default: NodeLifetime.
+	// Lifetime is how long the node's certificate is valid. Default: NodeLifetime.
 	Lifetime time.Duration
 }
 
@@ -60,7 +60,7 @@ func (o *Options) Validate() error {
 		}
 	}
 	if o.Lifetime < 0 || o.Lifetime > NodeLifetime {
-		errs = append(errs, fmt.Errorf("lifetime of the node's certificate of %s: want at most %s",
+		errs = append(errs, fmt.Errorf("lifetime of the node's certificate is set to %s: want at most %s",
 			o.Lifetime, NodeLifetime))
 	}
 	return errors.Join(errs...)

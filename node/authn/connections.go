@@ -50,7 +50,7 @@ func (id identity) accounts(raw net.Conn, files int) []account {
 	return []account{own, clients}
 }
 
-// connections holds the TLS connections, so that each can be closed when its credentials end.
+// connections holds the TLS connections, so that each can be closed when its credentials expire or are revoked.
 type connections struct {
 	maxFiles int // the process's limit of open files
 
@@ -60,9 +60,10 @@ type connections struct {
 	nodeHosts map[string]bool // hosts at which a node has authenticated since the start
 }
 
-// Origin returns the name under which limits count a new connection, and whether a node has authenticated at its
-// address. Such an address is counted alone, so that other machines of its network cannot use up its share.
-func (c *Credentials) Origin(raw net.Conn) (host string, node bool) {
+// Origin returns the key for the per-host limits of a new connection, and whether a node has authenticated from its
+// address. The key is normally the caller's network. A node's address is its own key, so that other machines of that
+// network cannot use up the node's limit.
+func (c *Credentials) Origin(raw net.Conn) (host string, isNodeHost bool) {
 	c.conns.mu.Lock()
 	defer c.conns.mu.Unlock()
 	if host := hostOf(raw); c.conns.nodeHosts[host] {
@@ -71,8 +72,8 @@ func (c *Credentials) Origin(raw net.Conn) (host string, node bool) {
 	return caller.Network(raw.RemoteAddr().String()).String(), false
 }
 
-// track registers a connection for review, and enforces the limits of connections. It checks the identity again after
-// the registration, so that a revocation since the handshake is not missed.
+// track registers a connection for closeInvalid, and enforces the limits of connections. It checks the identity again
+// after the registration, so that a revocation since the handshake is not missed.
 func (c *Credentials) track(raw net.Conn, id identity) error {
 	s := &c.conns
 	s.mu.Lock()
@@ -96,23 +97,23 @@ func (c *Credentials) track(raw net.Conn, id identity) error {
 		s.nodeHosts[hostOf(raw)] = true
 	}
 	s.mu.Unlock()
-	return c.check(id)
+	return c.checkIdentity(id)
 }
 
-// review closes the connections whose credentials have ended, and forgets the closed ones. When it returns, no such
-// connection is open.
-func (c *Credentials) review() {
+// closeInvalid closes the connections whose credentials have expired or were revoked, and stops tracking all closed
+// connections.
+func (c *Credentials) closeInvalid() {
 	s := &c.conns
 	s.mu.Lock()
 	open := maps.Clone(s.open)
 	s.mu.Unlock()
 	for raw, id := range open {
 		if !isClosed(raw) {
-			err := c.check(id)
-			if err == nil || c.departing(raw, id) {
+			err := c.checkIdentity(id)
+			if err == nil || c.inDepartureGrace(raw, id) {
 				continue
 			}
-			if raw.Close() == nil && c.complaints.shouldLog(err.Error(), c.cfg.Now()) {
+			if raw.Close() == nil && c.logLimiter.shouldLog(err.Error(), c.cfg.Now()) {
 				c.cfg.Logger.Info("closed a connection", "host", hostOf(raw), "reason", err)
 			}
 		}
@@ -120,9 +121,9 @@ func (c *Credentials) review() {
 	}
 }
 
-// departing reports whether a connection is that of a node which has just been decommissioned, and still forwards the
-// last requests of its clients. A node that was removed by force gets no such time.
-func (c *Credentials) departing(raw net.Conn, id identity) bool {
+// inDepartureGrace reports whether a connection is that of a node which has just been decommissioned, and still
+// forwards the last requests of its clients. A node that was removed by force gets no such grace period.
+func (c *Credentials) inDepartureGrace(raw net.Conn, id identity) bool {
 	if id.Kind != caller.Node || !c.cfg.Registry.Record(id.Node).GetDecommissioned() {
 		return false
 	}
@@ -137,8 +138,8 @@ func (c *Credentials) departing(raw net.Conn, id identity) bool {
 	return open && time.Since(id.departedAt) < base.DepartureTimeout
 }
 
-// closeUnrecorded closes the connections of nodes that are still known only by their certificates after recordWait,
-// unless `sys` has their records.
+// closeUnrecorded closes the connection of each peer that has a node certificate, but still has no record in `sys`
+// after recordWait. Such a certificate may be forged.
 func (c *Credentials) closeUnrecorded(ctx context.Context, sys sysrecords.KV) error {
 	c.conns.mu.Lock()
 	open := maps.Clone(c.conns.open)
@@ -190,8 +191,8 @@ func isClosed(c net.Conn) bool {
 	return err != nil || raw.Control(func(uintptr) {}) != nil
 }
 
-// check returns an error if an identity that was verified is no longer valid.
-func (c *Credentials) check(id identity) error {
+// checkIdentity returns an error if an identity that was verified is no longer valid.
+func (c *Credentials) checkIdentity(id identity) error {
 	switch id.Kind {
 	case caller.Node:
 		r := c.cfg.Registry.Record(id.Node)
@@ -203,10 +204,12 @@ func (c *Credentials) check(id identity) error {
 			return err
 		}
 	case caller.Joiner:
-		// A caller that has just joined must receive its response, even if it has replaced a node and so ended the
-		// token.
-		if c.owner([]byte(id.Key)) == nil &&
-			!slices.ContainsFunc(c.tokens(false), func(t pki.Token) bool { return t.ID == id.Name }) {
+		// A caller that has just joined must receive its response, even if its token is now invalid. That happens if it
+		// has replaced a lost node, because every removal invalidates all tokens.
+		if c.nodeWithKey([]byte(id.Key)) == nil &&
+			!slices.ContainsFunc(c.tokens(false /* includeEnded */), func(t pki.Token) bool {
+				return t.ID == id.Name
+			}) {
 			return fmt.Errorf("join token %s has ended", id.Name)
 		}
 	case caller.User:

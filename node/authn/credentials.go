@@ -32,15 +32,16 @@ type Credentials struct {
 	token        pki.Token // with which this node joins or founds a cluster
 	acceptsPlain bool      // plain connections are accepted until the node stops
 
-	view      atomic.Pointer[view]
-	changing  sync.Mutex    // held while the view is replaced
-	certified chan struct{} // closed when the node has a certificate, or needs none
-	certify   func()        // closes certified
-	changed   chan struct{} // capacity 1; requests a review
+	view     atomic.Pointer[view]
+	changing sync.Mutex // held while the view is replaced
+	// certified is closed when the node has a certificate, or needs none.
+	certified     chan struct{}
+	markCertified func()        // closes certified
+	changed       chan struct{} // capacity 1; wakes Run
 
 	conns      connections
-	slots      slots
-	complaints complaints
+	slots      handshakeSlots
+	logLimiter logLimiter
 }
 
 // view is an immutable snapshot of everything that a handshake needs.
@@ -74,7 +75,7 @@ func Open(cfg Config) (*Credentials, error) {
 		slots:     newSlots(),
 	}
 	c.conns.maxFiles = platform.MaxOpenFiles()
-	c.certify = sync.OnceFunc(func() { close(c.certified) })
+	c.markCertified = sync.OnceFunc(func() { close(c.certified) })
 	state, err := c.readState()
 	if err != nil {
 		return nil, err
@@ -84,17 +85,17 @@ func Open(cfg Config) (*Credentials, error) {
 			return nil, err
 		}
 	}
-	own, err := readFiles(&cfg.Options)
+	operatorFiles, err := readFiles(&cfg.Options)
 	if err != nil {
 		return nil, err
 	}
-	c.view.Store(&view{state: state, files: own})
-	err = c.change(func(v *view) error {
+	c.view.Store(&view{state: state, files: operatorFiles})
+	err = c.updateView(func(v *view) error {
 		switch {
 		case !cfg.New:
 			return nil
 		case !cfg.WantsTLS(cfg.Exposed):
-			if c.self() == 0 { // a restored store keeps its keys: its first start may have sealed a CA's key with them
+			if c.self() == 0 { // a restored store keeps its keys: they may be needed to decrypt the CA's key
 				v.state.Reset() // an earlier start may have had other options
 			}
 			return nil
@@ -106,9 +107,9 @@ func Open(cfg Config) (*Credentials, error) {
 		return nil, err
 	}
 	if c.acceptsPlain = cfg.Insecure || !c.Secure(); !c.Secure() {
-		c.certify()
+		c.markCertified()
 	}
-	c.checkFiles(own)
+	c.warnIfCertificateInvalid(operatorFiles)
 	return c, nil
 }
 
@@ -157,7 +158,7 @@ func (c *Credentials) RestoreFile() {
 	}
 	if err := c.writeState(state); err == nil {
 		c.cfg.Logger.Warn("restored the node's credentials, which were deleted", "file", c.statePath())
-	} else if c.complaints.shouldLog("restore", c.cfg.Now()) {
+	} else if c.logLimiter.shouldLog("restore", c.cfg.Now()) {
 		c.cfg.Logger.Error("cannot restore the node's credentials, which were deleted: do not restart the node",
 			"file", c.statePath(), "error", err)
 	}
@@ -181,8 +182,8 @@ func ensureKeys(state *trustpb.NodeState) error {
 	return err
 }
 
-// change replaces the view by a modified copy. A new state is durable before it takes effect.
-func (c *Credentials) change(modify func(*view) error) error {
+// updateView replaces the view by a modified copy. A new state is durable before it takes effect.
+func (c *Credentials) updateView(modify func(*view) error) error {
 	c.changing.Lock()
 	defer c.changing.Unlock()
 	old := c.view.Load()
@@ -202,7 +203,7 @@ func (c *Credentials) change(modify func(*view) error) error {
 	}
 	c.view.Store(v)
 	if len(v.state.Chain) > 0 {
-		c.certify()
+		c.markCertified()
 	}
 	return nil
 }
@@ -286,7 +287,7 @@ func (c *Credentials) OnNodesChanged() {
 
 // Run reloads the operator's files, and closes connections whose callers are no longer valid, until ctx ends.
 func (c *Credentials) Run(ctx context.Context) {
-	tick := time.NewTicker(reviewInterval)
+	tick := time.NewTicker(recheckInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -296,6 +297,6 @@ func (c *Credentials) Run(ctx context.Context) {
 		case <-tick.C:
 			c.reloadFiles()
 		}
-		c.review()
+		c.closeInvalid()
 	}
 }

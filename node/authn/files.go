@@ -78,7 +78,7 @@ func parseCertificates(rest []byte) (all []*x509.Certificate, err error) {
 	return all, nil
 }
 
-// serverCA returns the CA of --client-ca that verifies the certificate of --cert, or nil.
+// serverCA returns the CA in ClientCAFile that verifies the certificate in CertFile, or nil.
 func (f *files) serverCA(now time.Time) *x509.Certificate {
 	if f.certificate == nil {
 		return nil
@@ -103,28 +103,28 @@ func (c *Credentials) reloadFiles() {
 	}
 	f, err := readFiles(&c.cfg.Options)
 	if err == nil {
-		err = c.change(func(v *view) error { v.files = f; return nil })
+		err = c.updateView(func(v *view) error { v.files = f; return nil })
 	}
 	if err != nil {
-		if c.complaints.shouldLog(err.Error(), c.cfg.Now()) {
+		if c.logLimiter.shouldLog(err.Error(), c.cfg.Now()) {
 			c.cfg.Logger.Warn("cannot reload certificates; keeping the previous ones", "error", err)
 		}
 		return
 	}
 	c.cfg.Logger.Info("reloaded certificates")
-	c.checkFiles(f)
+	c.warnIfCertificateInvalid(f)
 }
 
-// checkFiles warns of a certificate that clients will reject. It is no error: clients may use another name, and the
-// other nodes do not need it.
-func (c *Credentials) checkFiles(f files) {
+// warnIfCertificateInvalid warns of a certificate that clients will reject. The node still uses the certificate,
+// because clients may reach it under another name, and the other nodes never see that certificate.
+func (c *Credentials) warnIfCertificateInvalid(f files) {
 	if f.certificate == nil {
 		return
 	}
 	if err := f.certificate.Leaf.VerifyHostname(c.cfg.Host); err != nil {
-		c.cfg.Logger.Warn("the certificate of --cert is not valid for the advertised address", "error", err)
+		c.cfg.Logger.Warn("the certificate in --cert is not valid for the advertised address", "error", err)
 	}
 	if end := f.certificate.Leaf.NotAfter; c.cfg.Now().After(end) {
-		c.cfg.Logger.Warn("the certificate of --cert has expired", "at", end)
+		c.cfg.Logger.Warn("the certificate in --cert has expired", "at", end)
 	}
 }

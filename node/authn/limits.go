@@ -6,20 +6,21 @@ import "time"
 const (
 	// NodeLifetime is the default lifetime of a node's certificate. It is renewed after a third of that time, which
 	// leaves 20 days to repair a cluster. A CA stays trusted for at least this long after a rotation, so that clients
-	// without certificates have time to get the new one.
+	// that log in by password have time to install the new CA.
 	NodeLifetime = 30 * 24 * time.Hour
 	// UserLifetime is the default lifetime of a client certificate, which an operator must renew. maxUserLifetime is
-	// half of the CA's.
+	// half of the CA's lifetime.
 	UserLifetime    = 365 * 24 * time.Hour
 	maxUserLifetime = 10 * UserLifetime
 	// TokenLifetime and TokenUses are the defaults of a join token: enough to add the second and third node by hand.
 	TokenLifetime = time.Hour
 	TokenUses     = 2
-	// maxTokenUses limits a token's record to about 100 KB. maxTokens keeps a greeting with a proof for each token
-	// within maxMessageBytes.
+	// maxTokenUses limits a token's record to about 100 KB. maxTokens limits the valid tokens, because a handshake
+	// message has a proof for each token, and must fit in maxMessageBytes.
 	maxTokenUses = 1000
 	maxTokens    = 64
-	// maxRevoked limits the record that every node reads to about 500 KB.
+	// maxRevoked limits the revoked certificates, so that the trust record, which every node reads, stays within about
+	// 500 KB.
 	maxRevoked = 10_000
 	// maxAuthorities keeps a chain of cross-signed certificates within what TLS libraries accept: some stop at a depth
 	// of 10.
@@ -41,14 +42,14 @@ const (
 	// defines the other shares.
 	accountShare   = 8
 	anonymousShare = 4
-	// complaintInterval is how often the same refusal of the same host is logged, and maxComplaints how many different
-	// ones in that time.
-	complaintInterval = 10 * time.Minute
-	maxComplaints     = 100
+	// logRepeatInterval is how often the same refusal of the same host is logged, and maxDistinctLogs limits the
+	// different refusals that are logged in that time.
+	logRepeatInterval = 10 * time.Minute
+	maxDistinctLogs   = 100
 
-	// reviewInterval is how often open connections are checked for expired certificates, and the operator's files for
+	// recheckInterval is how often open connections are checked for expired certificates, and the operator's files for
 	// changes.
-	reviewInterval = time.Second
+	recheckInterval = time.Second
 	// recordWait is how long a connected node may lack a record in `sys`. Only the founder of a cluster legitimately
 	// has no record, until it has announced itself.
 	recordWait = time.Minute

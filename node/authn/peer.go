@@ -49,7 +49,7 @@ func (v *view) peerConfig() *tls.Config {
 func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	key := chain[0].RawSubjectPublicKeyInfo
 	id := identity{Caller: caller.Caller{Kind: caller.Node, Key: string(key)}, presented: chain}
-	if r := c.owner(key); r != nil {
+	if r := c.nodeWithKey(key); r != nil {
 		id.Node = base.NodeID(r.NodeId)
 		return id, nil
 	}
@@ -68,8 +68,8 @@ func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	return id, nil
 }
 
-// owner returns the record with a public key, or nil.
-func (c *Credentials) owner(key []byte) *metapb.NodeRecord {
+// nodeWithKey returns the record of the node that has this public key, or nil.
+func (c *Credentials) nodeWithKey(key []byte) *metapb.NodeRecord {
 	for _, r := range c.cfg.Registry.Nodes() {
 		if bytes.Equal(r.PublicKey, key) {
 			return r
@@ -80,9 +80,9 @@ func (c *Credentials) owner(key []byte) *metapb.NodeRecord {
 
 // tokens returns the cluster's valid join tokens, or this node's own token until it is a member.
 //
-// The removal of any node ends all existing tokens. If includeEnded is set, such tokens are returned too. They admit no
-// new node, but a node that has joined with --replace-lost and missed the response still needs its token to verify the
-// cluster.
+// The removal of any node ends (invalidates) all existing tokens. If includeEnded is set, such tokens are returned too.
+// They admit no new node, but a node that has joined with --replace-lost and missed the response still needs its token
+// to verify the cluster.
 func (c *Credentials) tokens(includeEnded bool) (valid []pki.Token) {
 	if c.self() == 0 {
 		return []pki.Token{c.token}
@@ -100,8 +100,8 @@ func (c *Credentials) tokens(includeEnded bool) (valid []pki.Token) {
 	return valid
 }
 
-// answer is the acceptor's part of the protocol.
-func (c *Credentials) answer(conn *tls.Conn) (identity, error) {
+// answerGreeting is the acceptor's part of the protocol.
+func (c *Credentials) answerGreeting(conn *tls.Conn) (identity, error) {
 	state := conn.ConnectionState()
 	session, err := state.ExportKeyingMaterial(peerProtocol, nil, 32)
 	if err != nil {
@@ -112,7 +112,8 @@ func (c *Credentials) answer(conn *tls.Conn) (identity, error) {
 		return identity{}, err
 	}
 	id, err := c.identify(state.PeerCertificates)
-	for _, t := range c.tokens(err == nil && c.check(id) == nil) {
+	isMember := err == nil && c.checkIdentity(id) == nil
+	for _, t := range c.tokens(isMember /* includeEnded */) {
 		if t.Verify(pki.Dialer, session, greeting.Proofs[t.ID]) {
 			verdict.TokenId, verdict.Proof = t.ID, t.Prove(pki.Acceptor, session)
 		}
@@ -122,9 +123,9 @@ func (c *Credentials) answer(conn *tls.Conn) (identity, error) {
 		if r := c.cfg.Registry.Record(id.Node); liveness.IsFinal(r.GetState()) {
 			verdict.Removed = r
 		}
-		err = c.check(id)
+		err = c.checkIdentity(id)
 	case verdict.Proof != nil:
-		id, err = joiner(verdict.TokenId, state), nil
+		id, err = joinerIdentity(verdict.TokenId, state), nil
 	case len(greeting.Proofs) > 0 && c.self() != 0 && c.view.Load().state.Trust == nil:
 		return id, errNoTokensYet // without a verdict, because the token may be valid
 	case len(greeting.Proofs) > 0:
@@ -144,7 +145,7 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 	if identifyErr != nil && len(tokens) == 0 {
 		return id, identifyErr
 	}
-	if err := c.check(id); err != nil {
+	if err := c.checkIdentity(id); err != nil {
 		return id, err
 	}
 	session, err := state.ExportKeyingMaterial(peerProtocol, nil, 32)
@@ -164,7 +165,7 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 	if identifyErr != nil {
 		for _, t := range tokens {
 			if verdict.Accepted && t.ID == verdict.TokenId && t.Verify(pki.Acceptor, session, verdict.Proof) {
-				return joiner(t.ID, state), nil
+				return joinerIdentity(t.ID, state), nil
 			}
 		}
 		return id, pki.ErrToken
@@ -178,7 +179,7 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 	return id, nil
 }
 
-func joiner(token string, state tls.ConnectionState) identity {
+func joinerIdentity(token string, state tls.ConnectionState) identity {
 	return identity{
 		Caller: caller.Caller{
 			Kind: caller.Joiner,
@@ -188,7 +189,7 @@ func joiner(token string, state tls.ConnectionState) identity {
 	}
 }
 
-// writeMessage writes a message after its length in two bytes.
+// writeMessage writes a message with a two-byte length prefix.
 func writeMessage(w io.Writer, m proto.Message) error {
 	b, err := proto.MarshalOptions{}.MarshalAppend(binary.BigEndian.AppendUint16(nil, uint16(proto.Size(m))), m)
 	if err == nil {
@@ -214,15 +215,15 @@ func readMessage(r io.Reader, m proto.Message) error {
 }
 
 // ToMembers returns gRPC credentials for connections to members of the cluster. Until this node is a member itself,
-// they accept the holders of its token. Connections are plain while the node is not Secure.
+// they accept any peer that knows this node's join token. Connections are plain while the node is not Secure.
 func (c *Credentials) ToMembers() credentials.TransportCredentials {
-	return dialer{insecure.NewCredentials(), c, false}
+	return dialer{TransportCredentials: insecure.NewCredentials(), creds: c}
 }
 
-// ToJoiners is like ToMembers, but also accepts the holders of the cluster's tokens. It is for asking a node for its
-// identity.
+// ToJoiners is like ToMembers, but also accepts the holders of the cluster's tokens. A member uses it to ask a joining
+// node for its identity.
 func (c *Credentials) ToJoiners() credentials.TransportCredentials {
-	return dialer{insecure.NewCredentials(), c, true}
+	return dialer{TransportCredentials: insecure.NewCredentials(), creds: c, acceptJoiners: true}
 }
 
 // dialer implements the client side of credentials.TransportCredentials.
@@ -250,7 +251,7 @@ func (d dialer) ClientHandshake(
 	}
 	var tokens []pki.Token
 	if d.acceptJoiners || d.creds.self() == 0 {
-		tokens = d.creds.tokens(true)
+		tokens = d.creds.tokens(true /* includeEnded */)
 	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()

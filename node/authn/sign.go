@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// unseal returns the CA that signs, if this node holds its key.
+// unseal decrypts the current CA's private key, and returns the CA. It fails unless the key was sealed for this node.
 func (a *Authority) unseal(r *trustpb.TrustRecord) (*pki.Authority, error) {
 	sealed, ok := r.SealedKeys[uint64(a.creds.self())]
 	if !ok {
@@ -29,9 +29,9 @@ func (a *Authority) unseal(r *trustpb.TrustRecord) (*pki.Authority, error) {
 	return pki.Unseal(signingCA(r).Certificate, sealed, a.creds.view.Load().sealKey)
 }
 
-// shareKey seals (encrypts) the CA's key for each node with a replica of `sys`. Any node that holds the key does so,
-// and so the key follows the range even if all its replicas move at once. Only the leader of `sys` deletes the sealed
-// keys of other nodes, because only the leader is sure to know the current replicas.
+// shareKey seals (encrypts) the CA's key for each node with a replica of `sys`. Every node that holds the key calls
+// shareKey, so new replicas get the key even if all replicas of `sys` move at once. Only the leader of `sys` deletes
+// the sealed keys of other nodes, because only the leader is sure to know the current replicas.
 func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err error) {
 	sys := a.cluster.Where(base.KeyspaceSys, nil)
 	replicas := sys.Range.GetReplicas()
@@ -45,17 +45,17 @@ func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err err
 		}
 	}
 	for node := range r.SealedKeys {
-		holds := slices.ContainsFunc(replicas, func(r *metapb.Replica) bool { return r.NodeId == node })
-		if self := a.creds.self(); !holds && sys.Leader == self && base.NodeID(node) != self {
+		hasReplica := slices.ContainsFunc(replicas, func(r *metapb.Replica) bool { return r.NodeId == node })
+		if self := a.creds.self(); !hasReplica && sys.Leader == self && base.NodeID(node) != self {
 			delete(r.SealedKeys, node)
 		}
 	}
 	return nil
 }
 
-// onHolder makes an idempotent call to the holders of the CA's key until one succeeds or refuses, starting with this
-// node.
-func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerClient) error) error {
+// callKeyHolder makes an idempotent call to the holders of the CA's key until one succeeds or refuses, starting with
+// this node.
+func (a *Authority) callKeyHolder(r *trustpb.TrustRecord, call func(trustpb.SignerClient) error) error {
 	if signingCA(r) == nil {
 		return errInsecure
 	}
@@ -70,17 +70,20 @@ func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerCli
 			code == codes.FailedPrecondition {
 			return err
 		}
-		errs = append(errs, fmt.Errorf("%s: %s", base.NodeID(node), describe(err)))
+		errs = append(errs, fmt.Errorf("%s: %s", base.NodeID(node), failureReason(err)))
 	}
-	return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("no holder of the CA's key can sign %v", errs),
-		Instead: "try again; if all of them are lost, run cairn ca rotate --now"}
+	return &base.Refused{
+		For:     base.RefusedState,
+		Reason:  fmt.Sprintf("all nodes that hold the CA's key failed to sign: %v", errs),
+		Instead: "try again; if all of them are lost, run cairn ca rotate --now",
+	}
 }
 
 // sign asks a node that holds the CA's key to sign a certificate.
 func (a *Authority) sign(
 	ctx context.Context, r *trustpb.TrustRecord, req *trustpb.SignRequest,
 ) (resp *trustpb.SignResponse, err error) {
-	err = a.onHolder(r, func(holder trustpb.SignerClient) error {
+	err = a.callKeyHolder(r, func(holder trustpb.SignerClient) error {
 		resp, err = holder.Sign(ctx, req)
 		return err
 	})
@@ -93,7 +96,7 @@ func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustp
 	if err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "invalid public key: %v", err)
 	}
-	r, _, err := a.read(ctx)
+	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -120,8 +123,8 @@ func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustp
 	return resp, nil
 }
 
-// checkNodeKey returns an error unless key is that of a member. This node needs no record, because a founder has none
-// at first.
+// checkNodeKey returns an error unless the node is a member and has this key in its record. This node's own key is
+// accepted without a record, because the founder of a cluster has no record at first.
 func (a *Authority) checkNodeKey(ctx context.Context, node base.NodeID, key []byte) error {
 	if own, _ := a.creds.PublicKeys(); node == a.creds.self() && bytes.Equal(key, own) {
 		return nil

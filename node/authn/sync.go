@@ -41,7 +41,7 @@ func (a *Authority) run() {
 			if err := a.syncAndMaintain(); err == nil {
 				retry = syncRetry
 			} else if pause, retry = retry, min(2*retry, syncInterval); pause == syncInterval &&
-				a.creds.complaints.shouldLog("sync", a.now()) {
+				a.creds.logLimiter.shouldLog("sync", a.now()) {
 				a.creds.cfg.Logger.Warn("cannot update certificates and tokens; trying again", "error", err)
 			}
 		}
@@ -71,10 +71,10 @@ func (a *Authority) Sync(ctx context.Context, _ *trustpb.SyncRequest) (*trustpb.
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	r, _, err := a.read(ctx)
+	r, _, err := a.readTrust(ctx)
 	if err == nil && signingCA(r) == nil && a.creds.Secure() {
 		if err = a.createFirstCA(ctx); err == nil {
-			r, _, err = a.read(ctx)
+			r, _, err = a.readTrust(ctx)
 		}
 	}
 	if err != nil || signingCA(r) == nil {
@@ -97,7 +97,7 @@ func (a *Authority) createFirstCA(ctx context.Context) error {
 		if signingCA(r) != nil {
 			return errUnchanged
 		}
-		if a.creds.view.Load().state.Trust == nil { // otherwise `sys` was lost, and the founder's token is old
+		if a.creds.view.Load().state.Trust == nil { // if `sys` was lost instead, do not revive the founder's token
 			if err := a.putFounderToken(txn); err != nil {
 				return err
 			}
@@ -127,8 +127,8 @@ func (a *Authority) apply(ctx context.Context, r *trustpb.TrustRecord) error {
 	if proto.Equal(old.state.Trust, public) && sameTokens && old.lostRemovals == lost {
 		return nil
 	}
-	defer a.creds.review()
-	return a.creds.change(func(v *view) error {
+	defer a.creds.closeInvalid()
+	return a.creds.updateView(func(v *view) error {
 		v.tokens, v.lostRemovals = tokens, lost
 		v.state.Trust, v.state.Secure = public, v.state.Secure || r.AllNodesReady
 		return ensureKeys(v.state)
@@ -162,8 +162,8 @@ func (a *Authority) publishKeys(ctx context.Context) error {
 	return &base.Throttled{What: "changes of this node's record", RetryAfter: syncRetry}
 }
 
-// renew replaces the node's certificate if it is of an earlier CA, has other hosts, or a third of its lifetime has
-// passed.
+// renew replaces the node's certificate if an earlier CA has issued it, if the node's host names have changed, or if a
+// third of its lifetime has passed.
 func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 	cfg := &a.creds.cfg
 	hosts := slices.Compact(
@@ -183,7 +183,7 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 	if err != nil {
 		return err
 	}
-	if err := a.creds.change(func(v *view) error { v.state.Chain = resp.Chain; return nil }); err != nil {
+	if err := a.creds.updateView(func(v *view) error { v.state.Chain = resp.Chain; return nil }); err != nil {
 		return err
 	}
 	cfg.Logger.Info("received a certificate",
@@ -237,7 +237,7 @@ func (a *Authority) endedRecords(
 	ctx context.Context, r *trustpb.TrustRecord, now time.Time, certificates bool,
 ) (keys [][]byte, err error) {
 	for _, t := range a.creds.view.Load().tokens {
-		if !isOpen(t, 0, now) {
+		if !isOpen(t, 0 /* removedNodes */, now) {
 			keys = append(keys, sysrecords.TokenKey(t.Id))
 		}
 	}
@@ -269,7 +269,7 @@ func (a *Authority) syncAll(ctx context.Context) ([]*trustpb.NodeCertificate, er
 			resp, err := trustpb.NewSignerClient(a.cluster.Conn(base.NodeID(n.NodeId))).Sync(ctx,
 				&trustpb.SyncRequest{})
 			if err != nil {
-				results[i].Error = describe(err)
+				results[i].Error = failureReason(err)
 			} else if resp.Certificate != nil {
 				proto.Merge(results[i], resp.Certificate)
 			}
@@ -294,8 +294,8 @@ func (a *Authority) syncAllOrFail(ctx context.Context) ([]*trustpb.NodeCertifica
 	return results, err
 }
 
-// describe returns the reason why a call to a node has failed.
-func describe(err error) string {
+// failureReason returns the reason why a call to a node has failed.
+func failureReason(err error) string {
 	if silent := (*base.NotLeader)(nil); errors.As(err, &silent) {
 		return "no response"
 	}

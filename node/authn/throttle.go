@@ -9,9 +9,9 @@ import (
 
 var errBusy = errors.New("too many TLS handshakes at once")
 
-// slots limits concurrent handshakes. A connection waits for its turn, because the clients behind one address often
-// connect at the same time.
-type slots struct {
+// handshakeSlots limits concurrent handshakes. Above the limit, a connection waits instead of being refused, because
+// the clients behind one address often connect at the same time.
+type handshakeSlots struct {
 	all chan struct{} // a semaphore for the handshakes of all hosts
 
 	mu    *sync.Mutex
@@ -23,14 +23,20 @@ type hostSlots struct {
 	users int // connections that hold or await a slot
 }
 
-func newSlots() slots {
-	return slots{all: make(chan struct{}, maxHandshakes), mu: new(sync.Mutex), hosts: make(map[string]*hostSlots)}
+func newSlots() handshakeSlots {
+	return handshakeSlots{
+		all:   make(chan struct{}, maxHandshakes),
+		mu:    new(sync.Mutex),
+		hosts: make(map[string]*hostSlots),
+	}
 }
 
 // acquire waits for one of the host's slots until ctx ends. The returned acquireGlobal waits for one of the slots that
 // all hosts share. It is called only after the ClientHello has arrived, so that a stalled socket holds no global slot.
 // release frees both slots.
-func (s slots) acquire(ctx context.Context, host string) (acquireGlobal func() error, release func(), err error) {
+func (s handshakeSlots) acquire(
+	ctx context.Context, host string,
+) (acquireGlobal func() error, release func(), err error) {
 	s.mu.Lock()
 	h := s.hosts[host]
 	if h == nil {
@@ -66,23 +72,23 @@ func (s slots) acquire(ctx context.Context, host string) (acquireGlobal func() e
 	return func() error { return take(s.all) }, release, nil
 }
 
-// complaints keeps repeated failures out of the log.
-type complaints struct {
+// logLimiter keeps repeated failures out of the log.
+type logLimiter struct {
 	mu    sync.Mutex
 	since time.Time
 	seen  map[string]bool
 }
 
-// shouldLog reports whether a complaint is new in the current complaintInterval, and within maxComplaints.
-func (c *complaints) shouldLog(complaint string, now time.Time) bool {
+// shouldLog reports whether a message is new in the current logRepeatInterval, and within maxDistinctLogs.
+func (c *logLimiter) shouldLog(message string, now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if now.Sub(c.since).Abs() > complaintInterval {
+	if now.Sub(c.since).Abs() > logRepeatInterval {
 		c.since, c.seen = now, make(map[string]bool)
 	}
-	if c.seen[complaint] || len(c.seen) >= maxComplaints {
+	if c.seen[message] || len(c.seen) >= maxDistinctLogs {
 		return false
 	}
-	c.seen[complaint] = true
+	c.seen[message] = true
 	return true
 }

@@ -38,9 +38,10 @@ func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 	return now.UnixMicro() < t.ExpiresUnixMicros && removedNodes <= t.RemovedNodes
 }
 
-// lostRemovals returns the number of removals that this node knows of, but `sys` does not, because it was recovered
-// from a replica that had missed them. Tokens count only those in `sys`. It returns 0 without a read if no removal
-// invalidates a token.
+// lostRemovals returns the number of node removals that are in this node's registry, but not in `sys`. That happens if
+// `sys` was recovered from a replica that had missed them. A new token records the number of removals in `sys`, so the
+// lost removals would otherwise invalidate it at once. If the registry's count invalidates no token, lostRemovals
+// returns 0 without reading `sys`.
 func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRecord) (uint32, error) {
 	// Copy the registry before reading `sys`, so that a concurrent removal does not count as lost.
 	known := slices.Clone(a.creds.cfg.Registry.Nodes())
@@ -85,8 +86,8 @@ func (a *Authority) openTokens(ctx context.Context) (open []*trustpb.TokenRecord
 	return open, removed, err
 }
 
-// Admit returns *base.Refused unless the caller in ctx may join with the given record. It counts one use of the
-// caller's token for each store.
+// Admit returns *base.Refused unless the caller in ctx may join with the given record. It consumes one use of the
+// caller's token, unless the same node has used that token before.
 func (a *Authority) Admit(ctx context.Context, node *metapb.NodeRecord) error {
 	refuse := func(reason string) error {
 		return &base.Refused{For: base.RefusedState, Reason: reason}

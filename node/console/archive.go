@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/node/recorder"
 )
 
-// archive keeps the frames in a file, so that the time line survives a restart. A reader has to start at a whole frame
-// (one with all entries), so such a frame is written from time to time.
+// archive keeps the frames (the changes of the console's view) in a file, so that the history survives a restart. A
+// reader has to start at a whole frame (one with all entries), so such a frame is written from time to time.
 type archive struct {
 	file      *recorder.Recorder
 	lastWhole time.Time // when the last whole frame was written
@@ -33,7 +33,7 @@ func (a *archive) restore(h *history, now time.Time) {
 }
 
 // wholeDue reports whether the frame at this time has to be whole.
-func (a *archive) wholeDue(now time.Time) bool { return due(&a.lastWhole, now, wholeInterval) }
+func (a *archive) wholeDue(now time.Time) bool { return markIfDue(&a.lastWhole, now, wholeInterval) }
 
 // append encodes and stores a frame.
 func (a *archive) append(f frame) encodedFrame {

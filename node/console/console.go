@@ -30,9 +30,9 @@ type Config struct {
 	Store  Store
 	// Members returns the nodes and their health from this node's memory.
 	Members func() *clusterpb.ListNodesResponse
-	// Targets returns what the leader of `sys` has last told this node, or nil.
+	// Targets returns the rollout targets that this node last received from the leader of `sys`, or nil.
 	Targets func() *metapb.Targets
-	// AskAll sends a request to all nodes, and returns by node the response, or why there is none.
+	// AskAll sends a request to all nodes, and returns the responses and the error messages, both by node ID.
 	AskAll func(
 		context.Context, *clusterpb.NodeStatusRequest,
 	) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string)
@@ -55,7 +55,7 @@ type Store interface {
 	SupportEntries() []*clusterpb.SupportEntry
 }
 
-// Console follows the cluster, and streams its view. It is safe for concurrent use.
+// Console monitors the cluster, and streams its view. It is safe for concurrent use.
 type Console struct {
 	cfg     Config
 	history *history
@@ -76,7 +76,7 @@ func New(cfg Config) *Console {
 	return c
 }
 
-// Start starts following the cluster.
+// Start starts monitoring the cluster.
 func (c *Console) Start() {
 	s := &sampler{Console: c, last: &sample{}, survey: &survey{}}
 	c.running.Go(func() { s.run(c.ctx) })
@@ -88,9 +88,9 @@ func (c *Console) Stop() {
 	c.running.Wait()
 }
 
-// open counts a stream until the returned function is called.
-func (c *Console) open() (done func()) {
-	wake := !c.isOpen()
+// trackStream counts a page's stream as open until the returned function is called.
+func (c *Console) trackStream() (done func()) {
+	wake := !c.hasViewers()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.streams++; wake {
@@ -106,7 +106,8 @@ func (c *Console) open() (done func()) {
 	}
 }
 
-func (c *Console) isOpen() bool {
+// hasViewers reports whether a page is open, or was closed less than linger ago.
+func (c *Console) hasViewers() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.streams > 0 || time.Since(c.lastClosed) < linger

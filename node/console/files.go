@@ -26,8 +26,8 @@ var contentTypes = map[string]string{
 	".woff2": "font/woff2",
 }
 
-// ServeFile serves the file with the path value "name", or the page itself if there is none. The files hold nothing
-// about the cluster.
+// ServeFile serves the static file that the route's {name} selects, by default index.html. The files contain no cluster
+// data, so anyone may read them.
 func ServeFile(w http.ResponseWriter, r *http.Request) {
 	setSecurityHeaders(w.Header())
 	name := cmp.Or(r.PathValue("name"), "index.html")

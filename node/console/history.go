@@ -24,7 +24,7 @@ type encodedFrame struct {
 	json []byte
 }
 
-// history holds the view at the start of the time line, and all frames since then. It is safe for concurrent use.
+// history holds the oldest view that is kept, and all frames since then. It is safe for concurrent use.
 type history struct {
 	mu      sync.Mutex
 	base    frame
@@ -51,7 +51,7 @@ func (h *history) add(f encodedFrame) {
 	h.changed = make(chan struct{})
 }
 
-// start returns the view at the start of the time line, and the position of the frame after it.
+// start returns the oldest view that is kept, and the position of the frame after it.
 func (h *history) start() (base frame, next uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -5,8 +5,8 @@ import "time"
 // The intervals grow with the cluster, so that the console's share of a core and of the network stays about the same at
 // every size.
 const (
-	// sampleInterval is the time between two samples while a page is open, plus samplePerRange for each range. A range
-	// takes about 3 µs.
+	// sampleInterval is the time between two samples while a page is open, plus samplePerRange for each range. Sampling
+	// a range takes about 3 µs.
 	sampleInterval = time.Second
 	samplePerRange = 50 * time.Microsecond
 	// idleInterval and idlePerRange apply instead while no page is open. They are the resolution of the history for
@@ -17,8 +17,8 @@ const (
 	// nothing.
 	linger = time.Minute
 
-	// surveyInterval is the least time between two surveys, plus surveyPerNode and surveyPerRange. A survey connects to
-	// every node.
+	// surveyInterval is the least time between two surveys, plus surveyPerNode and surveyPerRange. A survey asks every
+	// node for its status.
 	surveyInterval = 2 * time.Second
 	surveyPerNode  = 20 * time.Millisecond
 	surveyPerRange = 500 * time.Microsecond
@@ -43,7 +43,8 @@ const (
 	maxExplained = 64
 	// maxEvents limits the events that one survey adds to the history. The others are only counted.
 	maxEvents = 200
-	// maxPeerLists is the number of nodes above which the view lists only the peers that a node does not hear.
+	// maxPeerLists is the number of nodes above which the view lists only each node's unreachable peers, and no longer
+	// the reachable ones.
 	maxPeerLists = 48
 	// maxEndedOperations limits the ended operations in the view.
 	maxEndedOperations = 30
@@ -55,13 +56,14 @@ const (
 	// does not freeze the view.
 	readTimeout = 2 * time.Second
 
-	// historySpan is how far the time line reaches back, unless its frames exceed historyBytes. A view of 100,000
-	// shards has 9 MB.
+	// historySpan is how far the history reaches back, unless its frames exceed historyBytes. A view of 100,000 shards
+	// has 9 MB.
 	historySpan  = time.Hour
 	historyBytes = 24 << 20
 	// archiveBytes limits the files of the history. A frame may take a quarter of it.
 	archiveBytes = 48 << 20
-	// wholeInterval is the time between two frames with all entries. A restart reads this much more than the history.
+	// wholeInterval is the time between two frames with all entries. A restart must start reading at such a frame, so
+	// it reads this much further back than historySpan.
 	wholeInterval = 30 * time.Minute
 
 	// keepAlive is the longest silence of a stream. A page considers its connection lost after three times as long.

@@ -14,8 +14,9 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// addNodes adds the members of the cluster. Measurements are renewed if measure is set, or if the node has changed.
-func (s *sample) addNodes(measure bool) {
+// addNodes adds the members of the cluster. A node keeps the load figures of the previous view, unless refreshLoad is
+// set or its state has changed.
+func (s *sample) addNodes(refreshLoad bool) {
 	for _, info := range s.members.Nodes {
 		r := info.Record
 		if liveness.IsFinal(r.State) {
@@ -36,7 +37,7 @@ func (s *sample) addNodes(measure bool) {
 		s.view[key("node", r.NodeId)], s.nodes[r.NodeId] = n, n
 
 		load := key("load", r.NodeId)
-		if old, ok := s.previous[load]; ok && (info.Health == nil || !measure && !changed) {
+		if old, ok := s.previous[load]; ok && (info.Health == nil || !refreshLoad && !changed) {
 			s.view[load] = old
 		} else if info.Health != nil {
 			s.view[load] = describeLoad(info.Health, n.Down)
@@ -76,7 +77,7 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 		for _, e := range supports {
 			peers = append(peers, &metapb.PeerReport{NodeId: e.Node, Supports: e.Promised})
 		}
-		n.Down = r.NodeId != s.self && !s.heard(r.NodeId)
+		n.Down = r.NodeId != s.self && !s.isReachable(r.NodeId)
 	}
 	if n.Down {
 		n.Unreachable = s.survey.failures[r.NodeId]
@@ -84,18 +85,19 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 	n.ClockSeconds = round(s.survey.clocks[r.NodeId].Seconds())
 	for _, p := range peers {
 		if !p.Supports {
-			n.Deaf = append(n.Deaf, p.NodeId)
+			n.UnsupportedPeers = append(n.UnsupportedPeers, p.NodeId)
 		} else if len(s.members.Nodes) <= maxPeerLists {
-			n.Hears = append(n.Hears, p.NodeId)
+			n.SupportedPeers = append(n.SupportedPeers, p.NodeId)
 		}
 	}
-	slices.Sort(n.Deaf)
-	slices.Sort(n.Hears)
+	slices.Sort(n.UnsupportedPeers)
+	slices.Sort(n.SupportedPeers)
 	return n
 }
 
-// heard reports whether a peer supports this node, or, if they share no range, whether it has answered the survey.
-func (s *sample) heard(node uint64) bool {
+// isReachable reports whether a peer supports this node, or, if they share no range, whether it has answered the
+// survey.
+func (s *sample) isReachable(node uint64) bool {
 	if i := slices.IndexFunc(s.supports, func(e *clusterpb.SupportEntry) bool { return e.Node == node }); i >= 0 {
 		return s.supports[i].LeftMicros > 0
 	}

@@ -26,16 +26,16 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 		stored := policy.Of(r.policies, id)
 		// Leave out the name of the shard group, which would add an implicit constraint for the group's agent.
 		placementOnly := &metapb.PolicyRecord{Placement: stored.GetPlacement()}
-		p := policy.Keyspace(id, placementOnly, policy.Of(r.policies, 0)).Placement
+		p := policy.Keyspace(id, placementOnly, policy.Of(r.policies, 0 /* cluster */)).Placement
 		k := keyspace{name: name, constraints: p.Constraints, shardConstraints: map[uint64][]*metapb.Constraint{}}
 		for _, own := range stored.GetShards() {
 			k.shardConstraints[own.RangeId] = own.Placement.GetConstraints()
 		}
-		all[uint64(id)], s.mostShards = k, max(s.mostShards, shards)
+		all[uint64(id)], s.maxGroupShards = k, max(s.maxGroupShards, shards)
 		s.view["keyspace/"+name] = keyspaceEntry{Constraints: formatConstraints(p.Constraints)}
 	}
 	for id := base.KeyspaceRoot; id <= base.KeyspaceDefault; id++ {
-		add(id, id.String(), 0)
+		add(id, id.String(), 0 /* shards */)
 	}
 	for _, k := range r.keyspaces {
 		add(base.KeyspaceID(k.KeyspaceId), k.Name, k.ShardGroup.GetShards())
@@ -43,8 +43,9 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 	return all
 }
 
-// addRanges adds keyspaces and their ranges. The usage of ranges is renewed if measure is set.
-func (s *sample) addRanges(r *records, measure bool) {
+// addRanges adds keyspaces and their ranges. A range keeps the usage figures of the previous view, unless refreshUsage
+// is set.
+func (s *sample) addRanges(r *records, refreshUsage bool) {
 	keyspaces := s.addKeyspaces(r)
 	for _, d := range r.ranges {
 		k, ok := keyspaces[d.KeyspaceId]
@@ -64,7 +65,7 @@ func (s *sample) addRanges(r *records, measure bool) {
 		s.view[key("range", d.RangeId)] = e
 		if u, ok := s.survey.usage[d.RangeId]; ok {
 			name := key("usage", d.RangeId)
-			if s.view[name] = u; !measure && s.previous[name] != nil {
+			if s.view[name] = u; !refreshUsage && s.previous[name] != nil {
 				s.view[name] = s.previous[name]
 			}
 		}

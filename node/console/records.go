@@ -29,7 +29,7 @@ var (
 	errTooMany = fmt.Errorf("%w: too many ranges", errCostly)
 )
 
-// recordReader reads records. If idle is set, it reads only from this node's replicas.
+// recordReader reads records. If idle is set, no page is open, and it reads only from this node's replicas.
 type recordReader struct {
 	Router
 	idle bool
@@ -43,7 +43,8 @@ func (r recordReader) read(ctx context.Context) (*records, error) {
 	if root := r.Where(base.KeyspaceRoot, nil).Range; root != nil {
 		out.ranges = append(out.ranges, root)
 	}
-	// Each index range is read separately. A read over several ranges would fix a revision, which takes a quorum.
+	// Each index range is read separately. A read over several ranges would have to agree on one revision, which needs
+	// a quorum.
 	for i := 0; i < len(out.ranges); i++ {
 		if ks := base.KeyspaceID(out.ranges[i].KeyspaceId); ks != base.KeyspaceRoot && ks != base.KeyspaceMeta {
 			break
@@ -78,14 +79,14 @@ func (r recordReader) readSys(ctx context.Context, out *records) (err error) {
 // readIndex appends the descriptors in one range of the index.
 func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescriptor, out *records) error {
 	ks := base.KeyspaceID(index.KeyspaceId)
-	for key := orZero(index.Start); key != nil; {
+	for key := etcdBound(index.Start); key != nil; {
 		if r.idle && !r.Where(ks, key).Local {
 			return errCostly
 		}
 		readCtx, cancel := context.WithTimeout(ctx, readTimeout)
 		page, next, err := r.Page(readCtx, ks, &pb.RangeRequest{
 			Key:          key,
-			RangeEnd:     orZero(index.End),
+			RangeEnd:     etcdBound(index.End),
 			Limit:        indexPage,
 			Serializable: true,
 		})
@@ -104,8 +105,8 @@ func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescript
 	return nil
 }
 
-// orZero returns the bound of a span as etcd's requests write it: an open bound is a zero byte.
-func orZero(bound []byte) []byte {
+// etcdBound returns the bound of a span as etcd's requests write it: an open bound is a zero byte.
+func etcdBound(bound []byte) []byte {
 	if len(bound) == 0 {
 		return []byte{0}
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/node/recorder"
 )
 
-// sample builds one view.
+// sample holds one view of the cluster, and the inputs from which it is built.
 type sample struct {
 	now      time.Time
 	self     uint64
@@ -25,13 +25,13 @@ type sample struct {
 	leaderOf func(base.RangeID) base.NodeID
 	survey   *survey
 
-	view       view
-	nodes      map[uint64]nodeEntry
-	toExplain  []uint64 // misplaced ranges, in the order of the index
-	mostShards uint32
+	view           view
+	nodes          map[uint64]nodeEntry
+	toExplain      []uint64 // misplaced ranges, in the order of the index
+	maxGroupShards uint32
 }
 
-// sampler is the state of the goroutine that follows the cluster.
+// sampler is the state of the goroutine that samples the cluster.
 type sampler struct {
 	*Console
 	archive    archive
@@ -67,8 +67,8 @@ func (s *sampler) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		open := s.isOpen()
-		s.publish(f, s.take(ctx, open))
+		open := s.hasViewers()
+		s.publish(f, s.takeSample(ctx, open))
 		if !open {
 			timer.Reset(s.idleInterval())
 			continue
@@ -89,8 +89,8 @@ func (s *sampler) idleInterval() time.Duration {
 	return idleInterval + time.Duration(s.rangeCount)*idlePerRange
 }
 
-// take builds the current view. Unless a page is open, it sends nothing to other nodes.
-func (s *sampler) take(ctx context.Context, open bool) *sample {
+// takeSample builds the current view. Unless a page is open, it sends nothing to other nodes.
+func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 	if !open {
 		s.survey = &survey{}
 	}
@@ -109,7 +109,7 @@ func (s *sampler) take(ctx context.Context, open bool) *sample {
 			return st.LeaderNode
 		},
 	}
-	x.addNodes(due(&s.nodesMeasured, x.now, time.Duration(len(x.members.Nodes))*measurePerNode))
+	x.addNodes(markIfDue(&s.nodesMeasured, x.now, time.Duration(len(x.members.Nodes))*measurePerNode))
 	cluster := clusterEntry{
 		Self:       x.self,
 		Reporter:   x.members.ToldBy,
@@ -118,8 +118,8 @@ func (s *sampler) take(ctx context.Context, open bool) *sample {
 	}
 	cluster.Surveyed, cluster.Alarms = s.survey.nodes != nil, s.survey.nodes[x.self].GetAlarms()
 	if r := s.records; r != nil {
-		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0)).Cluster.FailedAfterMillis
-		x.addRanges(r, due(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
+		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0 /* cluster */)).Cluster.FailedAfterMillis
+		x.addRanges(r, markIfDue(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
 		x.addOperations(r, s.cfg.Targets().GetRollouts())
 	}
 	x.view["cluster"] = cluster
@@ -130,7 +130,7 @@ func (s *sampler) readRecords(ctx context.Context, open bool) {
 	var r *records
 	err := errCostly
 	if open || s.rangeCount <= maxIdleRanges {
-		r, err = recordReader{s.cfg.Router, !open}.read(ctx)
+		r, err = recordReader{Router: s.cfg.Router, idle: !open}.read(ctx)
 	}
 	switch {
 	case err == nil:
@@ -146,8 +146,8 @@ func (s *sampler) readRecords(ctx context.Context, open bool) {
 	}
 }
 
-// due reports whether an interval, and at least measureInterval, has passed since last. If so, it sets last.
-func due(last *time.Time, now time.Time, interval time.Duration) bool {
+// markIfDue reports whether max(interval, measureInterval) has passed since *last. If so, it sets *last to now.
+func markIfDue(last *time.Time, now time.Time, interval time.Duration) bool {
 	if now.Sub(*last).Abs() < max(interval, measureInterval) { // the clock may have been set back
 		return false
 	}
@@ -189,7 +189,7 @@ func (s *sampler) nextSurveyRequest() surveyRequest {
 	s.lastSurvey, s.viewChanged = time.Now(), false
 	q := surveyRequest{
 		replicas: s.rangeCount <= maxSurveyedRanges,
-		shards:   s.last.mostShards,
+		shards:   s.last.maxGroupShards,
 		after:    s.cursors,
 		since:    s.now().Add(-historySpan),
 	}

@@ -27,7 +27,8 @@ func (c *Console) Stream(w http.ResponseWriter, r *http.Request, v Viewer) {
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // for nginx
-	defer c.open()()
+	done := c.trackStream()
+	defer done()
 
 	out := http.NewResponseController(w)
 	// send ignores write errors, because Flush returns them.

@@ -24,8 +24,8 @@ type surveyRequest struct {
 	misplaced []uint64          // ranges to explain
 }
 
-// survey is the result of asking all nodes and the schedulers for the facts that no record has. A survey is taken only
-// while a page is open, and is immutable.
+// survey is the result of asking all nodes and the schedulers for the live state that is not stored in `sys` or the
+// index. A survey is taken only while a page is open, and is immutable.
 type survey struct {
 	nodes    map[uint64]*clusterpb.NodeStatusResponse // by node: its answer
 	failures map[uint64]string                        // by node: why it has not answered
@@ -68,7 +68,7 @@ func (c *Console) takeSurvey(ctx context.Context, q surveyRequest) *survey {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	for _, id := range q.misplaced {
-		if x, _, err := c.cfg.Explain(ctx, base.RangeID(id), 0); err == nil {
+		if x, _, err := c.cfg.Explain(ctx, base.RangeID(id), 0 /* from: any node */); err == nil {
 			s.stuck[id] = whyStuck(x)
 		}
 	}

@@ -1,8 +1,7 @@
 package console
 
-// A view is the state of the cluster as a map. A key is the kind of its entry, followed by a slash and an id unless
-// there is only one. The entries are sent as JSON, and web/src/view.ts declares the same types. Times are Unix
-// milliseconds.
+// A view is the state of the cluster as a map. Keys look like "cluster", "node/3" or "range/7". The entries are sent as
+// JSON, and web/src/view.ts declares the same types. Times are Unix milliseconds.
 type view map[string]any
 
 // clusterEntry has the key "cluster".
@@ -24,20 +23,20 @@ type clusterEntry struct {
 
 // nodeEntry has the key "node/ID".
 type nodeEntry struct {
-	Name       string   `json:"name"`
-	Address    string   `json:"address"`
-	Locality   []string `json:"locality,omitempty"` // as KEY=VALUE, the outermost first
-	Attributes []string `json:"attributes,omitempty"`
-	Groups     []string `json:"groups,omitempty"` // shard groups for which it has an agent
-	Version    string   `json:"version"`
-	State      string   `json:"state"`
-	Cordoned   bool     `json:"cordoned,omitempty"`
-	Draining   bool     `json:"draining,omitempty"`
-	Down       bool     `json:"down,omitempty"`
-	Slow       bool     `json:"slow,omitempty"`
-	Since      int64    `json:"since,omitempty"` // when it became down or slow
-	Hears      []uint64 `json:"hears,omitempty"` // peers that it supports
-	Deaf       []uint64 `json:"deaf,omitempty"`  // peers that it does not support
+	Name             string   `json:"name"`
+	Address          string   `json:"address"`
+	Locality         []string `json:"locality,omitempty"` // as KEY=VALUE, the outermost first
+	Attributes       []string `json:"attributes,omitempty"`
+	Groups           []string `json:"groups,omitempty"` // shard groups for which it has an agent
+	Version          string   `json:"version"`
+	State            string   `json:"state"`
+	Cordoned         bool     `json:"cordoned,omitempty"`
+	Draining         bool     `json:"draining,omitempty"`
+	Down             bool     `json:"down,omitempty"`
+	Slow             bool     `json:"slow,omitempty"`
+	Since            int64    `json:"since,omitempty"` // when it became down or slow
+	SupportedPeers   []uint64 `json:"hears,omitempty"` // peers that it supports
+	UnsupportedPeers []uint64 `json:"deaf,omitempty"`  // peers that it does not support
 
 	Unreachable string `json:"unreachable,omitempty"` // why it has not answered the survey, if it is down
 	// ClockSeconds is how far the node's clock is ahead, to two significant digits. It is 0 unless the clock is wrong.
@@ -74,7 +73,7 @@ type keyspaceEntry struct {
 	Constraints string `json:"constraints,omitempty"`
 }
 
-// rangeEntry has the key "range/ID". Its replicas are given by their nodes.
+// rangeEntry has the key "range/ID". Voters, Learners and Leader hold node IDs.
 type rangeEntry struct {
 	Keyspace    string   `json:"keyspace"`
 	Shard       *uint32  `json:"shard,omitempty"`

@@ -20,14 +20,14 @@ import (
 
 // Config configures a Log. All fields are required.
 type Config struct {
-	Path        string // the file of the first track; the other tracks add a suffix
+	Path        string // the file of auditTrack; the other tracks add a suffix
 	Node        base.NodeID
 	Incarnation base.Incarnation
 	UnixMicros  func() int64
 	Logger      *slog.Logger
 }
 
-// Log holds the latest MaxEvents events of each track. It is safe for concurrent use.
+// Log holds the latest MaxEvents events of each track (a group of event kinds). It is safe for concurrent use.
 type Log struct {
 	cfg     Config
 	files   [trackCount]file
@@ -65,7 +65,8 @@ func trackOf(k eventpb.Kind) int {
 // Open reads the events of earlier runs, up to the first damaged record. File errors are only logged: a node must run
 // without its history.
 func Open(cfg Config) *Log {
-	// Readers may have seen events that a crash has lost. Their numbers must not be reused.
+	// Readers may have seen events that a crash has lost. Starting from the incarnation ensures that their sequence
+	// numbers are not reused.
 	l := &Log{cfg: cfg, pending: make(chan struct{}, 1), seq: uint64(cfg.Incarnation) << 32}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	for i, suffix := range [trackCount]string{healthTrack: "-health", rangeTrack: "-ranges"} {
@@ -108,12 +109,12 @@ func (l *Log) Record(e *eventpb.Event) {
 	}
 }
 
-// Read returns the matching events with a sequence number above after, oldest first, and the value of after for the
-// next call. Callers must not modify the events.
+// Read returns the matching events with Seq > after, oldest first. To continue, pass next to the following call.
+// Callers must not modify the events.
 func (l *Log) Read(f *eventpb.Filter, after uint64) (events []*eventpb.Event, next uint64) {
 	next = after
-	for _, track := range l.all() {
-		for _, e := range newer(track, after) {
+	for _, track := range l.tracks() {
+		for _, e := range eventsAfter(track, after) {
 			if next = max(next, e.Seq); f == nil || Matches(f, e) {
 				events = append(events, e)
 			}
@@ -125,7 +126,7 @@ func (l *Log) Read(f *eventpb.Filter, after uint64) (events []*eventpb.Event, ne
 
 // Bytes estimates the memory of the kept events. It visits all of them.
 func (l *Log) Bytes() (n int64) {
-	for _, track := range l.all() {
+	for _, track := range l.tracks() {
 		for _, e := range track {
 			n += eventOverhead + int64(len(e.Message)+len(e.Group)+len(e.Caller)+len(e.CallerAddress))
 		}
@@ -133,7 +134,7 @@ func (l *Log) Bytes() (n int64) {
 	return n
 }
 
-func (l *Log) all() [trackCount][]*eventpb.Event {
+func (l *Log) tracks() [trackCount][]*eventpb.Event {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.events
@@ -148,7 +149,7 @@ func (l *Log) write() {
 			stopped = true
 		}
 		var err error
-		for i, track := range l.all() {
+		for i, track := range l.tracks() {
 			err = errors.Join(err, l.files[i].save(track))
 		}
 		if err != nil && !failing {
@@ -163,7 +164,7 @@ func clip(s string) string {
 	return strings.Clone(strings.ToValidUTF8(s[:min(len(s), maxText)], "?"))
 }
 
-func newer(events []*eventpb.Event, seq uint64) []*eventpb.Event {
+func eventsAfter(events []*eventpb.Event, seq uint64) []*eventpb.Event {
 	i := len(events)
 	for i > 0 && events[i-1].Seq > seq {
 		i--

@@ -42,7 +42,7 @@ func (f *file) load() (events []*eventpb.Event, err error) {
 
 // save appends the events that the file lacks, or replaces the file with all of them.
 func (f *file) save(all []*eventpb.Event) (err error) {
-	added := newer(all, f.seq)
+	added := eventsAfter(all, f.seq)
 	if len(added) == 0 {
 		return nil
 	}

@@ -1,8 +1,8 @@
 package events
 
 const (
-	// MaxEvents is the number of events that a node keeps of each track: enough for taking over 10,000 shards twice.
-	// The file holds up to twice as many, typically 3 MB.
+	// MaxEvents is the number of events that a node keeps for each track (a group of event kinds). It is enough to
+	// record two failovers of 10,000 shards. The file holds up to twice as many, typically 3 MB.
 	MaxEvents = 20_000
 	// maxText limits each string of an event, because a database chooses the text of its errors.
 	maxText = 512

@@ -56,7 +56,8 @@ func (h *leadership) idle() bool {
 	return h.state.Load() == ended || h.core != nil && h.core.Len() == 0 && !h.needsReload
 }
 
-// onChanges processes changes, and reports whether an idle leadership has to be stepped again.
+// onChanges applies changes of leases, or buffers them while the leases are being read. moved is set if a split or
+// merge has moved leases. It reports whether the leadership may have been idle, and now has work.
 func (h *leadership) onChanges(changes []apply.LeaseChange, moved bool, now base.Instant) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -117,7 +118,8 @@ func (h *leadership) finish() (previous int32) {
 	return previous
 }
 
-// stepLeadership steps a leadership. It returns the time of the next step, if no change is reported before.
+// stepLeadership loads the leases of a range if necessary, and revokes the expired ones. It returns the time of the
+// next step, if no change is reported before.
 func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 	if h.state.Load() == elected {
 		view := l.cfg.Store.View(h.id)
@@ -126,15 +128,15 @@ func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 		}
 	}
 	h.mu.Lock()
-	read := h.core == nil || h.needsReload
+	mustLoad := h.core == nil || h.needsReload
 	h.mu.Unlock()
-	if read {
-		if err := l.read(h); err != nil {
+	if mustLoad {
+		if err := l.loadLeases(h); err != nil {
 			l.cfg.Logger.Error("cannot read the leases of a range", "range", h.id, "error", err)
 			return l.cfg.Store.Now().Add(lessor.LeaseRevokeRetry)
 		}
 		if h.state.CompareAndSwap(elected, leading) {
-			l.elected.Add(-1)
+			l.numAwaitingEntry.Add(-1)
 		}
 	}
 	if h.state.Load() != leading {
@@ -143,9 +145,9 @@ func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 	return l.revokeExpired(h)
 }
 
-// read loads the leases of a range from the store. Changes that are reported meanwhile are applied again afterwards.
-// That is safe, because applying the changes twice, in order, has the same result as applying them once.
-func (l *Lessor) read(h *leadership) error {
+// loadLeases loads the leases of a range from the store. Changes that are reported meanwhile are applied again
+// afterwards. That is safe, because applying the changes twice, in order, has the same result as applying them once.
+func (l *Lessor) loadLeases(h *leadership) error {
 	h.mu.Lock()
 	h.reading, h.needsReload = true, false
 	core := h.core
@@ -218,7 +220,8 @@ func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 	return min(next, now.Add(l.cfg.HibernateAfter/4))
 }
 
-// revoke proposes the revocation of a lease, in the term in which it was decided.
+// revoke proposes the revocation of a lease. The proposal is dropped if the Raft term has changed, because another
+// leader may have renewed the lease.
 func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 	cmd := &kvpb.Command{
 		NowMicros: l.cfg.Cluster.SinceCreation(), DeleteBytes: apply.DeleteBytes,
@@ -226,7 +229,7 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 	}
 	data, err := proto.Marshal(cmd)
 	if err != nil {
-		l.failed(h, r, err)
+		l.onRevokeFailed(h, r, err)
 		return
 	}
 	p := raftgroup.Proposal{Range: h.id, Data: data, Term: h.term}
@@ -238,47 +241,47 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 			h.notifyEnd()
 			h.mu.Unlock()
 		case err != nil:
-			l.failed(h, r, err)
+			l.onRevokeFailed(h, r, err)
 		default:
 			l.expired.Add(1)
 			if resp := m.(*kvpb.LeaseRevokeResponse); !resp.Ended {
-				l.end(h, r, resp)
+				l.finishRevocation(h, r, resp)
 			}
 		}
 		l.signal() // other leases may wait for their turn
 	})
 }
 
-// end finishes the revocation of a lease that may hold keys in several ranges.
-func (l *Lessor) end(h *leadership, r lessor.Revoke, ending *kvpb.LeaseRevokeResponse) {
+// finishRevocation finishes the revocation of a lease that may hold keys in several ranges.
+func (l *Lessor) finishRevocation(h *leadership, r lessor.Revoke, ending *kvpb.LeaseRevokeResponse) {
 	if l.cfg.End != nil {
 		l.cfg.End(h.keyspace, ending, func(err error) {
 			if err != nil {
-				l.failed(h, r, err)
+				l.onRevokeFailed(h, r, err)
 			}
 			l.signal()
 		})
 		return
 	}
-	l.start(func() {
+	l.spawn(func() {
 		// The revocation is retried after this time.
 		ctx, cancel := context.WithTimeout(l.ctx, lessor.LeaseRevokePatience)
 		defer cancel()
 		select {
-		case l.enders <- struct{}{}:
-			defer func() { <-l.enders }()
+		case l.revokeSlots <- struct{}{}:
+			defer func() { <-l.revokeSlots }()
 		case <-ctx.Done():
 			return
 		}
 		if _, err := l.cfg.Cluster.EndLease(ctx, h.keyspace, ending); err != nil && l.ctx.Err() == nil {
-			l.failed(h, r, err)
+			l.onRevokeFailed(h, r, err)
 		}
 		l.signal()
 	})
 }
 
-// failed schedules another attempt to revoke a lease, if this node still leads the range then.
-func (l *Lessor) failed(h *leadership, r lessor.Revoke, err error) {
+// onRevokeFailed schedules another attempt to revoke a lease, if this node still leads the range then.
+func (l *Lessor) onRevokeFailed(h *leadership, r lessor.Revoke, err error) {
 	l.cfg.Logger.Debug("cannot revoke a lease; trying again", "range", h.id, "lease", r.ID, "error", err)
 	h.mu.Lock()
 	h.core.Failed(r, l.cfg.Store.Now())

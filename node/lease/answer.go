@@ -64,7 +64,7 @@ func (l *Lessor) answer(
 	}
 	a := &request{lessor: l, leadership: h, query: q, resp: &rangepb.QueryLeasesResponse{}}
 	if isPaged(q) { // the page must be at least as new as anything that a follower has served
-		if err := caughtUp(lease, catchUp); err != nil {
+		if err := ensureCaughtUp(lease, catchUp); err != nil {
 			return nil, err
 		}
 	}
@@ -75,7 +75,7 @@ func (l *Lessor) answer(
 	if err := a.answer(); err != nil {
 		return nil, err
 	}
-	if err := caughtUp(lease, catchUp); err != nil {
+	if err := ensureCaughtUp(lease, catchUp); err != nil {
 		return nil, err
 	}
 	if err := a.checkRange(); err != nil {
@@ -84,15 +84,15 @@ func (l *Lessor) answer(
 	if !lease.Valid() {
 		return nil, &base.NotLeader{Range: id}
 	}
-	l.kept.Add(a.renewed)
+	l.renewed.Add(a.renewed)
 	return a.resp, nil
 }
 
 // isPaged reports whether a query reads a page of the range's stored state.
 func isPaged(q *rangepb.QueryLeasesRequest) bool { return q.List || q.KeysOf != 0 || q.Attachments }
 
-// caughtUp calls catchUp, unless the replica has applied every entry that another replica can have applied.
-func caughtUp(lease store.Lease, catchUp func() error) error {
+// ensureCaughtUp calls catchUp, unless the replica has applied every entry that another replica can have applied.
+func ensureCaughtUp(lease store.Lease, catchUp func() error) error {
 	if lease.CaughtUp() {
 		return nil
 	}
@@ -116,18 +116,18 @@ func (a *request) checkRange() error {
 	case a.view == nil:
 		return &base.RangeMoved{Range: a.leadership.id}
 	case base.KeyspaceID(a.query.KeyspaceId) != a.leadership.keyspace:
-		return a.moved()
+		return a.movedError()
 	case desc.IsFrozen(a.view.Descriptor):
 		return desc.FrozenError(a.view.Descriptor)
 	}
 	for _, id := range a.query.KeepAlive {
 		if !a.inRange(id) {
-			return a.moved()
+			return a.movedError()
 		}
 	}
 	if a.query.TimeToLive != 0 && !a.inRange(a.query.TimeToLive) ||
 		isPaged(a.query) && !desc.Contains(a.view.Descriptor, a.leadership.keyspace, a.query.Start) {
-		return a.moved()
+		return a.movedError()
 	}
 	return nil
 }
@@ -146,7 +146,7 @@ func (a *request) answer() error {
 	return a.timeToLive()
 }
 
-func (a *request) moved() error {
+func (a *request) movedError() error {
 	return &base.RangeMoved{Range: a.leadership.id, Descriptors: []*metapb.RangeDescriptor{a.view.Descriptor}}
 }
 
@@ -187,7 +187,7 @@ func (a *request) keepAlive() error {
 func (a *request) confirmMissing(id int64) error {
 	rec, err := a.lessor.cfg.Store.ClientLease(a.leadership.id, id)
 	if err == nil && rec != nil {
-		err = &base.NotLeader{Range: a.leadership.id} // the caller retries, when the lease will have been loaded
+		err = &base.NotLeader{Range: a.leadership.id} // the caller retries until the lease is loaded
 	}
 	return err
 }

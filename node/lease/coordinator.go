@@ -79,9 +79,9 @@ func (c Coordinator) revoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, e
 }
 
 // End completes the revocation of a lease that is marked as ending: it deletes the lease's keys, and then the lease. An
-// ending lease cannot be attached to further ranges. However, if its anchor range splits meanwhile, the half without
-// the lease record is added to the lease's spans, and End needs another round. If the lease no longer exists, another
-// request has ended it.
+// ending lease cannot be attached to further ranges. However, if its anchor range splits meanwhile, the new range that
+// does not get the lease record is added to the lease's spans, and End needs another round. If the lease no longer
+// exists, another request has ended it.
 func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err error) {
 	for {
 		l := ending.Lease
@@ -139,11 +139,11 @@ func (c Coordinator) detachRange(
 	return msg.(*kvpb.LeaseDetachResponse), nil
 }
 
-// detach detaches a lease from every range of a span. Each response reports where the range ended, because it may have
-// been split since it was looked up.
+// detach detaches a lease from every range of a span. Each response has the range's end key, because it may have been
+// split since it was looked up.
 func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision int64, err error) {
 	for key := span.Start; ; {
-		resp, err := c.detachRange(l, key, nil)
+		resp, err := c.detachRange(l, key, nil /* within */)
 		if err != nil {
 			return 0, err
 		}
@@ -199,7 +199,7 @@ func (c Coordinator) attachAll(puts []*pb.PutRequest) (anyExists, refused bool, 
 	}
 	c.Each(len(all), func(i int) {
 		a := &all[i]
-		a.attached, a.err = c.attach(a.put.Key, a.put.Lease, a.target, a.observed)
+		a.attached, a.err = c.attach(a.put.Key, a.put.Lease, a.target, a.observedRevision)
 	})
 	for _, a := range all {
 		if a.err != nil && !NotFound(a.err) {
@@ -214,11 +214,11 @@ func (c Coordinator) attachAll(puts []*pb.PutRequest) (anyExists, refused bool, 
 
 // attachment contains the arguments and the results of a call of attach.
 type attachment struct {
-	put      *pb.PutRequest
-	target   *metapb.RangeDescriptor
-	observed int64
-	attached bool
-	err      error
+	put              *pb.PutRequest
+	target           *metapb.RangeDescriptor
+	observedRevision int64
+	attached         bool
+	err              error
 }
 
 // planAttachments returns one attachment for each pair of a lease and a range. It reads each range once.
@@ -230,8 +230,8 @@ func (c Coordinator) planAttachments(puts []*pb.PutRequest) (all []attachment, e
 		}
 		next := attachment{put: put}
 		if i := slices.IndexFunc(all, sameRange); i >= 0 {
-			next.target, next.observed = all[i].target, all[i].observed
-		} else if next.observed, err = c.Revision(put.Key); err == nil {
+			next.target, next.observedRevision = all[i].target, all[i].observedRevision
+		} else if next.observedRevision, err = c.Revision(put.Key); err == nil {
 			next.target, err = c.Descriptor(put.Key)
 		}
 		if err != nil {
@@ -242,10 +242,11 @@ func (c Coordinator) planAttachments(puts []*pb.PutRequest) (all []attachment, e
 	return all, nil
 }
 
-// attach attaches a lease to r, the range of key. observed is a revision of that range from before the call.
-// Despite its name, GrantedRevision is a counter that distinguishes leases with the same ID.
+// attach attaches a lease to r, the range of key. observedRevision is a revision of that range from before the call.
+// (The lease's GrantedRevision is not comparable with it: that field is a counter that distinguishes leases with the
+// same ID.)
 func (c Coordinator) attach(
-	key []byte, id int64, r *metapb.RangeDescriptor, observed int64,
+	key []byte, id int64, r *metapb.RangeDescriptor, observedRevision int64,
 ) (attached bool, err error) {
 	if desc.Contains(r, c.Keyspace, eval.LeaseAnchor(id)) {
 		return true, nil // the anchor range needs no attachment, and knows whether the lease exists
@@ -255,10 +256,10 @@ func (c Coordinator) attach(
 	if err != nil {
 		return false, err
 	}
-	// The range refuses the attachment if it may have detached this lease after the revision observed. The write then
-	// fails again, and the next attempt learns from the anchor range whether the lease still exists.
+	// The range refuses the attachment if it may have detached this lease after observedRevision. The write then fails
+	// again, and the next attempt learns from the anchor range whether the lease still exists.
 	msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseAttach{LeaseAttach: &kvpb.LeaseAttach{
-		Key: key, Id: id, GrantedRevision: lease.GrantedRevision, ObservedRevision: observed, Span: span,
+		Key: key, Id: id, GrantedRevision: lease.GrantedRevision, ObservedRevision: observedRevision, Span: span,
 	}}})
 	if err != nil {
 		return false, err
@@ -266,7 +267,7 @@ func (c Coordinator) attach(
 	return msg.(*kvpb.LeaseAttachResponse).Attached, nil
 }
 
-// addSpan records in a lease's anchor range that a span may have keys of it, and returns the lease.
+// addSpan adds a span to the lease's record, which lists where the lease may have keys, and returns the record.
 func (c Coordinator) addSpan(id int64, span *kvpb.LeaseSpan) (*kvpb.LeaseRecord, error) {
 	cmd := &kvpb.Command{Body: &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: span}}}
 	msg, err := c.Propose(eval.LeaseAnchor(id), cmd)
@@ -322,16 +323,17 @@ func (c Coordinator) List() (ids []int64, revision int64, err error) {
 	return ids, revision, err
 }
 
-// eachRange asks the leaders of all ranges of a span in turn, page by page. Each answer reports where its range ended.
+// eachRange asks the leaders of all ranges of a span in turn, page by page. Each answer has its range's end key, at
+// which the next query starts.
 func (c Coordinator) eachRange(
-	start, end []byte, q *rangepb.QueryLeasesRequest, take func(*rangepb.QueryLeasesResponse),
+	start, end []byte, q *rangepb.QueryLeasesRequest, onPage func(*rangepb.QueryLeasesResponse),
 ) error {
 	for q.Start = start; ; {
 		a, err := c.Query(q.Start, proto.CloneOf(q))
 		if err != nil {
 			return err
 		}
-		take(a)
+		onPage(a)
 		if q.From = a.Next; len(a.Next) > 0 {
 			continue
 		}
@@ -364,7 +366,8 @@ func leasedPuts(cmd *kvpb.Command) (puts []*pb.PutRequest) {
 	return slices.DeleteFunc(puts, func(put *pb.PutRequest) bool { return put.GetLease() == 0 })
 }
 
-// appendPuts appends the put of each operation, which is nil for other kinds.
+// appendPuts appends the puts of a transaction, including nested ones. It appends nil for each operation that is not a
+// put.
 func appendPuts(puts []*pb.PutRequest, t *pb.TxnRequest) []*pb.PutRequest {
 	for _, op := range slices.Concat(t.GetSuccess(), t.GetFailure()) {
 		puts = appendPuts(append(puts, op.GetRequestPut()), op.GetRequestTxn())

@@ -46,42 +46,42 @@ type queueKey struct {
 // renewal is the request to keep one lease alive.
 type renewal struct {
 	id    int64
-	call  *keepCall
+	call  *keepAliveCall
 	index int // position of the lease in the call
 }
 
-// keepCall is a pending call of KeepAlive or AwaitEnd.
-type keepCall struct {
-	answers chan keepAnswer // buffered for all leases of the call
-	done    <-chan struct{} // closed when the call no longer waits
+// keepAliveCall is a pending call of KeepAlive or AwaitEnd.
+type keepAliveCall struct {
+	answers chan keepAliveAnswer // buffered for all leases of the call
+	done    <-chan struct{}      // closed when the call no longer waits
 }
 
-type keepAnswer struct {
+type keepAliveAnswer struct {
 	index int // position of the lease in the call
 	kept  Kept
 	err   error
 }
 
-func newKeepCall(ctx context.Context, leases int) *keepCall {
-	return &keepCall{answers: make(chan keepAnswer, leases), done: ctx.Done()}
+func newKeepAliveCall(ctx context.Context, leases int) *keepAliveCall {
+	return &keepAliveCall{answers: make(chan keepAliveAnswer, leases), done: ctx.Done()}
 }
 
-func (a *renewal) answer(k Kept, err error) { a.call.answers <- keepAnswer{a.index, k, err} }
+func (a *renewal) answer(k Kept, err error) { a.call.answers <- keepAliveAnswer{a.index, k, err} }
 
-// KeepAlive renews leases for their whole TTL. It calls answered for each lease, with its index in ids, as soon as the
+// KeepAlive renews leases for their whole TTL. It calls onResult for each lease, with its index in ids, as soon as the
 // leader of its range answers. It does not wait for ending leases to end. If a range has no leader, only its own leases
 // fail. KeepAlive returns the first error after all other leases are answered.
 func (l *Leases) KeepAlive(
-	ctx context.Context, ks base.KeyspaceID, ids []int64, answered func(at int, k Kept) error,
+	ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k Kept) error,
 ) error {
-	call := newKeepCall(ctx, len(ids))
+	call := newKeepAliveCall(ctx, len(ids))
 	groups := make(map[base.RangeID][]renewal)
 	for i, id := range ids {
 		rng := l.anchor(ks, id)
 		groups[rng] = append(groups[rng], renewal{id, call, i})
 	}
 	for rng, renewals := range groups {
-		if l.keepHere(ctx, ks, rng, renewals) {
+		if l.tryRenewLocally(ctx, ks, rng, renewals) {
 			continue
 		}
 		if err := l.enqueueKeepAlives(queueKey{keyspace: ks, rangeID: rng}, renewals); err != nil {
@@ -93,7 +93,7 @@ func (l *Leases) KeepAlive(
 		select {
 		case a := <-call.answers:
 			if a.err == nil {
-				a.err = answered(a.index, a.kept)
+				a.err = onResult(a.index, a.kept)
 			}
 			if failed == nil {
 				failed = a.err
@@ -109,8 +109,9 @@ func (l *Leases) KeepAlive(
 // If the leader of its anchor range changed before the end was applied, the lease has its full TTL again and is kept
 // alive.
 func (l *Leases) AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (Kept, error) {
-	call := newKeepCall(ctx, 1)
-	if err := l.enqueueKeepAlives(queueKey{ks, l.anchor(ks, id), true}, []renewal{{id, call, 0}}); err != nil {
+	call := newKeepAliveCall(ctx, 1)
+	key := queueKey{keyspace: ks, rangeID: l.anchor(ks, id), ending: true}
+	if err := l.enqueueKeepAlives(key, []renewal{{id: id, call: call}}); err != nil {
 		return Kept{}, err
 	}
 	select {
@@ -126,18 +127,18 @@ func (l *Leases) anchor(ks base.KeyspaceID, id int64) base.RangeID {
 	return base.RangeID(l.router.Where(ks, eval.LeaseAnchor(id)).Range.GetRangeId())
 }
 
-// keepHere handles the leases at once if this node leads the range, and otherwise returns false.
-func (l *Leases) keepHere(ctx context.Context, ks base.KeyspaceID, rng base.RangeID, renewals []renewal) bool {
+// tryRenewLocally renews the leases at once if this node leads the range, and otherwise returns false.
+func (l *Leases) tryRenewLocally(ctx context.Context, ks base.KeyspaceID, rng base.RangeID, renewals []renewal) bool {
 	if rng == 0 {
 		return false
 	}
-	q := keepAliveQuery(ks, renewals, false)
+	q := keepAliveQuery(ks, renewals, false /* awaitEnd */)
 	q.RangeId = uint64(rng)
 	a, err := l.QueryLeases(ctx, q)
 	if err != nil {
 		return false
 	}
-	_, err = answerAll(renewals, a, false)
+	_, err = answerAll(renewals, a, false /* awaitEnd */)
 	return err == nil
 }
 
@@ -191,7 +192,7 @@ func (l *Leases) enqueueKeepAlives(key queueKey, renewals []renewal) error {
 		*q = append(*q, renewals...)
 		return nil
 	}
-	started := l.start(func() {
+	started := l.spawn(func() {
 		for batch := renewals; len(batch) > 0; {
 			batch = l.keepAlives.next(key, l.sendKeepAlives(key, batch))
 		}

@@ -62,47 +62,47 @@ func (l *Leases) query(
 	return out, err
 }
 
-// steps executes the steps of a Coordinator with the router.
-type steps struct {
+// routerExecutor executes the steps of a Coordinator with the router.
+type routerExecutor struct {
 	leases   *Leases
 	ctx      context.Context
 	keyspace base.KeyspaceID
 }
 
-var _ Executor = steps{}
+var _ Executor = routerExecutor{}
 
 func (l *Leases) coordinator(ctx context.Context, ks base.KeyspaceID) Coordinator {
-	return Coordinator{Keyspace: ks, Executor: steps{l, ctx, ks}}
+	return Coordinator{Keyspace: ks, Executor: routerExecutor{l, ctx, ks}}
 }
 
 // Propose implements Executor.
-func (s steps) Propose(key []byte, cmd *kvpb.Command) (proto.Message, error) {
+func (s routerExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	cmd.NowMicros = 0 // the router then sets the current time, instead of keeping that of an earlier attempt
 	return s.leases.router.Write(s.ctx, s.keyspace, key, cmd)
 }
 
 // Query implements Executor.
-func (s steps) Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
+func (s routerExecutor) Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
 	return s.leases.query(s.ctx, s.keyspace, key, func(*metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
 		return q
 	})
 }
 
 // Revision implements Executor.
-func (s steps) Revision(key []byte) (int64, error) {
+func (s routerExecutor) Revision(key []byte) (int64, error) {
 	resp, err := s.leases.router.Range(s.ctx, s.keyspace, &pb.RangeRequest{Key: key, CountOnly: true})
 	return resp.GetHeader().GetRevision(), err
 }
 
 // Descriptor implements Executor.
-func (s steps) Descriptor(key []byte) (*metapb.RangeDescriptor, error) {
+func (s routerExecutor) Descriptor(key []byte) (*metapb.RangeDescriptor, error) {
 	return s.leases.router.Descriptor(s.ctx, s.keyspace, key)
 }
 
 // Each implements Executor.
-func (steps) Each(n int, do func(i int)) {
+func (routerExecutor) Each(n int, do func(i int)) {
 	var all errgroup.Group
-	all.SetLimit(stepsAtOnce)
+	all.SetLimit(maxParallelSteps)
 	for i := range n {
 		all.Go(func() error {
 			do(i)
@@ -113,7 +113,7 @@ func (steps) Each(n int, do func(i int)) {
 }
 
 // DetachAll implements Executor.
-func (s steps) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
+func (s routerExecutor) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
 	return s.leases.router.Detach(s.ctx, s.keyspace, l)
 }
 

@@ -6,10 +6,10 @@
 //   - Lessor tracks the leases of the ranges that this node leads. It answers what only a leader knows, such as the
 //     remaining time of a lease, and revokes expired leases.
 //
-// The Lessor drives a state machine of meta/lessor for each range, which makes the decisions. It starts once the range
-// has applied an entry of the leader's term. By then the store has everything that earlier leaders acknowledged, and
-// reports all later changes. A revocation enters the log in the term in which it was decided, or not at all. Queries
-// are answered, and leases expire, only while this node holds the range's leader lease.
+// The Lessor drives one state machine of meta/lessor per range. The state machine makes the decisions, and starts once
+// the range has applied an entry of the leader's term. By then the store has everything that earlier leaders
+// acknowledged, and reports all later changes. A revocation enters the log in the term in which it was decided, or not
+// at all. Queries are answered, and leases expire, only while this node holds the range's leader lease.
 //
 // A range without client leases costs nothing. A range with client leases is stepped a few times a second, and does not
 // hibernate, because its leader lease must be valid when a client lease expires.
@@ -62,20 +62,20 @@ func (c *Config) EnsureDefaults() {
 
 // Lessor tracks and expires the client leases of the ranges that this node leads. It is safe for concurrent use.
 type Lessor struct {
-	cfg    Config
-	wake   chan struct{} // capacity 1
-	enders chan struct{} // semaphore for leases that are being ended in several ranges
-	ctx    context.Context
-	cancel context.CancelFunc
-	wg     sync.WaitGroup
+	cfg         Config
+	wake        chan struct{} // capacity 1
+	revokeSlots chan struct{} // semaphore for leases that are being ended in several ranges
+	ctx         context.Context
+	cancel      context.CancelFunc
+	wg          sync.WaitGroup
 
-	mu          sync.RWMutex
-	leaderships map[base.RangeID]*leadership // by range, for all ranges led here
-	busy        map[base.RangeID]*leadership // the leaderships that have leases, or have yet to read them
-	stopped     bool
-	elected     atomic.Int64 // number of leaderships that wait for the first entry of their term
+	mu               sync.RWMutex
+	leaderships      map[base.RangeID]*leadership // by range, for all ranges led here
+	busy             map[base.RangeID]*leadership // the leaderships that have leases, or have yet to read them
+	stopped          bool
+	numAwaitingEntry atomic.Int64 // number of leaderships that wait for the first entry of their term
 
-	expired, kept atomic.Uint64
+	expired, renewed atomic.Uint64
 }
 
 // NewLessor returns a Lessor. It accepts reports of changes at once; Start runs it.
@@ -83,15 +83,20 @@ func NewLessor(cfg Config) *Lessor {
 	cfg.EnsureDefaults()
 	ctx, cancel := context.WithCancel(context.Background())
 	return &Lessor{
-		cfg: cfg, wake: make(chan struct{}, 1), enders: make(chan struct{}, leaseEnders), ctx: ctx, cancel: cancel,
-		leaderships: make(map[base.RangeID]*leadership), busy: make(map[base.RangeID]*leadership),
+		cfg:         cfg,
+		wake:        make(chan struct{}, 1),
+		revokeSlots: make(chan struct{}, maxParallelRevokes),
+		ctx:         ctx,
+		cancel:      cancel,
+		leaderships: make(map[base.RangeID]*leadership),
+		busy:        make(map[base.RangeID]*leadership),
 	}
 }
 
 // Start runs the Lessor until Stop.
 func (l *Lessor) Start() { l.wg.Go(l.run) }
 
-// Stop stops the Lessor. The next leader of a range finishes what was started.
+// Stop stops the Lessor. The next leader of a range finishes any interrupted revocation.
 func (l *Lessor) Stop() {
 	l.mu.Lock()
 	l.stopped = true
@@ -100,8 +105,8 @@ func (l *Lessor) Stop() {
 	l.wg.Wait()
 }
 
-// start runs f in a goroutine that Stop waits for. It returns false if the Lessor is stopped.
-func (l *Lessor) start(f func()) bool {
+// spawn runs f in a goroutine that Stop waits for. It returns false if the Lessor is stopped.
+func (l *Lessor) spawn(f func()) bool {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	if l.stopped {
@@ -119,15 +124,15 @@ type Counts struct {
 
 // Counts returns the current statistics.
 func (l *Lessor) Counts() Counts {
-	c := Counts{Expired: l.expired.Load(), Kept: l.kept.Load()}
-	for _, h := range l.work() {
+	c := Counts{Expired: l.expired.Load(), Kept: l.renewed.Load()}
+	for _, h := range l.busyLeaderships() {
 		c.Leases += h.len()
 	}
 	return c
 }
 
-// work returns the leaderships that have to be stepped, by range ID.
-func (l *Lessor) work() []*leadership {
+// busyLeaderships returns the leaderships that have to be stepped, by range ID.
+func (l *Lessor) busyLeaderships() []*leadership {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	leaderships := make([]*leadership, 0, len(l.busy))
@@ -174,7 +179,7 @@ func (l *Lessor) OnReplicaChanged(c raftgroup.StateChange) {
 	}
 	if h != nil {
 		if h.finish() == elected {
-			l.elected.Add(-1)
+			l.numAwaitingEntry.Add(-1)
 		}
 		delete(l.leaderships, c.Range)
 		delete(l.busy, c.Range)
@@ -182,7 +187,7 @@ func (l *Lessor) OnReplicaChanged(c raftgroup.StateChange) {
 	if leads && base.KeyspaceID(c.Descriptor.GetKeyspaceId()) >= base.KeyspaceDefault {
 		h = &leadership{id: c.Range, keyspace: base.KeyspaceID(c.Descriptor.GetKeyspaceId()), term: c.Term}
 		l.leaderships[h.id], l.busy[h.id] = h, h
-		l.elected.Add(1)
+		l.numAwaitingEntry.Add(1)
 		l.signal()
 	}
 }
@@ -191,7 +196,7 @@ func (l *Lessor) OnReplicaChanged(c raftgroup.StateChange) {
 // leases.
 func (l *Lessor) OnApplied(a store.Applied) {
 	changed := len(a.Leases) > 0 || a.LeasesMoved
-	if !changed && l.elected.Load() == 0 {
+	if !changed && l.numAwaitingEntry.Load() == 0 {
 		return // nearly always
 	}
 	h := l.leadership(a.Range)
@@ -215,7 +220,7 @@ func (l *Lessor) signal() {
 // earlier. A caller without goroutines, such as the simulator, calls Step instead of Start.
 func (l *Lessor) Step() base.Instant {
 	next := base.Never
-	for _, h := range l.work() {
+	for _, h := range l.busyLeaderships() {
 		next = min(next, l.stepLeadership(h))
 	}
 	return next

@@ -179,10 +179,10 @@ func TestAnswerQueries(t *testing.T) {
 func TestLeaseExpires(t *testing.T) {
 	w := newWorld(t, 0)
 	w.awaitLeadership()
-	w.until("no range is stepped before a lease exists", func() bool { return len(w.lessor.work()) == 0 })
+	w.until("no range is stepped before a lease exists", func() bool { return len(w.lessor.busyLeaderships()) == 0 })
 	began := time.Now()
 	w.grant(1, base.LeaseMinTTL)
-	if n := len(w.lessor.work()); n != 1 {
+	if n := len(w.lessor.busyLeaderships()); n != 1 {
 		t.Errorf("ranges to step with one lease: got %d, want 1", n)
 	}
 	w.until("the lease expires", func() bool { return w.lessor.Counts().Expired == 1 })
@@ -192,7 +192,9 @@ func TestLeaseExpires(t *testing.T) {
 	if rec, err := w.store.ClientLease(base.RangeDefault, 1); rec != nil || err != nil {
 		t.Errorf("expired lease: the range has %v, error %v; want none", rec, err)
 	}
-	w.until("no range is stepped after the last lease expired", func() bool { return len(w.lessor.work()) == 0 })
+	w.until("no range is stepped after the last lease expired", func() bool {
+		return len(w.lessor.busyLeaderships()) == 0
+	})
 }
 
 // A lease that is ending exists until its end is applied. Until then it has no time left, and is not reported as ended.

@@ -6,10 +6,10 @@ import "time"
 const (
 	// leaseAttachTries limits the attempts of a write whose lease is detached from the range at the same time. The
 	// lease's anchor range reports the end of the lease as soon as the first detachment starts, so the second attempt
-	// nearly always settles it. It also limits the retries of keep-alives after splits.
+	// nearly always learns that the lease is gone. The constant also limits the retries of keep-alives after splits.
 	leaseAttachTries = 4
-	// stepsAtOnce limits the parallel attachments of one write. Few transactions name more leases or ranges.
-	stepsAtOnce = 16
+	// maxParallelSteps limits the parallel attachments of one write. Few transactions name more leases or ranges.
+	maxParallelSteps = 16
 	// leaseAttachRefusals limits the retries after a range refused an attachment. A range tracks detachments by groups
 	// of lease IDs, so it also refuses if it has just detached another lease of the same group. Above the limit, the
 	// write fails with a *base.Throttled, which clients may retry.
@@ -30,7 +30,7 @@ const (
 	// a TTL of ten seconds send this many within a second. Clients above the limit are told to retry, and do so within
 	// half a second.
 	leaseKeepAliveQueue = 100_000
-	// leaseEnders limits how many leases with keys in several ranges a node revokes in parallel. Each revocation is a
-	// sequence of commits, so this many can keep the logs of as many ranges busy.
-	leaseEnders = 64
+	// maxParallelRevokes limits how many leases with keys in several ranges a node revokes in parallel. Each revocation
+	// is a sequence of commits, so it keeps the log of about one range busy.
+	maxParallelRevokes = 64
 )

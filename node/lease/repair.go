@@ -44,7 +44,7 @@ func (l *Leases) OnReplicaChanged(c raftgroup.StateChange) {
 		return
 	}
 	if _, started := l.repairs.LoadOrStore(recovery{ks, d.Recovery}, true); !started {
-		l.start(func() { l.repair(ks) })
+		l.spawn(func() { l.repair(ks) })
 	}
 }
 
@@ -61,7 +61,7 @@ func (l *Leases) repair(ks base.KeyspaceID) {
 		case err == nil:
 			start, pause = end, repairPause
 			continue
-		case l.ctx.Err() != nil || l.dropped(ks):
+		case l.ctx.Err() != nil || l.isKeyspaceDropped(ks):
 			return
 		}
 		log.Info("cannot check the leases of a recovered keyspace; trying again", "error", err)
@@ -107,7 +107,7 @@ func (l *Leases) repairRange(ks base.KeyspaceID, start []byte) (end []byte, err 
 	}
 }
 
-func (l *Leases) dropped(ks base.KeyspaceID) bool {
+func (l *Leases) isKeyspaceDropped(ks base.KeyspaceID) bool {
 	ctx, cancel := context.WithTimeout(l.ctx, base.RequestTimeout)
 	defer cancel()
 	dropped, err := sysrecords.KeyspaceDropped(ctx, l.router, ks)

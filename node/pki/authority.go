@@ -58,7 +58,7 @@ func (a *Authority) CrossSign(next *Authority) ([]byte, error) {
 	return x509.CreateCertificate(rand.Reader, &template, a.Certificate, next.key.Public(), a.key)
 }
 
-// Sign signs a template of NodeTemplate or UserTemplate.
+// Sign signs a template returned by NodeTemplate or UserTemplate.
 func (a *Authority) Sign(template *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
 	return x509.CreateCertificate(rand.Reader, template, a.Certificate, key, a.key)
 }

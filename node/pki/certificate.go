@@ -64,7 +64,8 @@ func SelfSigned(key *ecdsa.PrivateKey, now time.Time) ([]byte, error) {
 	return x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 }
 
-// VerifyNode returns the node to which one of roots has issued a chain, which must not be empty.
+// VerifyNode verifies a certificate chain against roots, and returns the node that it names. The chain must not be
+// empty.
 func VerifyNode(chain []*x509.Certificate, roots *x509.CertPool, cluster uint64, now time.Time) (base.NodeID, error) {
 	intermediates := x509.NewCertPool()
 	for _, c := range chain[1:] {
@@ -93,7 +94,7 @@ func Covers(c *x509.Certificate, hosts []string) bool {
 	return slices.Equal(c.DNSNames, want.DNSNames) && slices.EqualFunc(c.IPAddresses, want.IPAddresses, net.IP.Equal)
 }
 
-// IssuedBy reports whether a certificate names the key of a CA as that of its issuer. It does not verify the signature.
+// IssuedBy reports whether a certificate names the given CA as its issuer, by key ID. It does not verify the signature.
 func IssuedBy(c *x509.Certificate, authority []byte) bool {
 	ca, err := x509.ParseCertificate(authority)
 	return err == nil && bytes.Equal(c.AuthorityKeyId, ca.SubjectKeyId)

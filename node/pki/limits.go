@@ -10,8 +10,9 @@ const (
 	backdate = time.Hour
 	// maxUserBytes is the limit of X.509 for a common name.
 	maxUserBytes = 64
-	// tokenIDBytes makes a collision among a cluster's open tokens improbable. tokenSecretBytes rules out guessing the
-	// secret from a proof, which a node sends to any address of --join.
+	// tokenIDBytes makes a collision among a cluster's valid join tokens improbable. tokenSecretBytes rules out a
+	// brute-force search for the secret. That matters because a joining node sends an HMAC under the secret to every
+	// address listed in --join, before it has verified the peer.
 	tokenIDBytes     = 4
 	tokenSecretBytes = 32
 )

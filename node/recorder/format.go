@@ -10,7 +10,8 @@ import (
 )
 
 // A record starts with three little-endian numbers: the CRC-32 of all that follows (4 bytes), the length of the data
-// (4), and the time (8). The checksum of zeros is not zero, so a tail of zeros is no record.
+// (4), and the time (8). The checksum of zeros is not zero, so zeros that a crash has left at the end of a file are not
+// mistaken for a record.
 const headerBytes = 16
 
 func appendRecord(b []byte, r Record) []byte {

@@ -19,8 +19,8 @@ import (
 
 // Config configures a Recorder. All fields are required.
 type Config struct {
-	// Path is the file of the latest records. When it is full, it replaces the file of the earlier ones, which has the
-	// suffix ".old".
+	// Path is the file of the latest records. When it is full, it is renamed to Path + ".old", replacing the previous
+	// file of that name.
 	Path string
 	// MaxBytes limits both files together. At least the latest MaxBytes/4 bytes are kept, and nearly MaxBytes/2 if
 	// records are small. MaxBytes/4 is also the limit for one record, and for the total of the records that wait for
@@ -175,7 +175,7 @@ func (r *Recorder) store(data []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// openFiles returns the files that can be read, the older one first, with all records that were appended before.
+// openFiles flushes the queue, and opens the files that exist, the older one first.
 func (r *Recorder) openFiles() (files []*os.File) {
 	r.diskMu.Lock()
 	defer r.diskMu.Unlock()

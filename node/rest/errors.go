@@ -22,15 +22,16 @@ type failure struct {
 
 const (
 	seeDocs = "see " + DocsPath
-	// unknownOutcome is the next step after all errors that do not prove that the request had no effect.
-	unknownOutcome = "the request may have taken effect: check that, and " + Prefix + "status, before you repeat it"
+	// unknownOutcome is the advice for any error after which the request may have taken effect.
+	unknownOutcome = "the request may have taken effect: check its result and " + Prefix +
+		"status before you repeat it"
 )
 
-// nextSteps holds the next step for errors that name none.
+// nextSteps holds the default advice for each code, for errors that carry no advice of their own.
 var nextSteps = map[codes.Code]string{
 	codes.InvalidArgument:    "correct the request: " + seeDocs,
 	codes.OutOfRange:         "correct the request: " + seeDocs,
-	codes.NotFound:           "check the name or id against the list of its kind",
+	codes.NotFound:           "check the name or id by listing the existing objects",
 	codes.AlreadyExists:      "use another name, or the existing object",
 	codes.FailedPrecondition: "remove the cause, then repeat the request",
 	codes.Aborted:            "read the current state, then repeat the request",
@@ -40,7 +41,8 @@ var nextSteps = map[codes.Code]string{
 	codes.Unimplemented:      "finish the upgrade of all nodes: see " + Prefix + "upgrade",
 }
 
-// Error returns a gRPC error with the text "message: next", whose parts a REST response keeps apart. next may be empty.
+// Error returns a gRPC error with the text "message: next". next tells the user what to do, and may be empty. A REST
+// response has the two parts in separate fields.
 func Error(c codes.Code, message, next string) error {
 	if next == "" {
 		return status.Error(c, message)

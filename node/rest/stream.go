@@ -60,7 +60,7 @@ func (e *endpoint) stream(ctx context.Context, w http.ResponseWriter, req proto.
 	}
 	startEvents(w)
 	for err == nil {
-		if err = sendEvent(w, "", resp); err == nil {
+		if err = sendEvent(w, "" /* id */, resp); err == nil {
 			err = stream.RecvMsg(resp)
 		}
 	}

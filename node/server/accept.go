@@ -35,14 +35,14 @@ type acceptedConn struct {
 	net.Conn // for reading and writing
 	caller   caller.Caller
 	slot     *openfiles.Slot // counts against the limit of connections; nil for an in-process connection
-	receiver *receiver       // limits the unread responses; nil for an in-process connection
+	budget   *connBudget     // limits the unread responses; nil for an in-process connection
 }
 
 // Close implements net.Conn.
 func (a *acceptedConn) Close() error {
 	defer a.slot.Release()
-	if a.receiver != nil {
-		defer a.receiver.close()
+	if a.budget != nil {
+		defer a.budget.close()
 	}
 	return a.Conn.Close()
 }
@@ -61,8 +61,8 @@ func connOf(ctx context.Context) *acceptedConn {
 }
 
 // connGate authenticates new connections, and remembers each caller until the gRPC or HTTP server takes the connection.
-// It implements the server side of credentials.TransportCredentials, so that gRPC gets the socket itself and can set
-// its options.
+// It implements the server side of credentials.TransportCredentials, so that gRPC first gets the bare socket, on which
+// it sets TCP options, and the authenticated connection only from ServerHandshake.
 type connGate struct {
 	credentials.TransportCredentials
 	acceptor Acceptor         // nil: all connections are plain
@@ -98,7 +98,7 @@ func (d connGate) accept(
 		}
 		a.Conn, first = conn, protocolGRPC
 		if a.caller.Kind == caller.Node {
-			slot.Release()
+			slot.Release() // nodes are exempt from the limit of connections
 		}
 		if p := conn.ConnectionState().NegotiatedProtocol; p == "" || p == "http/1.1" {
 			handed, first = conn, protocolHTTP
@@ -111,13 +111,13 @@ func (d connGate) accept(
 			return nil, first, err
 		}
 	}
-	a.receiver = d.backlog.newReceiver(raw, first == protocolHTTP)
+	a.budget = d.backlog.newConnBudget(raw, first == protocolHTTP)
 	d.waiting.Store(handed, a)
 	return handed, first, nil
 }
 
-// origin returns the name under which limits count a new connection, and whether a node is known to be there.
-func (d connGate) origin(raw net.Conn) (host string, node bool) {
+// origin returns the key for the per-host limits of a new connection, and whether a node is known to run on that host.
+func (d connGate) origin(raw net.Conn) (host string, isNodeHost bool) {
 	if d.acceptor == nil {
 		return caller.Network(raw.RemoteAddr().String()).String(), false
 	}

@@ -20,9 +20,9 @@ import (
 	"github.com/cairndb/cairn/node/router"
 )
 
-// openMethod reports whether a node answers method before it has joined a cluster: identity, health, and the calls to
-// form one.
-func openMethod(method string) bool {
+// worksBeforeJoin reports whether a node answers method before it has joined a cluster: identity, health, and the calls
+// that create a cluster.
+func worksBeforeJoin(method string) bool {
 	switch method {
 	case clusterpb.Cluster_Identity_FullMethodName, clusterpb.Cluster_Init_FullMethodName,
 		clusterpb.Cluster_Consent_FullMethodName:
@@ -31,19 +31,20 @@ func openMethod(method string) bool {
 	return strings.HasPrefix(method, "/grpc.health.v1.Health/") || strings.HasPrefix(method, "/grpc.reflection.")
 }
 
-// clientRequest reports whether a method is a client request, which gets a time-out as in etcd.
-func clientRequest(method string) bool {
+// isClientRequest reports whether a method is a client request, which gets a time-out as in etcd.
+func isClientRequest(method string) bool {
 	return strings.HasPrefix(method, "/etcdserverpb.") || usesLockQueue(method)
 }
 
-// unbounded reports whether a request takes time in proportion to the data. As with etcd, only the client limits it.
-func unbounded(method string) bool {
+// hasNoServerTimeout reports whether a request takes time in proportion to the data. As with etcd, only the client
+// limits it.
+func hasNoServerTimeout(method string) bool {
 	return method == pb.Maintenance_Defragment_FullMethodName || method == pb.Maintenance_HashKV_FullMethodName
 }
 
-// manyRanges reports whether a request may visit all ranges of a keyspace, one after the other. The router limits the
-// time of each.
-func manyRanges(method string) bool {
+// visitsManyRanges reports whether a request may visit all ranges of a keyspace, one after the other. The router has a
+// separate timeout for each range.
+func visitsManyRanges(method string) bool {
 	switch method {
 	case pb.KV_Range_FullMethodName, pb.KV_Compact_FullMethodName,
 		pb.Lease_LeaseLeases_FullMethodName, pb.Lease_LeaseTimeToLive_FullMethodName:
@@ -69,7 +70,7 @@ func waitsForClients(method string) bool {
 // clients reconnect before the cluster has recorded the start. Requests of Cairn's own client fail at once, because
 // that client tries another node.
 func (s *Server) awaitService(ctx context.Context, method string) error {
-	if openMethod(method) {
+	if worksBeforeJoin(method) {
 		return nil
 	}
 	if s.services.node() == nil {
@@ -77,7 +78,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 			return err
 		}
 	}
-	if !fencedMethod(method) || wantsStale(ctx, method) {
+	if !rejectedWhenFenced(method) || wantsStale(ctx, method) {
 		return nil
 	}
 	err := s.services.node().Members.MayServe()
@@ -88,31 +89,30 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 		return err
 	}
 	members := s.services.node().Members
-	await := func(patience time.Duration) error {
-		ctx, cancel := context.WithTimeout(ctx, patience)
+	await := func(maxWait time.Duration) error {
+		ctx, cancel := context.WithTimeout(ctx, maxWait)
 		defer cancel()
 		return members.AwaitService(ctx)
 	}
-	if err = await(fenceWait); err != nil && members.IsFounding() { // founding counts as joining
+	if err = await(fenceWait); err != nil && members.IsFounding() { // wait as long as for a joining node
 		err = await(joinWait - fenceWait)
 	}
 	return err
 }
 
 // awaitMember returns nil once the node is in a cluster. Requests of clients and operators wait up to joinWait for a
-// node that is joining. Other nodes, which retry, and Cairn's own client, which tries the next node, get the error at
-// once.
+// node that is joining. Other nodes and Cairn's own client get the error at once, because they retry by themselves.
 func (s *Server) awaitMember(ctx context.Context, method string) error {
 	_, _, isCairnClient := routeHint(ctx)
-	patience := joinWait
-	if isCairnClient || !fencedMethod(method) && !operatorMethod(method) {
-		patience = 0
+	maxWait := joinWait
+	if isCairnClient || !rejectedWhenFenced(method) && !isOperatorMethod(method) {
+		maxWait = 0
 	}
 	why := s.services.Bootstrap.NotMember()
-	if why == membership.ErrNotInitialised || patience == 0 {
+	if why == membership.ErrNotInitialised || maxWait == 0 {
 		return why
 	}
-	timer := time.NewTimer(patience)
+	timer := time.NewTimer(maxWait)
 	defer timer.Stop()
 	select {
 	case <-s.services.provided:
@@ -123,15 +123,16 @@ func (s *Server) awaitMember(ctx context.Context, method string) error {
 	return s.services.Bootstrap.NotMember()
 }
 
-// operatorMethod reports whether a method that works on a fenced node is called by operators, not by other nodes.
-func operatorMethod(method string) bool {
+// isOperatorMethod reports whether a method is one with which operators inspect the cluster. These methods also work on
+// a fenced node.
+func isOperatorMethod(method string) bool {
 	return method == clusterpb.Cluster_Status_FullMethodName || method == clusterpb.Cluster_ListNodes_FullMethodName ||
 		method == clusterpb.Cluster_ListShards_FullMethodName || method == clusterpb.Cluster_ListEvents_FullMethodName
 }
 
-// fencedMethod reports whether a node must reject method while it may not serve: everything that reads or changes data
-// for clients. The node still reports its status, lets others join and announce themselves, and receives frames.
-func fencedMethod(method string) bool {
+// rejectedWhenFenced reports whether a fenced node rejects a method, as it does everything that reads or changes data
+// for clients. A fenced node still reports its status, lets others join and announce themselves, and receives frames.
+func rejectedWhenFenced(method string) bool {
 	switch method {
 	case clusterpb.Cluster_Join_FullMethodName, clusterpb.Cluster_Announce_FullMethodName,
 		clusterpb.Cluster_Status_FullMethodName, clusterpb.Cluster_NodeStatus_FullMethodName,
@@ -140,15 +141,15 @@ func fencedMethod(method string) bool {
 		clusterpb.Cluster_WatchConfig_FullMethodName, clusterpb.Cluster_Bundle_FullMethodName:
 		return false
 	}
-	if openMethod(method) {
+	if worksBeforeJoin(method) {
 		return false
 	}
-	return clientRequest(method) || strings.HasPrefix(method, "/"+clusterpb.Cluster_ServiceDesc.ServiceName+"/") ||
+	return isClientRequest(method) || strings.HasPrefix(method, "/"+clusterpb.Cluster_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+accesspb.Users_ServiceDesc.ServiceName+"/")
 }
 
-// unary counts every unary call, and answers it.
-func (s *Server) unary(
+// interceptUnary counts every unary call, and answers it.
+func (s *Server) interceptUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	c := s.counts.start(info.FullMethod)
@@ -167,17 +168,17 @@ func (s *Server) answer(
 ) (any, error) {
 	if waitsForClients(info.FullMethod) {
 		var end func()
-		ctx, end = s.untilEnding(ctx)
+		ctx, end = s.cancelOnStop(ctx)
 		defer end()
 	} else {
 		if !s.calls.begin() {
-			return nil, notAdmitted(ctx, info.FullMethod, base.ErrStopped)
+			return nil, admissionStatus(ctx, info.FullMethod, base.ErrStopped)
 		}
 		defer s.calls.end()
 	}
 	pass, err := s.authorize(ctx, info.FullMethod, req)
 	if err != nil {
-		return nil, notAdmitted(ctx, info.FullMethod, err)
+		return nil, admissionStatus(ctx, info.FullMethod, err)
 	}
 	start := time.Now()
 	if pass.Method.Etcd {
@@ -186,7 +187,7 @@ func (s *Server) answer(
 	room := s.newReservation(ctx, info.FullMethod)
 	defer room.cancel()
 	resp, err := s.handle(withPass(ctx, pass), pass, &room, handler)
-	err = handlerFailed(ctx, info.FullMethod, err)
+	err = handlerStatus(ctx, info.FullMethod, err)
 	s.keyspaceCounts.record(pass, time.Since(start), err)
 	pass.End(err)
 	if err != nil {
@@ -200,7 +201,7 @@ func (s *Server) handle(
 	ctx context.Context, pass *auth.Pass, room *reservation, handler grpc.UnaryHandler,
 ) (any, error) {
 	method, req := pass.Method.Name, pass.Request
-	if clientRequest(method) {
+	if isClientRequest(method) {
 		if err := s.checkLeader(ctx, req); err != nil {
 			return nil, err
 		}
@@ -226,7 +227,8 @@ func (s *Server) handle(
 // that may visit many ranges may run until the client's deadline, if there is one.
 func (s *Server) runWithTimeout(ctx context.Context, method string, req any, handler grpc.UnaryHandler) (any, error) {
 	_, hasDeadline := ctx.Deadline()
-	if clientRequest(method) && !waitsForClients(method) && !unbounded(method) && !(hasDeadline && manyRanges(method)) {
+	if isClientRequest(method) && !waitsForClients(method) && !hasNoServerTimeout(method) &&
+		!(hasDeadline && visitsManyRanges(method)) {
 		var cancel context.CancelFunc
 		timeout := s.services.RequestTimeout + s.services.roundTrips(requestRoundTrips)
 		ctx, cancel = context.WithTimeoutCause(ctx, timeout, errServerTimeout)
@@ -234,13 +236,14 @@ func (s *Server) runWithTimeout(ctx context.Context, method string, req any, han
 	}
 	resp, err := handler(ctx, req)
 	if err != nil {
-		return nil, timedOut(ctx, err)
+		return nil, mapServerTimeout(ctx, err)
 	}
 	return resp, nil
 }
 
-// timedOut returns errServerTimeout if that caused err. Ambiguous errors stay ambiguous.
-func timedOut(ctx context.Context, err error) error {
+// mapServerTimeout returns errServerTimeout if the server's own timeout caused err, and otherwise err. Ambiguous errors
+// stay ambiguous.
+func mapServerTimeout(ctx context.Context, err error) error {
 	var ambiguous *base.Ambiguous
 	if errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &ambiguous) &&
 		context.Cause(ctx) == errServerTimeout {
@@ -249,9 +252,11 @@ func timedOut(ctx context.Context, err error) error {
 	return err
 }
 
-// stream is like unary, for streams, which have no time-out. A range stream is drained like a unary call; other streams
-// last until one side ends them.
-func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+// interceptStream is like unary, for streams, which have no time-out. A range stream is drained like a unary call;
+// other streams last until one side ends them.
+func (s *Server) interceptStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
 	c := s.counts.start(info.FullMethod)
 	err := s.answerStream(srv, ss, info, handler)
 	c.end(err)
@@ -263,7 +268,7 @@ func (s *Server) answerStream(
 ) (err error) {
 	pass, err := s.authorize(ss.Context(), info.FullMethod, nil)
 	if err != nil {
-		return notAdmitted(ss.Context(), info.FullMethod, err)
+		return admissionStatus(ss.Context(), info.FullMethod, err)
 	}
 	defer func() { pass.End(err) }()
 	if pass.Method.Needs == auth.Node {
@@ -285,14 +290,14 @@ func (s *Server) handleStream(
 	if info.FullMethod == pb.Watch_Watch_FullMethodName {
 		return ToStatus(handler(srv, ss)) // Watch itself returns when the server stops
 	}
-	if clientRequest(info.FullMethod) {
+	if isClientRequest(info.FullMethod) {
 		if err := s.checkLeader(ctx, nil); err != nil {
-			return notAdmitted(ctx, info.FullMethod, err)
+			return admissionStatus(ctx, info.FullMethod, err)
 		}
 	}
 	if info.FullMethod != pb.KV_RangeStream_FullMethodName {
-		guarded := context.Background() // a handler returns when its client has gone
-		if clientRequest(info.FullMethod) && requiresLeader(ctx) {
+		guarded := context.Background() // need not end with ctx, which the handler observes itself
+		if isClientRequest(info.FullMethod) && requiresLeader(ctx) {
 			var release func()
 			guarded, release = s.cancelWithoutLeader(ctx, nil)
 			defer release()
@@ -300,8 +305,8 @@ func (s *Server) handleStream(
 		return ToStatus(s.runStream(guarded, func() error { return handler(srv, ss) }))
 	}
 	if !s.calls.begin() {
-		return notAdmitted(ctx, info.FullMethod, base.ErrStopped)
+		return admissionStatus(ctx, info.FullMethod, base.ErrStopped)
 	}
 	defer s.calls.end()
-	return handlerFailed(ctx, info.FullMethod, handler(srv, ss))
+	return handlerStatus(ctx, info.FullMethod, handler(srv, ss))
 }

@@ -105,8 +105,8 @@ func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (
 	return &pb.AuthUserAddResponse{Header: h}, err
 }
 
-// UserChangePassword sets a password, which ends the user's tokens and their streams. Unlike etcd, it also gives a
-// password to a user that has none.
+// UserChangePassword sets a password, which invalidates the user's tokens and ends the streams that use them. Unlike
+// etcd, it also gives a password to a user that has none.
 func (s *authService) UserChangePassword(
 	ctx context.Context, req *pb.AuthUserChangePasswordRequest,
 ) (*pb.AuthUserChangePasswordResponse, error) {

@@ -40,8 +40,9 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 	return methods, errors.Join(errs...)
 }
 
-// receive runs before gRPC reads the request of a call. The calls of the HTTP handler were counted as HTTP requests.
-func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, error) {
+// checkBeforeRead runs before gRPC reads the request of a call. It skips the calls that the HTTP handler makes, because
+// authorizeHTTP has already checked them.
+func (s *Server) checkBeforeRead(ctx context.Context, info *tap.Info) (context.Context, error) {
 	conn := connOf(ctx)
 	if conn.caller.Kind == caller.Node || isGateway(ctx) {
 		return ctx, nil
@@ -63,15 +64,15 @@ func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, 
 		context.AfterFunc(ctx, done)
 	}
 	if err == nil {
-		conn.use(method.Needs)
+		conn.markUsed(method.Needs)
 	}
-	return ctx, notAdmitted(ctx, method.Name, err)
+	return ctx, admissionStatus(ctx, method.Name, err)
 }
 
-// use records a request on the connection, which protects the connection from being evicted as unused. Anonymous calls
-// of public methods do not count. Connections of nodes are exempt from the limit of connections; without TLS, a node is
-// recognized only by the methods that it calls.
-func (a *acceptedConn) use(needs auth.Permissions) {
+// markUsed records a request on the connection, which protects the connection from being evicted as unused. Anonymous
+// calls of public methods do not count. Connections of nodes are exempt from the limit of connections; without TLS, a
+// node is recognized only by the methods that it calls.
+func (a *acceptedConn) markUsed(needs auth.Permissions) {
 	switch {
 	case a.caller.Kind == caller.Insecure && needs&^(auth.Node|auth.Joiner) == 0:
 		a.slot.Release()
@@ -80,13 +81,13 @@ func (a *acceptedConn) use(needs auth.Permissions) {
 	}
 }
 
-// screen describes a call, and refuses it if its kind of caller can never be permitted.
+// screen builds the auth.Call for a request, and refuses it if its kind of caller may never call the method.
 func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call, error) {
 	methods, err := s.methods()
 	if err != nil {
 		return auth.Call{}, err
 	}
-	c := auth.Call{Method: methods[method], Caller: callerBehind(ctx), Request: req, Keyspaces: s.services}
+	c := auth.Call{Method: methods[method], Caller: originalCaller(ctx), Request: req, Keyspaces: s.services}
 	if c.Method.Etcd {
 		c.Token = tokenOf(ctx)
 	}
@@ -174,10 +175,10 @@ func (c *services) LeaseKeys(ctx context.Context, ks base.KeyspaceID, id int64) 
 	defer cancel()
 	found, err := c.node().Leases.TimeToLive(ctx, ks, id)
 	if err != nil || found.Lease == nil {
-		return nil, false, timedOut(ctx, err)
+		return nil, false, mapServerTimeout(ctx, err)
 	}
 	keys, err := c.node().Leases.Keys(ctx, ks, found.Lease)
-	return keys, true, timedOut(ctx, err)
+	return keys, true, mapServerTimeout(ctx, err)
 }
 
 // checkedStream checks each message of a stream. Its context ends when the caller loses a permission.
@@ -232,7 +233,7 @@ func (s *checkedStream) SendMsg(m any) error {
 const (
 	gatewayCallerHeader  = "cairn-caller-bin"
 	gatewayNetwork       = "bufconn"
-	gatewayRequestHeader = "cairn-http-request" // the key in web.receivers
+	gatewayRequestHeader = "cairn-http-request" // the key in web.budgets
 )
 
 // forwardingCaller returns the options that make the HTTP handler's connection send the caller of each call's context.
@@ -268,16 +269,16 @@ func forwardingCaller() []grpc.DialOption {
 				opts ...grpc.CallOption,
 			) (grpc.ClientStream, error) {
 				stream, err := next(withCaller(ctx), d, cc, method, opts...)
-				if r := httpConnOf(ctx).receiver; r != nil && err == nil {
-					stream = &gatewayStream{ClientStream: stream, receiver: r}
+				if r := httpConnOf(ctx).budget; r != nil && err == nil {
+					stream = &gatewayStream{ClientStream: stream, budget: r}
 				}
 				return stream, err
 			}),
 	}
 }
 
-// callerBehind returns the caller of a call's connection, or that of the HTTP request for which it is made.
-func callerBehind(ctx context.Context) caller.Caller {
+// originalCaller returns the caller of a call's connection, or that of the HTTP request for which it is made.
+func originalCaller(ctx context.Context) caller.Caller {
 	if !isGateway(ctx) {
 		return connOf(ctx).caller
 	}
@@ -294,9 +295,9 @@ func isGateway(ctx context.Context) bool {
 	return ok && p.Addr.Network() == gatewayNetwork
 }
 
-// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway and the REST API, the call
-// that a request becomes is checked; only callers without any credentials are refused here, before their request is
-// parsed.
+// authorizeHTTP wraps a handler with a check of the caller's permissions. The JSON gateway and the REST API turn each
+// request into a gRPC call, which is checked like any other. So on their routes, authorizeHTTP only refuses callers
+// without any credentials, before the request is parsed.
 func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
 	method := &auth.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -326,7 +327,7 @@ func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.H
 			writeJSON(w, map[string]any{"code": st.Code(), "message": st.Message()}) // as the gateway does
 			return
 		}
-		httpConnOf(r.Context()).use(needs)
+		httpConnOf(r.Context()).markUsed(needs)
 		next.ServeHTTP(w, r)
 	})
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// localSink buffers the output of a watch that is consumed in this process. The node limits its size: it sends at most
-// watchhub.WatchStreamBytes ahead of watch.Stream.Sent.
+// localSink buffers the output of a watch that is consumed in this process. The node limits its size: it pauses once
+// watchhub.WatchStreamBytes have not been acknowledged with watch.Stream.Sent.
 type localSink struct {
 	ready chan struct{} // capacity 1: signals new output or the end
 
@@ -54,10 +54,10 @@ func (a *localSink) take() ([]watchhub.Out, error) {
 	return outs, a.err
 }
 
-// await watches until take wants no more events, or ctx ends. It returns rpctypes.ErrGRPCCompacted if requested events
-// were compacted.
-func (c *services) await(
-	ctx context.Context, spec watchhub.Spec, take func(*watchhub.Out) (more bool, err error),
+// watchUntil runs a watch, and passes its events to onEvents until that returns false or ctx ends. It returns
+// rpctypes.ErrGRPCCompacted if requested events were compacted.
+func (c *services) watchUntil(
+	ctx context.Context, spec watchhub.Spec, onEvents func(*watchhub.Out) (more bool, err error),
 ) error {
 	a := &localSink{ready: make(chan struct{}, 1)}
 	stream, err := c.node().Watches.Open(a)
@@ -65,7 +65,7 @@ func (c *services) await(
 		return err
 	}
 	defer stream.Close()
-	stream.Create(0, spec)
+	stream.Create(0 /* any watch ID */, spec)
 	for {
 		select {
 		case <-a.ready:
@@ -78,7 +78,7 @@ func (c *services) await(
 			stream.Sent(o.Bytes)
 			more, err := true, cancelError(o)
 			if o.Kind == watchhub.Events {
-				more, err = take(o)
+				more, err = onEvents(o)
 			}
 			if err != nil || !more {
 				return err

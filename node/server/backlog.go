@@ -17,9 +17,9 @@ import (
 // bytes for unread responses, which is called its room. A large response takes room from both budgets, and frees it
 // when it has been written to the socket. responses.go applies that to calls.
 //
-// All connections share the room of the node, so a few clients could make the others wait. Therefore a connection has
-// an allowance that needs no such room, clients on slow links give the node's room back while they read, and stalled
-// clients are disconnected.
+// All connections share the room of the node, so a few clients could make the others wait. Three rules prevent that.
+// Each connection may use connAllowanceBytes without taking room from the node. A client that reads slowly but steadily
+// counts only against its own connection. A client that has stopped reading is disconnected.
 
 // backlog is the node's budget for unread responses. It is safe for concurrent use.
 type backlog struct {
@@ -31,25 +31,25 @@ type backlog struct {
 	stop     context.CancelFunc
 
 	mu       sync.Mutex
-	holders  map[*receiver]struct{} // the connections with unread > 0
-	waiting  int                    // responses that wait for room
-	checking bool                   // a call of makeRoom is scheduled
+	holders  map[*connBudget]struct{} // the connections with unread > 0
+	waiting  int                      // responses that wait for room
+	checking bool                     // a call of makeRoom is scheduled
 }
 
-// receiver is one connection's budget for unread responses.
-type receiver struct {
+// connBudget is one connection's budget for unread responses.
+type connBudget struct {
 	backlog *backlog
 	socket  net.Conn
 	room    *semaphore.Weighted
-	http    bool
+	isHTTP  bool
 
 	// Guarded by backlog.mu.
-	unread   int64     // bytes taken from the connection's room
-	charged  int64     // bytes taken from the node's room and reserve
-	borrowed int64     // bytes taken from the reserve. Invariant: borrowed <= charged <= unread
-	since    time.Time // when the client last had nothing to read
-	progress time.Time // when the client last read a chunk, or had nothing to read
-	closed   bool
+	unread       int64     // bytes taken from the connection's room
+	charged      int64     // bytes taken from the node's room and reserve
+	borrowed     int64     // bytes taken from the reserve. Invariant: borrowed <= charged <= unread
+	unreadSince  time.Time // when the client last had nothing to read
+	lastProgress time.Time // when the client last read a chunk, or had nothing to read
+	closed       bool
 }
 
 func newBacklog(logger *slog.Logger) *backlog {
@@ -58,29 +58,29 @@ func newBacklog(logger *slog.Logger) *backlog {
 		reserve:  semaphore.NewWeighted(reserveBacklogBytes),
 		retained: semaphore.NewWeighted(nodeBacklogBytes),
 		logger:   logger,
-		holders:  make(map[*receiver]struct{}),
+		holders:  make(map[*connBudget]struct{}),
 	}
 	b.stopping, b.stop = context.WithCancel(context.Background())
 	return b
 }
 
-func (b *backlog) newReceiver(socket net.Conn, http bool) *receiver {
-	return &receiver{backlog: b, socket: socket, room: semaphore.NewWeighted(connBacklogBytes), http: http}
+func (b *backlog) newConnBudget(socket net.Conn, http bool) *connBudget {
+	return &connBudget{backlog: b, socket: socket, room: semaphore.NewWeighted(connBacklogBytes), isHTTP: http}
 }
 
 // weight returns the room that a message of the given size needs.
-func (r *receiver) weight(size int) int64 {
+func (r *connBudget) weight(size int) int64 {
 	if size <= smallResponseBytes {
 		return 0
 	}
-	if r.http {
+	if r.isHTTP {
 		size *= httpResponseCopies
 	}
 	return int64(min(size, responseWeightMax))
 }
 
 // tryAcquire takes room if that needs no wait, and reports whether it did.
-func (r *receiver) tryAcquire(n int64) bool {
+func (r *connBudget) tryAcquire(n int64) bool {
 	if !r.room.TryAcquire(n) {
 		return false
 	}
@@ -88,7 +88,7 @@ func (r *receiver) tryAcquire(n int64) bool {
 	defer r.backlog.mu.Unlock()
 	switch {
 	case r.unread-r.charged+n <= connAllowanceBytes:
-		r.holdLocked(n, 0)
+		r.holdLocked(n, 0 /* charged */)
 	case r.backlog.room.TryAcquire(n):
 		r.holdLocked(n, n)
 	case r.backlog.reserve.TryAcquire(n):
@@ -102,7 +102,7 @@ func (r *receiver) tryAcquire(n int64) bool {
 }
 
 // acquire waits for room. It returns base.ErrStopped when the server stops.
-func (r *receiver) acquire(ctx context.Context, n int64) error {
+func (r *connBudget) acquire(ctx context.Context, n int64) error {
 	b := r.backlog
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -122,11 +122,11 @@ func (r *receiver) acquire(ctx context.Context, n int64) error {
 	return nil
 }
 
-// holdLocked records that n bytes of the connection's room were taken, and charged bytes of the node's.
-func (r *receiver) holdLocked(n, charged int64) {
+// holdLocked records that a response has taken room: n from the connection's budget, and charged from the node's.
+func (r *connBudget) holdLocked(n, charged int64) {
 	if r.unread == 0 {
-		r.since = time.Now()
-		r.progress = r.since
+		r.unreadSince = time.Now()
+		r.lastProgress = r.unreadSince
 		r.backlog.holders[r] = struct{}{}
 	}
 	r.charged += charged
@@ -136,13 +136,13 @@ func (r *receiver) holdLocked(n, charged int64) {
 }
 
 // release frees up to n bytes of room.
-func (r *receiver) release(n int64) {
+func (r *connBudget) release(n int64) {
 	r.backlog.mu.Lock()
 	defer r.backlog.mu.Unlock()
 	r.releaseLocked(n)
 }
 
-func (r *receiver) releaseLocked(n int64) {
+func (r *connBudget) releaseLocked(n int64) {
 	n = min(n, r.unread)
 	if r.unread -= n; r.unread == 0 {
 		delete(r.backlog.holders, r)
@@ -151,8 +151,8 @@ func (r *receiver) releaseLocked(n int64) {
 	r.limitChargeLocked(r.unread)
 }
 
-// limitChargeLocked frees the room of the node that the connection holds beyond limit.
-func (r *receiver) limitChargeLocked(limit int64) {
+// limitChargeLocked returns room to the node's budget, until the connection holds at most limit bytes of that budget.
+func (r *connBudget) limitChargeLocked(limit int64) {
 	if excess := r.charged - limit; excess > 0 {
 		repaid := min(excess, r.borrowed)
 		r.backlog.reserve.Release(repaid)
@@ -161,21 +161,22 @@ func (r *receiver) limitChargeLocked(limit int64) {
 	}
 }
 
-// advance records that a chunk was written to the socket.
-func (r *receiver) advance() {
+// recordProgress records that a chunk was written to the socket.
+func (r *connBudget) recordProgress() {
 	r.backlog.mu.Lock()
 	defer r.backlog.mu.Unlock()
-	r.progress = time.Now()
+	r.lastProgress = time.Now()
 }
 
 // close frees all room. gRPC does not free the queued messages of a closed connection.
-func (r *receiver) close() {
+func (r *connBudget) close() {
 	r.backlog.mu.Lock()
 	defer r.backlog.mu.Unlock()
 	r.closed = true
 	r.releaseLocked(r.unread)
 }
 
+// addWaiting adjusts the number of waiting responses, and schedules makeRoom if there are any.
 func (b *backlog) addWaiting(n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -185,20 +186,21 @@ func (b *backlog) addWaiting(n int) {
 	}
 }
 
-// makeRoom runs while responses wait for room of the node. It takes that room back from clients that read slowly, and
-// closes the connections of those that have stopped reading, if together they hold at least half of the node's room.
+// makeRoom runs while responses wait for room in the node's budget. It takes that room back from clients that read
+// slowly, and closes the connections of those that have stopped reading, if together they hold at least half of the
+// node's room.
 func (b *backlog) makeRoom() {
-	var stalled []*receiver
+	var stalled []*connBudget
 	var bytes int64
 	b.mu.Lock()
 	for r := range b.holders {
 		switch {
 		case b.waiting == 0:
-		case time.Since(r.progress) >= stallTimeout:
+		case time.Since(r.lastProgress) >= stallTimeout:
 			if r.unread > connAllowanceBytes || r.charged > 0 {
 				stalled, bytes = append(stalled, r), bytes+r.unread
 			}
-		case r.progress.Sub(r.since) >= slowReadTime:
+		case r.lastProgress.Sub(r.unreadSince) >= slowReadTime:
 			r.limitChargeLocked(0)
 		}
 	}
@@ -211,5 +213,5 @@ func (b *backlog) makeRoom() {
 			_ = r.socket.Close() // its server notices, and frees the room
 		}
 	}
-	b.addWaiting(0)
+	b.addWaiting(0) // schedules the next check if responses still wait
 }

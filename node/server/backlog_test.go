@@ -243,13 +243,13 @@ func TestClientsThatReadGetAllResponses(t *testing.T) {
 func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBacklog(slog.New(slog.DiscardHandler))
-		var slow []*receiver
+		var slow []*connBudget
 		for range (nodeBacklogBytes + reserveBacklogBytes) / responseWeightMax {
-			r := b.newReceiver(nil, false) // closing it panics
+			r := b.newConnBudget(nil, false) // closing it panics
 			r.tryAcquire(responseWeightMax)
 			slow = append(slow, r)
 		}
-		other := b.newReceiver(nil, false)
+		other := b.newConnBudget(nil, false)
 		if !other.tryAcquire(100 << 10) {
 			t.Error("a response of 100 KiB has to wait, want it sent at once")
 		}
@@ -258,7 +258,7 @@ func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
 		go func() {
 			for ; ctx.Err() == nil; time.Sleep(300 * time.Millisecond) {
 				for _, r := range slow {
-					r.advance()
+					r.recordProgress()
 				}
 			}
 		}()
@@ -282,14 +282,14 @@ func TestNewResponseDoesNotWaitBehindAllStalledClients(t *testing.T) {
 		b := newBacklog(slog.New(slog.DiscardHandler))
 		for range 1000 {
 			socket := &closingConn{}
-			socket.receiver = b.newReceiver(socket, false)
+			socket.receiver = b.newConnBudget(socket, false)
 			if r := socket.receiver; !r.tryAcquire(1 << 20) {
 				go func() { _ = r.acquire(t.Context(), 1<<20) }() // fails when the test ends
 			}
 		}
 		time.Sleep(stallTimeout + time.Second)
 		for range 100 {
-			r := b.newReceiver(nil, false)
+			r := b.newConnBudget(nil, false)
 			if !r.tryAcquire(1 << 20) {
 				t.Fatal("the response of another client has to wait, want it sent at once")
 			}
@@ -301,7 +301,7 @@ func TestNewResponseDoesNotWaitBehindAllStalledClients(t *testing.T) {
 // closingConn frees its room when it is closed, as the server of a connection does.
 type closingConn struct {
 	net.Conn
-	receiver *receiver
+	receiver *connBudget
 }
 
 func (c *closingConn) RemoteAddr() net.Addr { return &net.TCPAddr{} }

@@ -33,7 +33,7 @@ func (s *clusterService) Bundle(
 	if req.NodeId != 0 && base.NodeID(req.NodeId) != s.services.Identity().NodeID {
 		return s.relayBundle(req, out)
 	}
-	events, _ := n.Events.Read(&eventpb.Filter{SinceUnixMicros: req.SinceUnixMicros}, 0)
+	events, _ := n.Events.Read(&eventpb.Filter{SinceUnixMicros: req.SinceUnixMicros}, 0 /* after */)
 	if err := addMessages(out, "events.jsonl", events...); err != nil {
 		return err
 	}
@@ -61,7 +61,7 @@ func (s *clusterService) Bundle(
 func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStream) error {
 	members := s.services.node().Members.Nodes()
 	i := slices.IndexFunc(members, func(r *metapb.NodeRecord) bool { return r.NodeId == req.NodeId })
-	// A request that was relayed already has reached the wrong node, which has taken over the address.
+	// Never relay twice. If a relayed request names another node, this node has taken over that node's address.
 	if i < 0 || len(metadata.ValueFromIncomingContext(out.Context(), hopsHeader)) > 0 {
 		return status.Errorf(codes.NotFound, "node %s not found: list the nodes with cairn node ls",
 			base.NodeID(req.NodeId))

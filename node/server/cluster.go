@@ -51,7 +51,7 @@ func (s *clusterService) Status(ctx context.Context, req *clusterpb.StatusReques
 	if req.ShardGroups {
 		wg.Go(func() { groups = s.services.groupStatuses(ctx) })
 	}
-	resp := s.services.collect(ctx, req.Ranges)
+	resp := s.services.collectStatus(ctx, req.Ranges)
 	wg.Wait()
 	resp.ShardGroups = groups
 	return resp, ctx.Err()

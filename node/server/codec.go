@@ -25,9 +25,9 @@ type traffic struct{ received, sent atomic.Uint64 }
 
 func newCodec(clients *traffic) codec { return codec{encoding.GetCodecV2("proto"), clients} }
 
-// betweenNodes reports whether a message belongs to the transport between nodes, which uses the same gRPC server as
-// clients.
-func betweenNodes(v any) bool {
+// isTransportMessage reports whether a message belongs to the transport between nodes, which uses the same gRPC server
+// as clients.
+func isTransportMessage(v any) bool {
 	switch v.(type) {
 	case *transportpb.Frame, *transportpb.FramesDone, *transportpb.StreamMessage:
 		return true
@@ -37,7 +37,7 @@ func betweenNodes(v any) bool {
 
 // Unmarshal implements encoding.CodecV2.
 func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
-	if !betweenNodes(v) {
+	if !isTransportMessage(v) {
 		c.clients.received.Add(uint64(data.Len()))
 	}
 	return c.CodecV2.Unmarshal(data, v)
@@ -48,12 +48,12 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if t, ok := v.(*trackedMessage); ok {
 		return c.marshalTracked(t)
 	}
-	if r, ok := v.(*encoded); ok {
+	if r, ok := v.(*encodedResponse); ok {
 		c.clients.sent.Add(uint64(r.message.Len()))
 		return r.message, nil
 	}
 	out, err := c.CodecV2.Marshal(v)
-	if !betweenNodes(v) {
+	if !isTransportMessage(v) {
 		c.clients.sent.Add(uint64(out.Len()))
 	}
 	return out, err
@@ -62,7 +62,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 // marshalTracked encodes a message that counts against the backlog. It avoids gRPC's pool, whose buffers can be many
 // times larger than the message that is counted.
 func (c codec) marshalTracked(t *trackedMessage) (out mem.BufferSlice, err error) {
-	if e, ok := t.message.(*encoded); ok {
+	if e, ok := t.message.(*encodedResponse); ok {
 		out = e.message
 	} else {
 		var raw []byte
@@ -74,17 +74,17 @@ func (c codec) marshalTracked(t *trackedMessage) (out mem.BufferSlice, err error
 	return t.split(out), err
 }
 
-// encoded is a watch response in wire format. Its buffers are shared and belong to no pool. fixed is the backing array
-// of message for a typical response, and head is the part before the events. Both are inline, so that
+// encodedResponse is a watch response in wire format. Its buffers are shared and belong to no pool. fixed is the
+// backing array of message for a typical response, and head is the part before the events. Both are inline, so that
 // responsePlan.encode can allocate many responses at once.
-type encoded struct {
+type encodedResponse struct {
 	message mem.BufferSlice
 	fixed   [2]mem.Buffer
 	head    mem.SliceBuffer
 }
 
-// Len returns the size of the message, for the limit of bytes.
-func (e *encoded) Len() int { return e.message.Len() }
+// Len returns the size of the message, which package auth charges to the caller's rate limit.
+func (e *encodedResponse) Len() int { return e.message.Len() }
 
 // The fields of etcdserverpb.WatchResponse and ResponseHeader.
 const (

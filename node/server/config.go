@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// SetConfig stores a new version of a document. The name of a certificate replaces the author that the request claims.
+// SetConfig stores a new version of a document. If the caller has a client certificate, its user name replaces the
+// author that the request claims.
 func (s *clusterService) SetConfig(
 	ctx context.Context, req *clusterpb.SetConfigRequest,
 ) (*clusterpb.SetConfigResponse, error) {
@@ -71,9 +72,9 @@ func (s *clusterService) FinalizeUpgrade(
 	return &clusterpb.FinalizeUpgradeResponse{Previous: previous.String(), Version: v.String()}, err
 }
 
-// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. If the parameter "not" is
-// given, the request waits until the node has a version other than VERSION.
-func (c *HTTPConfig) config(w http.ResponseWriter, r *http.Request) {
+// serveConfig serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. If the parameter
+// "not" is given, the request waits until the node has a version other than VERSION.
+func (c *HTTPConfig) serveConfig(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	stream, err := clusterpb.NewClusterClient(c.Conn).WatchConfig(ctx, &clusterpb.WatchConfigRequest{

@@ -16,8 +16,8 @@ import (
 // connMux distributes the connections of a listener to two servers by the first bytes from the client: gRPC begins with
 // HTTP/2's preface, "PRI * HTTP/2.0", and HTTP/1 with a method. For TLS, the handshake decides (accept.go).
 // It peeks at the bytes in the socket buffer, so each server gets the accepted connection itself and not a
-// wrapper: gRPC can then set TCP_USER_TIMEOUT on the socket. Anything unknown goes to gRPC, which rejects it, as it
-// does HTTP/2 clients without gRPC; etcd does the same.
+// wrapper: gRPC can then set TCP_USER_TIMEOUT on the socket. Unknown protocols go to the gRPC server, which rejects
+// them. It also rejects HTTP/2 clients that do not speak gRPC, as in etcd.
 type connMux struct {
 	root       net.Listener
 	gate       connGate
@@ -75,7 +75,8 @@ func (h *muxListener) Close() error { return h.mux.close(net.ErrClosed) }
 // Addr implements net.Listener.
 func (h *muxListener) Addr() net.Addr { return h.mux.root.Addr() }
 
-// close closes the listener and all undecided connections. Accept returns the first reason.
+// close closes the listener and all undecided connections. From then on, Accept returns the error that was passed to
+// the first call.
 func (s *connMux) close(why error) (err error) {
 	s.once.Do(func() {
 		s.mu.Lock()
@@ -106,7 +107,7 @@ func (s *connMux) accept() {
 			pause = 0
 			slot := s.gate.slots.Add(c)
 			s.wg.Go(func() {
-				if !s.decide(c, slot) {
+				if !s.dispatch(c, slot) {
 					_ = c.Close() // the client retries
 					slot.Release()
 				}
@@ -127,8 +128,8 @@ func (s *connMux) accept() {
 	}
 }
 
-// decide waits for the first bytes of a connection, and reports whether it has handed it to the right server.
-func (s *connMux) decide(c net.Conn, slot *openfiles.Slot) bool {
+// dispatch waits for the first bytes of a connection, and reports whether it has handed it to the right server.
+func (s *connMux) dispatch(c net.Conn, slot *openfiles.Slot) bool {
 	if !s.track(c) {
 		return false
 	}
@@ -156,10 +157,10 @@ func (s *connMux) decide(c net.Conn, slot *openfiles.Slot) bool {
 // track registers an undecided connection. It returns false if there are too many, or if the server stops. A host on
 // which a node runs is subject only to the limit per host.
 func (s *connMux) track(c net.Conn) bool {
-	host, node := s.gate.origin(c)
+	host, isNodeHost := s.gate.origin(c)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.err != nil || !node && len(s.undecided) >= undecidedConnections || s.hosts[host] >= undecidedPerHost {
+	if s.err != nil || !isNodeHost && len(s.undecided) >= undecidedConnections || s.hosts[host] >= undecidedPerHost {
 		return false
 	}
 	s.undecided[c] = host

@@ -21,8 +21,8 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 	pass := passOf(r.Context())
 	ctx, cancel := context.WithCancel(pass.Last(r.Context()))
 	defer cancel()
-	// untilEnding is not used here, because a stop waits for the goroutines of streams before it waits for HTTP
-	// requests.
+	// cancelOnStop is not used here, because it adds a goroutine to s.streams, and a stop may already be waiting for
+	// that group while HTTP requests still start.
 	go func() {
 		select {
 		case <-s.ending:
@@ -39,15 +39,15 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 
 // Members returns the nodes and their health from this node's memory. Call it only after Provide.
 func (s *Server) Members() *clusterpb.ListNodesResponse {
-	return s.services.withHealth(s.services.node().Members.Nodes(), true)
+	return s.services.withHealth(s.services.node().Members.Nodes(), true /* fromMemory */)
 }
 
-// AskAll sends a request to all nodes, and returns by node the response, or why there is none. Call it only after
-// Provide.
+// AskAll sends a request to all nodes, and returns the responses and the error messages, both by node ID. Call it only
+// after Provide.
 func (s *Server) AskAll(
 	ctx context.Context, req *clusterpb.NodeStatusRequest,
 ) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
-	s.services.node().Members.WantAllHealth(0) // the console asks while a page is open
+	s.services.node().Members.WantAllHealth(0 /* wait */) // an open console shows the healthy nodes too
 	responses, failures := make(map[uint64]*clusterpb.NodeStatusResponse), make(map[uint64]string)
 	for _, a := range s.services.askAll(ctx, req) {
 		if a.err == nil {

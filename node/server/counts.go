@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/internal/histogram"
 )
 
-// counts counts calls by method and status code. A call costs two atomic additions; everything else happens on reading.
-type counts struct {
+// callCounters counts calls by method and status code. A call costs two atomic additions; the totals are assembled only
+// in CallCounts.
+type callCounters struct {
 	once    sync.Once
 	methods map[string]*methodCounts // by full method name; read-only once set
 	record  func(*eventpb.Event)     // gets the events of slow calls
@@ -54,7 +55,7 @@ func (s *Server) Traffic() (received, sent uint64) {
 }
 
 // registerMethods determines the methods to count. Others are ignored, so that made-up names use no memory.
-func (c *counts) registerMethods(s *grpc.Server) {
+func (c *callCounters) registerMethods(s *grpc.Server) {
 	c.once.Do(func() {
 		c.methods = make(map[string]*methodCounts)
 		for service, info := range s.GetServiceInfo() {
@@ -87,7 +88,7 @@ func kindOf(m grpc.MethodInfo) string {
 const unaryKind = "unary"
 
 // start counts the start of a call.
-func (c *counts) start(method string) activeCall {
+func (c *callCounters) start(method string) activeCall {
 	m := c.methods[method]
 	if m == nil {
 		return activeCall{}
@@ -104,7 +105,7 @@ func (c activeCall) end(err error) {
 	}
 	if m.took != nil {
 		took := time.Since(c.start)
-		if m.took.Record(took); took >= slowCall {
+		if m.took.Record(took); took >= slowCallThreshold {
 			m.slow.add(took, err)
 		}
 	}

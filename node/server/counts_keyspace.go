@@ -38,7 +38,8 @@ type KeyspaceCount struct {
 	Failed uint64 // calls that failed through no fault of the client
 }
 
-// record counts an admitted call with the status that its client gets. It leaves out those that wait for other clients.
+// record counts an admitted call with the status that its client gets. It leaves out Lock and Campaign, whose duration
+// depends on other clients.
 func (k *keyspaceCounts) record(pass *auth.Pass, took time.Duration, err error) {
 	if pass.Method.Needs == auth.Keys && !waitsForClients(pass.Method.Name) {
 		k.of(cmp.Or(pass.KeyspaceName(), base.KeyspaceDefault.String())).record(took, err)

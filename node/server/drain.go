@@ -9,18 +9,18 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// calls counts active calls, so that a stop can drain them.
-type calls struct {
+// callTracker counts active calls, so that a stop can drain them.
+type callTracker struct {
 	active   atomic.Int64
 	draining atomic.Bool
 	closed   atomic.Bool   // no new calls
 	idle     chan struct{} // capacity 1: signals that the last call ended while draining
 }
 
-func newCalls() *calls { return &calls{idle: make(chan struct{}, 1)} }
+func newCalls() *callTracker { return &callTracker{idle: make(chan struct{}, 1)} }
 
 // begin reports whether a call may start. If so, end must be called.
-func (c *calls) begin() bool {
+func (c *callTracker) begin() bool {
 	c.active.Add(1) // increment before reading closed, because close does the two in the opposite order
 	if c.closed.Load() {
 		c.end()
@@ -29,13 +29,13 @@ func (c *calls) begin() bool {
 	return true
 }
 
-func (c *calls) end() {
+func (c *callTracker) end() {
 	if c.active.Add(-1) == 0 && c.draining.Load() {
 		c.signalIdle()
 	}
 }
 
-func (c *calls) signalIdle() {
+func (c *callTracker) signalIdle() {
 	select {
 	case c.idle <- struct{}{}:
 	default:
@@ -43,7 +43,7 @@ func (c *calls) signalIdle() {
 }
 
 // drain returns when no call is active or abort is closed. Afterwards no call can start.
-func (c *calls) drain(abort <-chan struct{}) {
+func (c *callTracker) drain(abort <-chan struct{}) {
 	c.draining.Store(true)
 	for c.active.Load() != 0 {
 		select {
@@ -58,7 +58,7 @@ func (c *calls) drain(abort <-chan struct{}) {
 }
 
 // close lets no further call start, and returns when none is active.
-func (c *calls) close() {
+func (c *callTracker) close() {
 	c.closed.Store(true)
 	c.drain(nil)
 }
@@ -73,7 +73,7 @@ func (s *Server) GracefulStop() {
 		close(done)
 	}()
 	var web sync.WaitGroup
-	web.Go(func() { s.stopHTTP(true) })
+	web.Go(func() { s.stopHTTP(true /* gracefully */) })
 	if s.services.Leaving() || time.Since(time.Unix(0, s.lastRequest.Load())) < goAwayDelay {
 		select { // clients send further requests until GOAWAY reaches them, even if none is active now
 		case <-done:
@@ -101,7 +101,7 @@ func (s *Server) GracefulStop() {
 func (s *Server) Stop() {
 	s.calls.closed.Store(true)
 	s.endStreams()
-	s.stopHTTP(false)
+	s.stopHTTP(false /* gracefully */)
 	s.Server.Stop()
 	s.streams.Wait()
 	s.endHTTP()
@@ -124,9 +124,9 @@ func (s *Server) runStream(ctx context.Context, handle func() error) error {
 	}
 }
 
-// untilEnding returns a context for a call that waits for other clients. It is cancelled when the server ends its
-// streams.
-func (s *Server) untilEnding(ctx context.Context) (callCtx context.Context, end func()) {
+// cancelOnStop returns a context for a call that may wait indefinitely, such as Lock. It is cancelled when the server
+// ends its streams.
+func (s *Server) cancelOnStop(ctx context.Context) (callCtx context.Context, end func()) {
 	callCtx, cancel := context.WithCancelCause(ctx)
 	s.streams.Go(func() {
 		select {

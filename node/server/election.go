@@ -57,11 +57,11 @@ func (s *electionService) queueOf(ctx context.Context, l *electionpb.LeaderKey) 
 	return c
 }
 
-// Campaign waits until the lease's key is the oldest.
+// Campaign adds a key for the caller's lease to the election's queue, and waits until that key is the oldest.
 func (s *electionService) Campaign(
 	ctx context.Context, req *electionpb.CampaignRequest,
 ) (*electionpb.CampaignResponse, error) {
-	lease, err := s.session(ctx, req.Lease)
+	lease, err := s.ensureLease(ctx, req.Lease)
 	if err != nil {
 		return nil, err
 	}
@@ -84,7 +84,7 @@ func (s *electionService) Campaign(
 
 // proclaim changes the value if the key still has the same create revision.
 func (c *lockQueue) proclaim(ctx context.Context, value []byte) (*pb.ResponseHeader, error) {
-	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{
+	resp, err := c.kv.txnWithTimeout(ctx, &pb.TxnRequest{
 		Compare: []*pb.Compare{c.compareCreated(pb.Compare_EQUAL, c.createRev)},
 		Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: value, Lease: c.lease})},
 	})
@@ -101,7 +101,7 @@ func (s *electionService) Proclaim(
 	if req.Leader == nil {
 		return nil, errLeaderMissing
 	}
-	lease, err := s.session(ctx, req.Leader.Lease)
+	lease, err := s.ensureLease(ctx, req.Leader.Lease)
 	if err != nil {
 		return nil, err
 	}
@@ -121,7 +121,7 @@ func (s *electionService) Resign(
 	if req.Leader == nil {
 		return nil, errLeaderMissing
 	}
-	header, err := s.queueOf(ctx, req.Leader).release(ctx, true)
+	header, err := s.queueOf(ctx, req.Leader).release(ctx, true /* matchCreateRev */)
 	if err != nil {
 		return nil, err
 	}
@@ -132,8 +132,8 @@ func (s *electionService) Resign(
 func (s *electionService) Leader(
 	ctx context.Context, req *electionpb.LeaderRequest,
 ) (*electionpb.LeaderResponse, error) {
-	c := s.queue(ctx, req.Name, 0)
-	resp, err := s.kv.rangeWithin(ctx, c.oldest())
+	c := s.queue(ctx, req.Name, 0 /* lease */)
+	resp, err := s.kv.rangeWithTimeout(ctx, c.oldestKeyRequest())
 	switch {
 	case err != nil:
 		return nil, err
@@ -149,19 +149,19 @@ func (s *electionService) Observe(
 	req *electionpb.LeaderRequest, stream grpc.ServerStreamingServer[electionpb.LeaderResponse],
 ) error {
 	ctx := stream.Context()
-	c := s.queue(ctx, req.Name, 0)
+	c := s.queue(ctx, req.Name, 0 /* lease */)
 	send := func(h *pb.ResponseHeader, kv *mvccpb.KeyValue) error {
 		return stream.Send(&electionpb.LeaderResponse{Header: electionHeader(h), Kv: electionKV(kv)})
 	}
 	for {
-		resp, err := s.kv.rangeWithin(ctx, c.oldest())
+		resp, err := s.kv.rangeWithTimeout(ctx, c.oldestKeyRequest())
 		if err != nil {
 			return err
 		}
 		if len(resp.Kvs) == 0 {
 			err = c.waitForCandidate(ctx, resp.Header.Revision+1)
 		} else if err = send(resp.Header, resp.Kvs[0]); err == nil {
-			err = c.follow(ctx, resp.Kvs[0].Key, resp.Header.Revision+1, send)
+			err = c.streamValues(ctx, resp.Kvs[0].Key, resp.Header.Revision+1, send)
 		}
 		if err != nil {
 			return err
@@ -178,14 +178,14 @@ func (c *lockQueue) waitForCandidate(ctx context.Context, from int64) error {
 		From:     base.Revision(from),
 		NoDelete: true,
 	}
-	return ignoreCompacted(c.kv.services.await(ctx, spec, func(*watchhub.Out) (bool, error) { return false, nil }))
+	return ignoreCompacted(c.kv.services.watchUntil(ctx, spec, func(*watchhub.Out) (bool, error) { return false, nil }))
 }
 
-// follow sends the values of a leader until its key is deleted.
-func (c *lockQueue) follow(
+// streamValues sends the values of a leader until its key is deleted.
+func (c *lockQueue) streamValues(
 	ctx context.Context, key []byte, from int64, send func(*pb.ResponseHeader, *mvccpb.KeyValue) error,
 ) error {
-	return ignoreCompacted(c.kv.services.await(ctx,
+	return ignoreCompacted(c.kv.services.watchUntil(ctx,
 		keySpec(c.keyspace, key, from), func(o *watchhub.Out) (bool, error) {
 			for _, e := range o.Events {
 				if e.Delete {

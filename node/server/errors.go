@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// ToStatus converts an error of the node to a gRPC status. etcd's clients compare codes and texts, so errors that etcd
-// has too are exactly etcd's:
+// ToStatus converts an error of the node to a gRPC status. etcd's clients compare codes and texts, so wherever etcd has
+// an equivalent error, ToStatus returns exactly that error:
 //
 //   - after Unavailable, clients may retry a read on another node, but never repeat a write;
 //   - an ambiguous result is etcd's time-out, whose outcome clients already treat as unknown;
@@ -101,7 +101,7 @@ func plainStatus(err error) error {
 	case errors.Is(err, base.ErrStopped), errors.Is(err, transport.ErrClosed):
 		return rpctypes.ErrGRPCStopped
 	case errors.Is(err, transport.ErrUnreachable):
-		return rpctypes.ErrGRPCNoLeader // the leader is known but unreachable, so this client has none
+		return rpctypes.ErrGRPCNoLeader // the leader is known but unreachable, which is the same to this client
 	case errors.Is(err, errServerTimeout):
 		return rpctypes.ErrGRPCTimeout
 	case errors.Is(err, context.DeadlineExceeded):

@@ -22,16 +22,16 @@ import (
 // node. After any other error it repeats no write, whatever the code (isSafeRetryMutableRPC in clientv3).
 var errNotSent = status.Error(codes.Unavailable, "there is no connection available")
 
-// handlerFailed returns the status of a call whose handler may have run. Outside the KV service, a handler may take
-// several steps, so a step without effect does not show that the call had none.
-func handlerFailed(ctx context.Context, method string, err error) error {
+// handlerStatus returns the status of a call whose handler may have run. Outside the KV service, a handler may take
+// several steps, so the call may have had an effect even if the step that failed had none.
+func handlerStatus(ctx context.Context, method string, err error) error {
 	afterSteps := err != nil && !strings.HasPrefix(method, "/"+pb.KV_ServiceDesc.ServiceName+"/")
 	return failureStatus(ctx, method, err, afterSteps)
 }
 
-// notAdmitted returns the status of a call that failed before its handler ran.
-func notAdmitted(ctx context.Context, method string, err error) error {
-	return failureStatus(ctx, method, err, false)
+// admissionStatus returns the status of a call that failed before its handler ran.
+func admissionStatus(ctx context.Context, method string, err error) error {
+	return failureStatus(ctx, method, err, false /* afterSteps */)
 }
 
 // failureStatus returns the status of a failed call. Its details tell Cairn's own client whether the request may have
@@ -59,8 +59,8 @@ func failureStatus(ctx context.Context, method string, err error, afterSteps boo
 	return st
 }
 
-// isSingleWrite reports whether etcd's client treats a method as a write that it must not repeat, and the method is a
-// single step on its range, so that a rejected call had no effect.
+// isSingleWrite reports whether a method is a write that etcd's client does not normally retry, and that runs as a
+// single step. If that step is rejected, the whole call had no effect.
 func isSingleWrite(method string) bool {
 	switch method {
 	case pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName, pb.KV_Txn_FullMethodName:
@@ -93,7 +93,7 @@ func failureOf(err error) *clusterpb.Failure {
 		f.RetryAfterMicros = uint64(throttled.RetryAfter.Microseconds())
 	case errors.As(err, &noKeyspace):
 		f.Kind, f.Keyspace = clusterpb.FailureKind_FAILURE_KIND_NO_KEYSPACE, noKeyspace.Name
-	case notDone(err):
+	case hadNoEffect(err):
 		f.Kind = clusterpb.FailureKind_FAILURE_KIND_NOT_DONE
 		var fenced *base.Fenced
 		f.Fenced = errors.As(err, &fenced)
@@ -103,8 +103,8 @@ func failureOf(err error) *clusterpb.Failure {
 	return f
 }
 
-// notDone reports whether the request had no effect and may succeed later.
-func notDone(err error) bool {
+// hadNoEffect reports whether the request had no effect and may succeed later.
+func hadNoEffect(err error) bool {
 	var (
 		notLeader *base.NotLeader
 		moved     *base.RangeMoved

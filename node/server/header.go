@@ -19,8 +19,8 @@ func (c *services) fillHeader(ks base.KeyspaceID, h *pb.ResponseHeader) *pb.Resp
 	return h
 }
 
-// header returns the header of an answer that comes from no range. A node without a replica learns the term from a
-// read.
+// header returns the header for a response that does not come from a range, such as that of MemberList. If this node
+// does not know the Raft term, because it has no replica, it reads a key to learn the term.
 func (c *services) header(ctx context.Context, ks base.KeyspaceID) *pb.ResponseHeader {
 	h := c.fillHeader(ks, nil)
 	if h.RaftTerm == 0 {

@@ -28,16 +28,16 @@ type web struct {
 	inner *bufconn.Listener // in-process listener of the gRPC server
 	conn  *grpc.ClientConn
 	once  *sync.Once         // starts serving inner
-	calls *calls             // counts the running requests, and the goroutine that serves inner
+	calls *callTracker       // counts the running requests, and the goroutine that serves inner
 	end   context.CancelFunc // cancels all requests, including WebSockets, which http.Server no longer tracks
 
-	requests  atomic.Uint64 // numbers the requests
-	receivers sync.Map      // the *receiver of each running request, by its number
+	requests atomic.Uint64 // numbers the requests
+	budgets  sync.Map      // the *connBudget of each running request, by its number
 }
 
-// AlsoHTTP makes the server answer HTTP/1 as well. handler gets an in-process connection to the server. AlsoHTTP must
-// be called before Serve, at most once.
-func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) error {
+// AlsoHTTP makes the server answer HTTP/1 as well. newHandler is called once, with an in-process connection to the
+// server. AlsoHTTP must be called before Serve, at most once.
+func (s *Server) AlsoHTTP(newHandler func(*grpc.ClientConn) (http.Handler, error)) error {
 	inner := bufconn.Listen(gatewayPipeBytes)
 	conn, err := grpc.NewClient("passthrough:///this-node", append(forwardingCaller(),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return inner.DialContext(ctx) }),
@@ -48,7 +48,7 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 	if err != nil {
 		return err
 	}
-	h, err := handler(conn)
+	h, err := newHandler(conn)
 	if err != nil {
 		_ = conn.Close() // it was not used
 		return err
@@ -77,13 +77,14 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 
 type httpRequestKey struct{}
 
-// serve serves a request. The responses of its calls take room in the backlog of its connection.
+// serve serves a request. The responses of the gRPC calls that it makes count against the HTTP connection's budget for
+// unread responses (backlog.go).
 func (w *web) serve(h http.Handler, out http.ResponseWriter, r *http.Request) {
-	if to := httpConnOf(r.Context()).receiver; to != nil {
+	if budget := httpConnOf(r.Context()).budget; budget != nil {
 		number := strconv.FormatUint(w.requests.Add(1), 10)
-		w.receivers.Store(number, to)
-		defer to.release(connBacklogBytes)
-		defer w.receivers.Delete(number)
+		w.budgets.Store(number, budget)
+		defer budget.release(connBacklogBytes) // frees all that the request has taken
+		defer w.budgets.Delete(number)
 		r = r.WithContext(context.WithValue(r.Context(), httpRequestKey{}, number))
 	}
 	h.ServeHTTP(out, r)

@@ -91,7 +91,7 @@ func (c *httpConn) Write(p []byte) (written int, err error) {
 		var n int
 		n, err = c.Conn.Write(p[written:min(written+responseChunkBytes, len(p))])
 		written += n
-		c.receiver.advance()
+		c.budget.recordProgress()
 	}
 	return written, err
 }

@@ -32,7 +32,7 @@ func newGateway(cfg *HTTPConfig) (http.Handler, error) {
 				UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 			}},
 		}),
-		runtime.WithMetadata(cfg.keyspace),
+		runtime.WithMetadata(cfg.keyspaceMetadata),
 		runtime.WithIncomingHeaderMatcher(metadataKey),
 	)
 	for _, register := range []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
@@ -54,8 +54,8 @@ func metadataKey(header string) (string, bool) {
 	return key, prefixed || key == base.KeyspaceHeader || key == tracing.ParentHeader
 }
 
-// marshaler is the gateway's JSON marshaler, but also reports a malformed request to the body if that implements
-// rejecter. On a stream, the gateway itself would only log the error and stop reading.
+// marshaler is the gateway's JSON marshaler, extended to call Reject on the request body if a request is malformed. On
+// a stream, the gateway itself would only log the error and stop reading.
 type marshaler struct{ runtime.JSONPb }
 
 // rejecter is a request body that can be told that a request in it is malformed.
@@ -77,9 +77,9 @@ func (m *marshaler) NewDecoder(r io.Reader) runtime.Decoder {
 	})
 }
 
-// keyspace selects the keyspace of a request from a client that connected to an address bound to one. The client may
-// select another with the header Cairn-Keyspace.
-func (c *HTTPConfig) keyspace(_ context.Context, r *http.Request) metadata.MD {
+// keyspaceMetadata returns the metadata that selects a keyspace, if the request arrived on a port that is bound to a
+// keyspace. The client may override that choice with the header Cairn-Keyspace.
+func (c *HTTPConfig) keyspaceMetadata(_ context.Context, r *http.Request) metadata.MD {
 	if r.Header.Get(base.KeyspaceHeader) != "" || r.Header.Get(runtime.MetadataHeaderPrefix+base.KeyspaceHeader) != "" {
 		return nil
 	}

@@ -45,7 +45,7 @@ type HTTPConfig struct {
 	RoundTrip func() time.Duration
 	// Alarms returns the alarms that the node knows of.
 	Alarms func() []*pb.AlarmMember
-	// Keyspace returns the keyspace of clients that name none, by the port to which they connected; empty: default.
+	// Keyspace returns the keyspace that a port is bound to, or "" for the default keyspace.
 	Keyspace func(port int) string
 	// Metrics serves /metrics.
 	Metrics http.Handler
@@ -66,8 +66,7 @@ func (c *HTTPConfig) Validate() error {
 	return nil
 }
 
-// HTTPHandler serves a node's HTTP endpoints: the REST API, and in etcd's formats version, health, metrics, and the
-// JSON gateway.
+// HTTPHandler serves a node's HTTP endpoints: the REST API, and etcd's /version, /health, /metrics and JSON gateway.
 //
 // It has no access to the node itself. Requests that need the node go through a connection to its own gRPC server, so
 // that all rules for clients apply: admission, the choice of the keyspace, and time limits.
@@ -117,20 +116,20 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	docs := rest.NewDocs()
 	handle("GET "+rest.DocsPath, auth.Public, docs)
 	handle("GET "+rest.OpenAPIPath, auth.Public, docs)
-	handle("/version", auth.Public, get(cfg.version))
+	handle("/version", auth.Public, onlyGET(cfg.serveVersion))
 	handle("/metrics", auth.Viewer, cfg.Metrics)
-	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.config))
+	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.serveConfig))
 	if cfg.Console != nil {
 		handle("GET /{$}", auth.Public, http.HandlerFunc(console.ServeFile))
 		handle("GET /console/{name}", auth.Public, http.HandlerFunc(console.ServeFile))
 		handle("GET /console/stream", auth.Viewer, cfg.Console)
 	}
 	k := &checker{cfg: &cfg}
-	probe := func(route string, f http.HandlerFunc) { handle(route, auth.Public, asAdmin(get(f))) }
+	probe := func(route string, f http.HandlerFunc) { handle(route, auth.Public, asAdmin(onlyGET(f))) }
 	probe("/health", h.health(k))
 	k.install(probe, "livez", k.livez())
 	k.install(probe, "readyz", k.readyz())
-	h.Handler = refuseForeignPages(cfg.Address, legacyPaths(mux))
+	h.Handler = refuseCrossOrigin(cfg.Address, legacyPaths(mux))
 	return h, nil
 }
 
@@ -159,8 +158,8 @@ func legacyPaths(next http.Handler) http.Handler {
 	})
 }
 
-// get allows only GET, as etcd does on its own pages.
-func get(f http.HandlerFunc) http.HandlerFunc {
+// onlyGET allows only GET, as etcd does on its own pages.
+func onlyGET(f http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodGet {
 			w.Header().Set("Allow", http.MethodGet)
@@ -171,9 +170,9 @@ func get(f http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// version returns the version of etcd that clients should assume. A cluster version is reported only once the node is a
-// member.
-func (c *HTTPConfig) version(w http.ResponseWriter, _ *http.Request) {
+// serveVersion returns the version of etcd that clients should assume. A cluster version is reported only once the node
+// is a member.
+func (c *HTTPConfig) serveVersion(w http.ResponseWriter, _ *http.Request) {
 	v := version.Versions{Server: c.Version, Cluster: "not_decided", Storage: "unknown"}
 	if c.Member() {
 		v.Cluster, v.Storage = version.Cluster(c.Version)+".0", version.Cluster(c.Version)+".0"

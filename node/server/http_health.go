@@ -21,10 +21,10 @@ import (
 // This file answers health probes: /health in the form of etcd before 3.5.11, and /livez and /readyz in that of later
 // versions, whose checks can also be called one by one.
 //
-// /livez and /health?serializable=true report on the process: they fail when a restart could help, and neither because
-// other nodes are down nor while the node waits for a cluster. /readyz and /health report whether clients may be sent
-// to the node. A probe has a short time-out, so each check uses what the node knows itself, and only the linearizable
-// read asks other nodes, for healthTimeout.
+// /livez and /health?serializable=true report on the process: they fail only if a restart could help. They still
+// succeed if other nodes are down, or if the node waits for a cluster. /readyz and /health report whether clients may
+// be sent to the node. A probe has a short time-out, so each check uses what the node knows itself, and only the
+// linearizable read asks other nodes, and waits at most healthTimeout.
 
 // checker runs the checks.
 type checker struct{ cfg *HTTPConfig }
@@ -153,8 +153,8 @@ func (k *checker) answer(w http.ResponseWriter, r *http.Request, path string, ch
 	_, _ = fmt.Fprint(w, "ok\n")
 }
 
-// reason returns the text of an error without gRPC's prefix. A call that timed out has one text, whichever end noticed
-// it first.
+// reason returns the text of an error without gRPC's prefix. All timeouts get the same text, although gRPC's client and
+// server word them differently.
 func reason(err error) string {
 	if status.Code(err) == codes.DeadlineExceeded {
 		return context.DeadlineExceeded.Error()
@@ -168,7 +168,8 @@ type verdict struct {
 	Reason string `json:"reason"`
 }
 
-// health answers /health. An alarm that is not excluded, no leader, or a failed read make it false.
+// health answers /health. The node is unhealthy if an alarm is raised that the request does not exclude, if it knows no
+// leader, or if a read fails.
 func (h *HTTPHandler) health(k *checker) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v := k.verdict(r.Context(), r.URL.Query()["exclude"], r.URL.Query().Get("serializable") == "true")

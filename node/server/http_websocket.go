@@ -21,7 +21,7 @@ const bearer = "Bearer"
 // message: {"result": …}, or {"error": …} before the connection is closed. Requests that do not upgrade the connection
 // go to next.
 //
-// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. refuseForeignPages does not
+// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. refuseCrossOrigin does not
 // cover this case, because the upgrade is a GET request.
 func overWebSocket(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -43,7 +43,7 @@ func (s *leaseService) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) erro
 
 func (k *keepAliveStream) run(ctx context.Context) error {
 	requests, ended := make(chan int64, leaseStreamQueue), make(chan error, 1)
-	// returns when the stream ends, which it does when LeaseKeepAlive returns
+	// This goroutine does not leak: gRPC ends the stream when LeaseKeepAlive returns, and Recv then fails.
 	go receiveLeases(k.stream, requests, ended)
 	for {
 		select {
@@ -95,9 +95,9 @@ func batch(first int64, requests <-chan int64) []int64 {
 	return ids
 }
 
-// renew renews leases, and answers for them. It returns when it is done, or after leaseStreamPatience. In the latter
-// case, the renewal continues in the background, so that a range without a leader does not delay the stream's next
-// messages.
+// renew renews leases, and sends a response for each. It returns when it is done, or after keepAliveBatchWait. In the
+// latter case, the renewal continues in the background, so that a range without a leader does not delay the stream's
+// next messages.
 func (k *keepAliveStream) renew(ctx context.Context, ids []int64) {
 	done := make(chan struct{})
 	k.work.Go(func() error {
@@ -113,7 +113,7 @@ func (k *keepAliveStream) renew(ctx context.Context, ids []int64) {
 			return k.send(ids[at], kept)
 		})
 		if err != nil {
-			return timedOut(renewCtx, err)
+			return mapServerTimeout(renewCtx, err)
 		}
 		for _, id := range ending {
 			// Go blocks when the group is at its limit, which applies backpressure to the stream.
@@ -121,22 +121,22 @@ func (k *keepAliveStream) renew(ctx context.Context, ids []int64) {
 		}
 		return nil
 	})
-	patience := time.NewTimer(leaseStreamPatience)
-	defer patience.Stop()
+	timeout := time.NewTimer(keepAliveBatchWait)
+	defer timeout.Stop()
 	select {
 	case <-done:
-	case <-patience.C:
+	case <-timeout.C:
 	case <-ctx.Done():
 	}
 }
 
-// answerEnded answers for an ending lease, once its outcome is known.
+// answerEnded waits until an expired lease has ended or was renewed after all, and then sends its response.
 func (k *keepAliveStream) answerEnded(ctx context.Context, id int64) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, k.service.services.RequestTimeout, errServerTimeout)
 	defer cancel()
 	kept, err := k.leases.AwaitEnd(ctx, k.keyspace, id)
 	if err != nil {
-		return timedOut(ctx, err)
+		return mapServerTimeout(ctx, err)
 	}
 	return k.send(id, kept)
 }

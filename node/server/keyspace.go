@@ -39,7 +39,7 @@ func (c *services) boundPort(ctx context.Context) (port int, bound bool) {
 	return port, bound
 }
 
-// findKeyspace returns the id of a keyspace of clients. An empty name is `default`.
+// findKeyspace returns the id of a user keyspace. An empty name is `default`.
 func (c *services) findKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	if name == "" || name == base.KeyspaceDefault.String() {
 		return base.KeyspaceDefault, nil
@@ -47,8 +47,8 @@ func (c *services) findKeyspace(ctx context.Context, name string) (base.Keyspace
 	return c.node().Keyspaces.Find(ctx, name)
 }
 
-// splits reports whether the ranges of a keyspace may split, as far as this node knows.
-func (c *services) splits(ks base.KeyspaceID) bool {
+// isSharded reports whether the ranges of a keyspace may split, as far as this node knows.
+func (c *services) isSharded(ks base.KeyspaceID) bool {
 	n := c.node()
 	return ks.Splits() || n != nil && desc.Splits(n.Router.Where(ks, nil).Range)
 }
@@ -66,9 +66,10 @@ func hideSecrets(ks base.KeyspaceID, key []byte, rangeEnd *[]byte) error {
 	return nil
 }
 
-// keyspaceToWrite is keyspace for a write, which an alarm may forbid. grows tells whether the write adds data.
-func (c *services) keyspaceToWrite(ctx context.Context, grows bool) (base.KeyspaceID, error) {
-	if err := c.node().Maintenance.Admit(ctx, grows); err != nil {
+// keyspaceToWrite returns the keyspace of a write, or an error if an alarm forbids the write. addsData is set for the
+// writes that a full store refuses.
+func (c *services) keyspaceToWrite(ctx context.Context, addsData bool) (base.KeyspaceID, error) {
+	if err := c.node().Maintenance.Admit(ctx, addsData); err != nil {
 		return 0, err
 	}
 	return c.keyspace(ctx), nil
@@ -105,7 +106,7 @@ func (s *clusterService) DropKeyspace(
 	}
 	n, err := s.services.node().Keyspaces.Drop(ctx, req.Name)
 	if err == nil {
-		_ = s.services.node().Users.Forget(ctx) // after an error, the unused realm stays until the next drop
+		_ = s.services.node().Users.Forget(ctx) // after an error, the keyspace's users stay until the next drop
 	}
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }

@@ -43,7 +43,7 @@ func (s *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutRespons
 	if err := eval.CheckPut(req, s.services.evalLimits()); err != nil {
 		return nil, err
 	}
-	ks, err := s.services.keyspaceToWrite(ctx, true)
+	ks, err := s.services.keyspaceToWrite(ctx, true /* addsData */)
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +65,7 @@ func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	if err := eval.CheckDeleteRange(req, s.services.evalLimits()); err != nil {
 		return nil, err
 	}
-	ks, err := s.services.keyspaceToWrite(ctx, false)
+	ks, err := s.services.keyspaceToWrite(ctx, false /* addsData */)
 	if err != nil {
 		return nil, err
 	}
@@ -104,8 +104,9 @@ func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnRespons
 	return resp, nil
 }
 
-// txnCommand checks a transaction, and returns its command, or nil if it only reads. A transaction that enters the
-// queue of a lock or election is widened to the whole queue.
+// txnCommand checks a transaction, and returns its command, or nil if it only reads. If the transaction adds a key to
+// the queue of a lock or election, it is extended to lock the whole queue, so that no two keys get the same create
+// revision, even if the queue spans several ranges.
 func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Command, error) {
 	if err := eval.CheckTxn(req, c.evalLimits()); err != nil || eval.IsReadOnly(req) {
 		return nil, err
@@ -122,7 +123,7 @@ func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Co
 
 // Compact deletes versions older than a revision.
 func (s *kvService) Compact(ctx context.Context, req *pb.CompactionRequest) (*pb.CompactionResponse, error) {
-	ks, err := s.services.keyspaceToWrite(ctx, false)
+	ks, err := s.services.keyspaceToWrite(ctx, false /* addsData */)
 	if err != nil {
 		return nil, err
 	}
@@ -139,7 +140,7 @@ func (c *services) evalLimits() eval.Limits {
 	return eval.Limits{MaxTxnOps: c.MaxTxnOps, MaxRequestBytes: c.MaxRequestBytes}
 }
 
-// write writes a command on the range that holds key, and returns the response, which must have type R. If the range
+// write proposes a command to the range that holds key, and returns the response, which must have type R. If the range
 // does not know a lease of the command, the lease is attached to it first.
 func write[R proto.Message](
 	ctx context.Context, c *services, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,

@@ -18,11 +18,12 @@ type lateService struct {
 	impl    any // set before methods and streams
 }
 
-// errNotYet answers other nodes while this one is joining. They repeat the call later.
-var errNotYet = status.Error(codes.Unavailable, (&membership.Joining{Reason: "other nodes cannot connect yet"}).Error())
+// errStillJoining answers other nodes while this one is joining. They repeat the call later.
+var errStillJoining = status.Error(codes.Unavailable,
+	(&membership.Joining{Reason: "other nodes cannot connect yet"}).Error())
 
-// Reserve registers services whose implementations are passed to Late once the node is a member. gRPC takes no
-// registrations after the server has started.
+// Reserve registers placeholders for services that exist only once the node is a member. The node then registers the
+// implementations with the registrar that Late returns. gRPC takes no registrations after the server has started.
 func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 	for _, desc := range descs {
 		late := &lateService{}
@@ -31,7 +32,7 @@ func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 		for _, m := range desc.Methods {
 			reserved.Methods = append(reserved.Methods, grpc.MethodDesc{
 				MethodName: m.MethodName,
-				Handler:    s.screened(desc, m.MethodName, late.method(m.MethodName)),
+				Handler:    s.withCallerCheck(desc, m.MethodName, late.method(m.MethodName)),
 			})
 		}
 		for _, st := range desc.Streams {
@@ -46,9 +47,9 @@ func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 	}
 }
 
-// screened wraps a handler with a check of the caller. The server's interceptor cannot do that, because the transport
-// replaces it for its unary methods, which only nodes may call.
-func (s *Server) screened(desc *grpc.ServiceDesc, name string, handler grpc.MethodHandler) grpc.MethodHandler {
+// withCallerCheck wraps a handler with a check of the caller. The server's interceptor cannot do that, because the
+// transport replaces it for its unary methods, which only nodes may call.
+func (s *Server) withCallerCheck(desc *grpc.ServiceDesc, name string, handler grpc.MethodHandler) grpc.MethodHandler {
 	method := "/" + desc.ServiceName + "/" + name
 	return func(impl any, ctx context.Context, decode func(any) error, i grpc.UnaryServerInterceptor) (any, error) {
 		if _, err := s.screen(ctx, method, nil); err != nil {
@@ -62,7 +63,7 @@ func (l *lateService) method(name string) grpc.MethodHandler {
 	return func(_ any, ctx context.Context, decode func(any) error, i grpc.UnaryServerInterceptor) (any, error) {
 		methods := l.methods.Load()
 		if methods == nil {
-			return nil, errNotYet
+			return nil, errStillJoining
 		}
 		return (*methods)[name].Handler(l.impl, ctx, decode, i)
 	}
@@ -72,7 +73,7 @@ func (l *lateService) stream(name string) grpc.StreamHandler {
 	return func(_ any, stream grpc.ServerStream) error {
 		streams := l.streams.Load()
 		if streams == nil {
-			return errNotYet
+			return errStillJoining
 		}
 		return (*streams)[name].Handler(l.impl, stream)
 	}

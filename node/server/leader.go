@@ -33,7 +33,7 @@ func (s *Server) checkLeader(ctx context.Context, req any) error {
 		return nil
 	}
 	ks := cmp.Or(s.services.keyspace(ctx), base.KeyspaceDefault) // a login is admitted without a keyspace
-	return awaitLeaderBriefly(ctx, func() bool { return s.rangeHasLeader(ks, leaderKey(req), nil) })
+	return awaitLeaderBriefly(ctx, func() bool { return s.rangeHasLeader(ks, leaderKey(req), nil /* known */) })
 }
 
 // awaitLeaderBriefly returns etcd's error "no leader" unless hasLeader becomes true within transferGrace, which is long
@@ -68,7 +68,7 @@ func (s *Server) awaitLeader(ctx context.Context, ks base.KeyspaceID) error {
 	return nil
 }
 
-// leaderKey returns a key of the range that a request needs a leader of; nil if the request names none.
+// leaderKey returns the key whose range must have a leader for a request, or nil if the request has no key.
 func leaderKey(req any) []byte {
 	switch r := req.(type) {
 	case *lockpb.LockRequest:
@@ -99,11 +99,11 @@ func (s *Server) cancelWithoutLeader(ctx context.Context, req any) (guarded cont
 // rangeHasLeader reports whether the range that holds key has a leader. known caches the results of firstRangeHasLeader
 // during one round of checks, and may be nil.
 //
-// etcd's client requires a leader for every stream of keep-alives. In a keyspace with several ranges such a call names
-// none of them, and must not fail because another range has no leader. It fails only if this node knows no leader of
-// any range that it looks at: in that case the node is probably partitioned.
+// etcd's client requires a leader for every stream of keep-alives. In a keyspace with several ranges that call has no
+// key, and must not fail just because one range has no leader. It fails only if the first ranges of the keyspace,
+// `default`, `sys` and `root` all lack a leader: then this node is probably partitioned.
 func (s *Server) rangeHasLeader(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]bool) bool {
-	if !s.services.splits(ks) {
+	if !s.services.isSharded(ks) {
 		return s.firstRangeHasLeader(ks, known)
 	}
 	if len(key) > 0 {

@@ -51,8 +51,8 @@ func TestHasLeader(t *testing.T) {
 	}{
 		{"local replica knows a leader", router.Location{Local: true, Leader: 2}, 1, time.Hour, true},
 		{"local replica knows none", router.Location{Local: true}, 1, 0, false},
-		{"no replica, connected to the cluster", router.Location{}, 1, healthAge, true},
-		{"no replica, disconnected", router.Location{}, 1, healthAge + 1, false},
+		{"no replica, connected to the cluster", router.Location{}, 1, maxHealthAge, true},
+		{"no replica, disconnected", router.Location{}, 1, maxHealthAge + 1, false},
 		{"no replica, no health report yet", router.Location{}, 0, 0, true},
 	} {
 		n := newFakeNode()

@@ -35,7 +35,7 @@ func (s *leaseService) LeaseGrant(ctx context.Context, req *pb.LeaseGrantRequest
 		return nil, err
 	}
 	leases, ks := s.leases(ctx)
-	if err := s.services.node().Maintenance.Admit(ctx, true); err != nil {
+	if err := s.services.node().Maintenance.Admit(ctx, true /* addsData */); err != nil {
 		return nil, err // as in etcd, a full store refuses new leases, because they take space
 	}
 	resp, err := grantLease(ctx, leases, ks, req.ID, ttl)
@@ -45,7 +45,7 @@ func (s *leaseService) LeaseGrant(ctx context.Context, req *pb.LeaseGrantRequest
 	return &pb.LeaseGrantResponse{Header: s.header(ks, resp.Revision), ID: resp.Lease.Id, TTL: resp.Lease.Ttl}, nil
 }
 
-// grantLease grants a lease. For id 0 it chooses one.
+// grantLease grants a lease. If id is 0, it chooses a random ID.
 func grantLease(
 	ctx context.Context, leases Leases, ks base.KeyspaceID, id, ttl int64,
 ) (resp *kvpb.LeaseGrantResponse, err error) {
@@ -64,7 +64,7 @@ func grantLease(
 // LeaseRevoke revokes a lease and deletes its keys.
 func (s *leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
 	leases, ks := s.leases(ctx)
-	if err := s.services.node().Maintenance.Admit(ctx, false); err != nil {
+	if err := s.services.node().Maintenance.Admit(ctx, false /* addsData */); err != nil {
 		return nil, err
 	}
 	revision, err := leases.Revoke(ctx, ks, req.ID)

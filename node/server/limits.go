@@ -4,10 +4,11 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// slowCall is the duration from which a client's request is recorded as a slow-request event. It is longer than a
-	// failover. With slowCallInterval between two events of a method, the event log holds hours of them.
-	slowCall         = 500 * time.Millisecond
-	slowCallInterval = 10 * time.Second
+	// slowCallThreshold is the duration from which a client's request is recorded as a slow-request event. It is longer
+	// than a failover. slowCallInterval is the minimum time between two such events for one method, so that the event
+	// log covers hours.
+	slowCallThreshold = 500 * time.Millisecond
+	slowCallInterval  = 10 * time.Second
 	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
 	bundlePartBytes = 256 << 10
 	// serverBufferBytes is the size of a connection's write buffer. In BenchmarkPut of node/server, with 256 clients on
@@ -56,15 +57,17 @@ const (
 	// connAllowanceBytes is how much of its backlog a connection may use although that of the node is full. It is
 	// enough for the usual values and events, and less than the kernel buffers for a socket.
 	connAllowanceBytes = 256 << 10
-	// smallResponseBytes is the size up to which a response needs no room: less than the memory of its call. So leases,
-	// locks and health checks never wait.
+	// smallResponseBytes is the size up to which a response does not count against the backlog, because it is smaller
+	// than the call's own overhead. So leases, locks and health checks never wait.
 	smallResponseBytes = 4 << 10
-	// responseWeightMax is the most room that a response needs, so that a huge one does not delay all others.
+	// responseWeightMax is the most that one response counts against the backlog, so that a huge response does not
+	// delay all others.
 	responseWeightMax = connBacklogBytes / 4
 	// httpResponseCopies is the memory of a response over HTTP, in multiples of its size: the message, and its JSON.
 	httpResponseCopies = 3
-	// A client is stalled if it has not read responseChunkBytes within stallTimeout: ten slow round trips, and less
-	// than the time-out of the requests that wait for it. stallCheckInterval is how often that is checked meanwhile.
+	// A client is stalled if it has not read responseChunkBytes within stallTimeout. That is ten slow round trips, and
+	// less than the timeout of the other clients' requests that wait for the memory. While such requests wait, the node
+	// checks for stalled clients every stallCheckInterval.
 	responseChunkBytes = 32 << 10
 	stallTimeout       = 3 * time.Second
 	stallCheckInterval = 250 * time.Millisecond
@@ -88,15 +91,15 @@ const (
 	healthTimeout    = 500 * time.Millisecond
 	healthRoundTrips = 4
 	// requestRoundTrips extends the time-out of a request on slow links. A transaction over several ranges that must
-	// attach leases first runs its protocol twice. statusRoundTrips extends that of a node's status, which may fill
-	// several windows of its stream.
+	// attach leases first runs its protocol twice. statusRoundTrips extends the timeout of a status request, whose
+	// response may fill several flow-control windows.
 	requestRoundTrips = 20
 	statusRoundTrips  = 8
-	// transferGrace is the time for which a probe, or a call that requires a leader, waits for one. During a planned
-	// transfer, the replicas know no leader for about a round trip. It is shorter than healthTimeout.
+	// transferGrace is how long a health probe, or a call with etcd's require-leader option, waits for a leader. During
+	// a planned transfer, the replicas know no leader for about a round trip. It is shorter than healthTimeout.
 	transferGrace = 350 * time.Millisecond
 	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one
-	// window.
+	// flow-control window.
 	gatewayPipeBytes = 256 << 10
 	// gatewayWindowBytes limits the messages of a stream that the gateway has received, but not yet written.
 	gatewayWindowBytes = 64 << 10
@@ -107,9 +110,9 @@ const (
 	// 250 ms; the rest is a margin for loaded machines. It is below etcdctl's command timeout of 5 s, so that the user
 	// sees what the node is waiting for.
 	joinWait = 4 * time.Second
-	// healthAge is the age after which the health report from the leader of `sys` counts as outdated. The report comes
-	// with the response to each heartbeat.
-	healthAge = 5 * time.Second
+	// maxHealthAge is the age after which the health report from the leader of `sys` counts as outdated. The report
+	// comes with the response to each heartbeat.
+	maxHealthAge = 5 * time.Second
 	// WatchLeaderless is the number of election timeouts without a leader after which streams that require a leader
 	// end, as in etcd. watchLeaderKeys limits the watches per stream whose ranges are checked.
 	WatchLeaderless = 3
@@ -123,16 +126,16 @@ const (
 	streamEndGrace = time.Second
 	// leaseStreamQueue limits the unprocessed keep-alives of one stream. Above that, flow control stops the client.
 	leaseStreamQueue = 1_000
-	// leaseStreamPatience is how long the keep-alives of one stream wait for those before them. An answer takes
-	// milliseconds, and clients repeat what is not answered every 500 ms.
-	leaseStreamPatience = 500 * time.Millisecond
-	// leaseIDTries limits the attempts to draw an unused lease ID. With 2^63 IDs, two collisions in a row mean that the
-	// random source is broken.
+	// keepAliveBatchWait is how long the keep-alives of one stream wait for the stream's previous batch. An answer
+	// takes milliseconds, and clients repeat what is not answered every 500 ms.
+	keepAliveBatchWait = 500 * time.Millisecond
+	// leaseIDTries limits the attempts to generate an unused lease ID. With 2^63 IDs, two collisions in a row mean that
+	// the random source is broken.
 	leaseIDTries = 4
-	// orphanLeaseTTL is the TTL, in seconds, of a lock or leadership for which the client specified no lease. It is
-	// etcd's; nothing renews such a lease.
+	// orphanLeaseTTL is the TTL, in seconds, of a lock or leadership for which the client specified no lease. etcd uses
+	// the same value. Nothing renews such a lease.
 	orphanLeaseTTL = 60
-	// archiveStall is how long a client may read nothing of a snapshot before it is aborted, because it prevents the
-	// release of disk space.
-	archiveStall = time.Minute
+	// snapshotStallTimeout is how long a client may read nothing of a snapshot before the transfer is aborted. An open
+	// snapshot prevents the release of disk space.
+	snapshotStallTimeout = time.Minute
 )

@@ -23,14 +23,14 @@ func lockHeader(h *pb.ResponseHeader) *lockpb.ResponseHeader {
 	}
 }
 
-// Lock waits until the lease's key is the oldest.
+// Lock adds a key for the caller's lease to the lock's queue, and waits until that key is the oldest.
 func (s *lockService) Lock(ctx context.Context, req *lockpb.LockRequest) (*lockpb.LockResponse, error) {
-	lease, err := s.session(ctx, req.Lease)
+	lease, err := s.ensureLease(ctx, req.Lease)
 	if err != nil {
 		return nil, err
 	}
 	c := s.queue(ctx, req.Name, lease)
-	header, err := c.acquire(ctx, nil, c.adopt)
+	header, err := c.acquire(ctx, nil /* value */, c.adopt)
 	if err != nil {
 		return nil, err
 	}
@@ -41,7 +41,7 @@ func (s *lockService) Lock(ctx context.Context, req *lockpb.LockRequest) (*lockp
 // only if that revision matches.
 func (s *lockService) Unlock(ctx context.Context, req *lockpb.UnlockRequest) (*lockpb.UnlockResponse, error) {
 	c := &lockQueue{kv: &s.kv, key: req.Key, createRev: req.Rev}
-	header, err := c.release(ctx, req.Rev != 0)
+	header, err := c.release(ctx, req.Rev != 0 /* matchCreateRev */)
 	if err != nil {
 		return nil, err
 	}

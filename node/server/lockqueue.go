@@ -58,8 +58,8 @@ type queueService struct {
 	kv       kvService
 }
 
-// session returns the lease of a call. If the call names none, it grants a lease that is never kept alive.
-func (s *queueService) session(ctx context.Context, lease int64) (int64, error) {
+// ensureLease returns the lease of a call. If the call names none, it grants a lease that is never kept alive.
+func (s *queueService) ensureLease(ctx context.Context, lease int64) (int64, error) {
 	if lease != 0 {
 		return lease, nil
 	}
@@ -90,8 +90,8 @@ func opDelete(key []byte) *pb.RequestOp {
 	}
 }
 
-// oldest returns the request that reads the owner's key.
-func (c *lockQueue) oldest() *pb.RangeRequest {
+// oldestKeyRequest returns the request that reads the owner's key.
+func (c *lockQueue) oldestKeyRequest() *pb.RangeRequest {
 	return &pb.RangeRequest{
 		Key:        c.prefix,
 		RangeEnd:   prefixEnd(c.prefix),
@@ -125,8 +125,8 @@ func (c *lockQueue) acquire(ctx context.Context, value []byte, adopt adoptFunc) 
 			return h, nil
 		}
 		h, err = adopt(ctx, existing)
-		if deleted := errors.Is(err, errSessionExpired) ||
-			errors.Is(err, errNotElected); !deleted || !owns || !mayRetry {
+		deleted := errors.Is(err, errSessionExpired) || errors.Is(err, errNotElected)
+		if !deleted || !owns || !mayRetry {
 			return h, err
 		}
 		// A delayed deletion from an earlier call has just removed the key. Try once more.
@@ -141,10 +141,13 @@ type adoptFunc func(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHead
 func (c *lockQueue) enqueue(
 	ctx context.Context, value []byte,
 ) (h *pb.ResponseHeader, existing *mvccpb.KeyValue, owns bool, err error) {
-	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{
+	resp, err := c.kv.txnWithTimeout(ctx, &pb.TxnRequest{
 		Compare: []*pb.Compare{c.compareCreated(pb.Compare_EQUAL, 0)},
-		Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: value, Lease: c.lease}), opRange(c.oldest())},
-		Failure: []*pb.RequestOp{opRange(&pb.RangeRequest{Key: c.key}), opRange(c.oldest())},
+		Success: []*pb.RequestOp{
+			opPut(&pb.PutRequest{Key: c.key, Value: value, Lease: c.lease}),
+			opRange(c.oldestKeyRequest()),
+		},
+		Failure: []*pb.RequestOp{opRange(&pb.RangeRequest{Key: c.key}), opRange(c.oldestKeyRequest())},
 	})
 	if err != nil {
 		return nil, nil, false, err
@@ -162,7 +165,7 @@ func (c *lockQueue) enqueue(
 // candidate.
 func (c *lockQueue) wait(ctx context.Context) error {
 	for {
-		resp, err := c.kv.rangeWithin(ctx, &pb.RangeRequest{
+		resp, err := c.kv.rangeWithTimeout(ctx, &pb.RangeRequest{
 			Key: c.prefix, RangeEnd: prefixEnd(c.prefix), MaxCreateRevision: c.createRev - 1, KeysOnly: true,
 			Limit: 1, SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_DESCEND,
 		})
@@ -171,7 +174,7 @@ func (c *lockQueue) wait(ctx context.Context) error {
 		}
 		older := keySpec(c.keyspace, resp.Kvs[0].Key, resp.Header.Revision+1)
 		older.NoPut = true
-		err = c.kv.services.await(ctx, older, func(*watchhub.Out) (bool, error) { return false, nil })
+		err = c.kv.services.watchUntil(ctx, older, func(*watchhub.Out) (bool, error) { return false, nil })
 		if err != nil && !errors.Is(err, rpctypes.ErrGRPCCompacted) { // if compacted, read again
 			return err
 		}
@@ -194,7 +197,7 @@ func (c *lockQueue) abandon(ctx context.Context) {
 }
 
 func (c *lockQueue) deleteIf(ctx context.Context, all ...*pb.Compare) (*pb.TxnResponse, error) {
-	return c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: all, Success: []*pb.RequestOp{opDelete(c.key)}})
+	return c.kv.txnWithTimeout(ctx, &pb.TxnRequest{Compare: all, Success: []*pb.RequestOp{opDelete(c.key)}})
 }
 
 // atVersion returns comparisons that succeed if the key still has the same create revision, and has the given version.
@@ -208,25 +211,26 @@ func (c *lockQueue) atVersion(version int64) []*pb.Compare {
 	}
 }
 
-// adopt rewrites a key that another call created, with the same value, so that no earlier call deletes it any more. The
-// key must be first in the queue: if a waiting call adopted it and then failed too, no call would delete it.
+// adopt rewrites a key that another call created, with the same value, which raises its version, so that a delayed
+// deletion from an earlier call fails. The key must be first in the queue: if a waiting call adopted it and then failed
+// too, no call would delete it.
 func (c *lockQueue) adopt(ctx context.Context, existing *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
 	rewrite := []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: existing.Value, Lease: c.lease})}
-	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: c.atVersion(existing.Version), Success: rewrite})
+	resp, err := c.kv.txnWithTimeout(ctx, &pb.TxnRequest{Compare: c.atVersion(existing.Version), Success: rewrite})
 	if err != nil || resp.Succeeded {
 		return resp.GetHeader(), err
 	}
 	return c.readOwned(ctx) // rewritten already, or deleted
 }
 
-// release deletes the key, unless sameKey is set and the key has another create revision. If the call fails, its
-// deletion may still be on its way, but does not release a lock that the lease acquires afterwards.
-func (c *lockQueue) release(ctx context.Context, sameKey bool) (*pb.ResponseHeader, error) {
-	read, err := c.kv.rangeWithin(ctx, &pb.RangeRequest{Key: c.key, KeysOnly: true})
+// release deletes the key. If matchCreateRev is set, it does so only if the key's create revision is c.createRev. After
+// an error the deletion may still take effect, but it cannot release a lock that the same lease acquires later.
+func (c *lockQueue) release(ctx context.Context, matchCreateRev bool) (*pb.ResponseHeader, error) {
+	read, err := c.kv.rangeWithTimeout(ctx, &pb.RangeRequest{Key: c.key, KeysOnly: true})
 	if err != nil {
 		return nil, err
 	}
-	if len(read.Kvs) == 0 || sameKey && c.createRev != read.Kvs[0].CreateRevision {
+	if len(read.Kvs) == 0 || matchCreateRev && c.createRev != read.Kvs[0].CreateRevision {
 		return read.Header, nil
 	}
 	c.createRev = read.Kvs[0].CreateRevision
@@ -246,7 +250,7 @@ func (c *lockQueue) release(ctx context.Context, sameKey bool) (*pb.ResponseHead
 // readOwned returns the header of a read that found the key, or errSessionExpired if the key was deleted with its lease
 // or replaced.
 func (c *lockQueue) readOwned(ctx context.Context) (*pb.ResponseHeader, error) {
-	resp, err := c.kv.rangeWithin(ctx, &pb.RangeRequest{Key: c.key, KeysOnly: true})
+	resp, err := c.kv.rangeWithTimeout(ctx, &pb.RangeRequest{Key: c.key, KeysOnly: true})
 	if err != nil {
 		return nil, err
 	}
@@ -263,18 +267,18 @@ func prefixEnd(prefix []byte) []byte {
 	return end
 }
 
-// txnWithin runs Txn with the time-out of a request. A call that waits for a lock has no time-out, but each of its
+// txnWithTimeout runs Txn with the time-out of a request. A call that waits for a lock has no time-out, but each of its
 // steps has.
-func (s *kvService) txnWithin(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
+func (s *kvService) txnWithTimeout(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
 	resp, err := s.Txn(ctx, req)
-	return resp, timedOut(ctx, err)
+	return resp, mapServerTimeout(ctx, err)
 }
 
-func (s *kvService) rangeWithin(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+func (s *kvService) rangeWithTimeout(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
 	resp, err := s.Range(ctx, req)
-	return resp, timedOut(ctx, err)
+	return resp, mapServerTimeout(ctx, err)
 }

@@ -106,7 +106,7 @@ func (s *maintenanceService) MoveLeader(
 	ctx context.Context, req *pb.MoveLeaderRequest,
 ) (*pb.MoveLeaderResponse, error) {
 	ks := s.services.keyspace(ctx)
-	if s.services.splits(ks) {
+	if s.services.isSharded(ks) {
 		return nil, status.Error(codes.FailedPrecondition,
 			"etcdserver: the keyspace is sharded, and each of its ranges has its own leader: use cairn range transfer")
 	}
@@ -124,7 +124,7 @@ func (s *maintenanceService) MoveLeader(
 	}
 	var err error
 	if to != own {
-		err = m.Transfer(ctx, id, to, false)
+		err = m.Transfer(ctx, id, to, false /* force */)
 	}
 	return &pb.MoveLeaderResponse{Header: s.services.header(ctx, ks)}, err
 }

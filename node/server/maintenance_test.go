@@ -60,7 +60,7 @@ func TestUnboundedRequests(t *testing.T) {
 		pb.Maintenance_Status_FullMethodName:     false,
 		pb.KV_Put_FullMethodName:                 false,
 	} {
-		if got := unbounded(method); got != want {
+		if got := hasNoServerTimeout(method); got != want {
 			t.Errorf("unbounded(%s) = %v, want %v", method, got, want)
 		}
 	}

@@ -48,9 +48,9 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 	return resp, nil
 }
 
-// useBoundPort moves the client URLs to the port of a keyspace. Clients with auto-sync adopt these URLs, and the main
-// port would give them another keyspace. A node knows only its own ports, so it assumes the same port on other hosts,
-// and gives no URL for other nodes of its own host.
+// useBoundPort replaces the port in the client URLs with the port that the client uses, which is bound to a keyspace.
+// Clients with auto-sync adopt these URLs, and the main port would give them another keyspace. A node knows only its
+// own ports, so it assumes the same port on other hosts, and gives no URL for other nodes of its own host.
 func useBoundPort(resp *pb.MemberListResponse, port int) {
 	var own []string
 	for _, m := range resp.Members {
@@ -68,9 +68,9 @@ func useBoundPort(resp *pb.MemberListResponse, port int) {
 	}
 }
 
-// toMember converts a node record. Every node serves clients, whatever replicas it holds, so none is a learner: clients
-// would skip it. As in etcd, a node that does not serve yet has no name and no client URLs. A node whose address was
-// taken by another one has no URLs until it announces a new address.
+// toMember converts a node record. Every node serves clients, whatever replicas it holds, so no node is reported as a
+// learner, which clients would skip. As in etcd, a node that does not serve yet has no name and no client URLs. A node
+// whose address was taken by another one has no URLs until it announces a new address.
 func toMember(n *metapb.NodeRecord, scheme string) *pb.Member {
 	m := &pb.Member{ID: n.NodeId}
 	if n.Address == "" {

@@ -29,7 +29,8 @@ type Reading struct {
 	Healthy, Unhealthy   uint64 // answers of /health
 	Received, Sent       uint64 // bytes of messages from and to clients
 	LogLinesDropped      uint64
-	// The error of the machine's clock, if it is so large that the node ignores that clock.
+	// ClockOffset is how far the machine's clock is ahead. It is 0 unless the error is so large that the node ignores
+	// that clock.
 	ClockOffset time.Duration
 	Member      *Member
 }
@@ -39,7 +40,7 @@ type Member struct {
 	Node          base.NodeID
 	Store         *clusterpb.StoreMetrics
 	Load          *metapb.NodeLoad // as last reported to the leader of `sys`; nil before the first report
-	Leader        bool             // this node knows a leader of the range that etcd's clients see
+	Leader        bool             // this node knows the leader of the default keyspace's first range
 	LeaderChanges uint64           // how often the leader of that range has changed
 	Leads         bool             // this node leads that range
 	Syncs, Puts   histogram.Totals
@@ -88,7 +89,7 @@ type Peer struct {
 	Trips                            histogram.Totals // round-trip times
 }
 
-// Group sums up this node's copies of a shard group.
+// Group summarizes this node's copies of a shard group.
 type Group struct {
 	Group                   string
 	Attached                bool

@@ -38,8 +38,8 @@ func (s *sink) calls(calls []CallCount) {
 	for _, c := range calls {
 		labels := []string{"grpc_type", c.Kind, "grpc_service", c.Service, "grpc_method", c.Method}
 		s.counter("grpc_server_started_total", "gRPC calls started on this node.", c.Started, labels...)
-		// etcd's dashboard subtracts the completed streams from the started ones, which gives no result without a
-		// series of each.
+		// etcd's dashboard subtracts the completed streams from the started ones, which gives no result unless both
+		// series exist. So always export the code OK.
 		ended := map[codes.Code]uint64{codes.OK: 0}
 		maps.Copy(ended, c.Ended)
 		for code, n := range ended {
@@ -137,8 +137,8 @@ func (s *sink) store(m *Member) {
 		"Latency of writes to ranges that this node leads, from arrival to response.", m.Puts)
 }
 
-// load sends what a node reports of itself once a second. Values that are costly to measure are measured then, not at a
-// scrape.
+// load exports the load that the node measures once a second for its heartbeats. So a scrape does not repeat costly
+// measurements.
 func (s *sink) load(l *metapb.NodeLoad) {
 	if l == nil {
 		return
@@ -154,20 +154,21 @@ func (s *sink) load(l *metapb.NodeLoad) {
 	s.gauge("cairn_cpu_ratio", "Share of all CPU cores used by this process.", float64(l.CpuPermille)/1000)
 	s.gauge("cairn_timer_late_seconds",
 		"Maximum delay of timers in the last seconds. A high value means that the process is overloaded or was paused.",
-		micros(l.LateMicros))
+		microsToSeconds(l.LateMicros))
 	s.gauge("cairn_put_p99_seconds",
 		"99th percentile of the write latency in the last seconds, for ranges that this node leads.",
-		micros(l.PutMicros))
+		microsToSeconds(l.PutMicros))
 	s.gauge("cairn_put_normal_p99_seconds", "99th percentile of the write latency while no replicas move.",
-		micros(l.PutNormalMicros))
-	s.gauge("cairn_sync_p99_seconds", "99th percentile of the sync latency in the last seconds.", micros(l.SyncMicros))
+		microsToSeconds(l.PutNormalMicros))
+	s.gauge("cairn_sync_p99_seconds", "99th percentile of the sync latency in the last seconds.",
+		microsToSeconds(l.SyncMicros))
 	s.gauge("cairn_snapshots_sending", "Range snapshots being sent by this node.", float64(l.SnapshotsSending))
 	s.gauge("cairn_snapshots_receiving", "Range snapshots being received by this node.", float64(l.SnapshotsReceiving))
 	s.gauge("cairn_snapshot_bytes_per_second", "Rate of range snapshots sent and received by this node.",
 		float64(l.SnapshotBytesPerSecond))
 }
 
-func micros(us int64) float64 { return (time.Duration(us) * time.Microsecond).Seconds() }
+func microsToSeconds(us int64) float64 { return (time.Duration(us) * time.Microsecond).Seconds() }
 
 func (s *sink) cluster(m *Member) {
 	states := map[metapb.NodeState]int{}

@@ -13,7 +13,7 @@ import (
 )
 
 // ListNodes lists the node records in `sys`, or those known to this node if `sys` is not readable, with the latest
-// health report of the leader of `sys`. It omits reports older than healthAge, which may be obsolete.
+// health report of the leader of `sys`. It omits reports older than maxHealthAge, which may be obsolete.
 func (s *clusterService) ListNodes(
 	ctx context.Context, req *clusterpb.ListNodesRequest,
 ) (*clusterpb.ListNodesResponse, error) {
@@ -37,7 +37,7 @@ func (c *services) withHealth(records []*metapb.NodeRecord, fromMemory bool) *cl
 	resp := &clusterpb.ListNodesResponse{Remembered: fromMemory}
 	healths, reporter, age := c.node().Members.Health()
 	byID := make(map[uint64]*metapb.NodeHealth, len(healths))
-	if reporter != 0 && age <= healthAge {
+	if reporter != 0 && age <= maxHealthAge {
 		resp.ToldBy = uint64(reporter)
 		for _, h := range healths {
 			byID[h.NodeId] = h

@@ -59,7 +59,7 @@ func TestListNodes(t *testing.T) {
 		t.Errorf("the node's own report was modified: HeardMicros is %d, want 5", got)
 	}
 
-	n.healthAge = healthAge + time.Millisecond
+	n.healthAge = maxHealthAge + time.Millisecond
 	resp, err = cl.ListNodes(t.Context(), &clusterpb.ListNodesRequest{})
 	if err != nil || resp.ToldBy != 0 || len(resp.Nodes) != 1 || resp.Nodes[0].Health != nil {
 		t.Errorf("old health report: got %v, %v; want one node without health", resp, err)

@@ -22,7 +22,7 @@ import (
 
 // status returns the status of all nodes and ranges.
 func (s *clusterService) status(ctx context.Context) *clusterpb.StatusResponse {
-	return s.services.collect(ctx, true)
+	return s.services.collectStatus(ctx, true /* withRanges */)
 }
 
 // StartOperation starts an operation.
@@ -173,7 +173,7 @@ func (s *clusterService) hasReplica(ks base.KeyspaceID) bool {
 }
 
 // hopsHeader counts how often a request was forwarded. A request may need two hops: to a node with a replica, and to
-// the leader known there. maxHops allows a spare one.
+// the leader known there. maxHops allows one more.
 const (
 	hopsHeader = "cairn-hops"
 	maxHops    = 3

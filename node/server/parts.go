@@ -66,7 +66,7 @@ type Router interface {
 type Leases interface {
 	Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64) (*kvpb.LeaseGrantResponse, error)
 	Revoke(ctx context.Context, ks base.KeyspaceID, id int64) (revision int64, err error)
-	KeepAlive(ctx context.Context, ks base.KeyspaceID, ids []int64, answered func(at int, k lease.Kept) error) error
+	KeepAlive(ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k lease.Kept) error) error
 	AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (lease.Kept, error)
 	TimeToLive(ctx context.Context, ks base.KeyspaceID, id int64) (*rangepb.QueryLeasesResponse, error)
 	Keys(ctx context.Context, ks base.KeyspaceID, l *kvpb.LeaseRecord) ([][]byte, error)
@@ -97,7 +97,8 @@ type Keyspaces interface {
 type Members interface {
 	Nodes() []*metapb.NodeRecord
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
-	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	// WantAllHealth makes Health include the nodes without a problem, and waits at most the given time for such a
+	// report.
 	WantAllHealth(wait time.Duration)
 	Join(context.Context, *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error)
 	Announce(context.Context, *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error)
@@ -105,7 +106,8 @@ type Members interface {
 	// ends.
 	MayServe() error
 	AwaitService(context.Context) error
-	// IsFounding reports whether the node does not serve because its new cluster has no second replicas yet.
+	// IsFounding reports whether the node has just created its cluster, and does not serve until the first ranges are
+	// replicated to another node.
 	IsFounding() bool
 }
 
@@ -120,7 +122,7 @@ type Users interface {
 
 // Maintenance limits the size of the store and reads whole keyspaces. maintenance.Maintenance implements it.
 type Maintenance interface {
-	Admit(ctx context.Context, grows bool) error
+	Admit(ctx context.Context, addsData bool) error
 	Alarm(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMember, error)
 	Raised() []*pb.AlarmMember
 	Quota() int64
@@ -153,7 +155,7 @@ type Shards interface {
 	Copying() []*clusterpb.ShardCopying
 }
 
-// Delivery has the settings of this node. delivery.Delivery implements it.
+// Delivery has the settings of this node. configsync.Delivery implements it.
 type Delivery interface {
 	Report() *metapb.NodeReport
 	Watch(ctx context.Context, document, group string, send func(*clusterpb.WatchConfigResponse) error) error
@@ -215,5 +217,5 @@ func (c *services) hasLeader(ks base.KeyspaceID, key []byte) bool {
 		return w.Leader != 0
 	}
 	_, reporter, age := n.Members.Health()
-	return reporter == 0 || age <= healthAge
+	return reporter == 0 || age <= maxHealthAge
 }

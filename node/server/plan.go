@@ -8,7 +8,7 @@ import (
 )
 
 // responsePlan arranges the queued output of a watch stream into responses. It merges consecutive events of a watch, so
-// that a client that is slightly behind costs one message for many events.
+// that a client that is slightly behind gets many events in one message.
 type responsePlan struct {
 	outs      []watchhub.Out
 	spare     []watchhub.Out  // spare buffer for the stream's next queue
@@ -23,7 +23,7 @@ type responsePlan struct {
 	serverLast *lastEvents   // the events that any stream has encoded last, likewise for reuse
 	term       uint64        // current term; 0 if not read since arrange
 	heads      []byte        // buffer for the encoded responses without events
-	messages   []encoded
+	messages   []encodedResponse
 }
 
 // sharedEvents holds the events of a response, used by all streams that send them. It is immutable.
@@ -77,32 +77,32 @@ func resized[T any](s []T, n int) []T {
 }
 
 // encode returns the response that begins at index at.
-func (p *responsePlan) encode(from headerFields, at int32) *encoded {
+func (p *responsePlan) encode(header headerFields, at int32) *encodedResponse {
 	end := &p.outs[p.tail[at]] // its revision applies to the whole response
 	if room := responseBytes + len(end.Reason); cap(p.heads)-len(p.heads) < room {
 		p.heads = make([]byte, 0, max(responseBytes*min(len(p.starts), responsesPerAlloc), room))
 	}
 	if len(p.messages) == 0 {
-		p.messages = make([]encoded, min(len(p.starts), responsesPerAlloc))
+		p.messages = make([]encodedResponse, min(len(p.starts), responsesPerAlloc))
 	}
 	e := &p.messages[0]
 	p.messages = p.messages[1:]
 	e.message = append(e.fixed[:0], &e.head)
 	term := uint64(0)
 	if end.Kind == watchhub.Events {
-		x := p.share(from, at)
+		x := p.sharedEventsAt(header, at)
 		e.message, term = append(e.message, x.section...), x.term
 	} else {
-		term = p.termNow(from)
+		term = p.termNow(header)
 	}
 	begin := len(p.heads)
-	p.heads = from.appendHead(p.heads, end, term)
+	p.heads = header.appendHead(p.heads, end, term)
 	e.head = p.heads[begin:len(p.heads):len(p.heads)]
 	return e
 }
 
-// share returns the events of the response that begins at index at, and encodes them if no stream has done so.
-func (p *responsePlan) share(from headerFields, at int32) *sharedEvents {
+// sharedEventsAt returns the events of the response that begins at index at, and encodes them if no stream has done so.
+func (p *responsePlan) sharedEventsAt(header headerFields, at int32) *sharedEvents {
 	p.runs = p.runs[:0]
 	for i := at; ; i = p.next[i] {
 		p.runs = append(p.runs, eventRun{p.outs[i].Events, p.outs[i].Prev})
@@ -114,15 +114,15 @@ func (p *responsePlan) share(from headerFields, at int32) *sharedEvents {
 		return p.prev
 	}
 	if p.prev = p.serverLast.Load(); p.prev == nil || !sameRuns(p.runs, p.prev.runs) {
-		p.prev = &sharedEvents{runs: slices.Clone(p.runs), section: newSection(p.runs), term: p.termNow(from)}
+		p.prev = &sharedEvents{runs: slices.Clone(p.runs), section: newSection(p.runs), term: p.termNow(header)}
 		p.serverLast.Store(p.prev)
 	}
 	return p.prev
 }
 
-func (p *responsePlan) termNow(from headerFields) uint64 {
+func (p *responsePlan) termNow(header headerFields) uint64 {
 	if p.term == 0 {
-		p.term = from.term()
+		p.term = header.term()
 	}
 	return p.term
 }

@@ -73,10 +73,10 @@ func (p publicStream) RecvMsg(req any) error {
 
 // receivePublic decodes the only request of a call into req. It refuses a large request as soon as its size is
 // declared.
-func (s *Server) receivePublic(ctx context.Context, req any, unlimited func(any) error) error {
+func (s *Server) receivePublic(ctx context.Context, req any, decodeUnlimited func(any) error) error {
 	source, ok := grpc.ServerTransportStreamFromContext(ctx).(messageSource)
 	if !ok {
-		return unlimited(req)
+		return decodeUnlimited(req)
 	}
 	message, err := readPublic(source)
 	if err == nil {
@@ -104,7 +104,7 @@ func readPublic(source messageSource) ([]byte, error) {
 	message := buffers.Materialize()
 	buffers.Free()
 	if err := source.ReadMessageHeader(next[:]); err == nil {
-		return nil, errors.New("the method takes only one")
+		return nil, errors.New("the method takes only one request")
 	} else if err != io.EOF {
 		return nil, err
 	}

@@ -27,7 +27,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 	defer s.services.setRouteTrailer(out.Context(), req)
 	room := out.Context().Value(reservationKey{}).(*reservation)
 	defer room.cancel()
-	if req.CountOnly || !keyOrder(req) {
+	if req.CountOnly || !isKeyOrder(req) {
 		result, err := room.read(out.Context(), func() (any, error) { return s.Range(out.Context(), req) })
 		if err != nil {
 			return err
@@ -95,19 +95,19 @@ func (r *rangeStream) next() (bool, error) {
 	return true, sendChunks(r.out, kvs, nil)
 }
 
-// readPage reads a page with the time-out of a request, and holds room for sending it.
+// readPage reads a page with the time-out of a request, and reserves memory for sending it (responses.go).
 func (r *rangeStream) readPage() (resp *pb.RangeResponse, next []byte, err error) {
 	result, err := r.room.read(r.out.Context(), func() (page any, err error) {
 		ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.service.services.RequestTimeout, errServerTimeout)
 		defer cancel()
 		page, next, err = r.service.services.node().Router.Page(ctx, r.keyspace, r.page)
-		return page, timedOut(ctx, err)
+		return page, mapServerTimeout(ctx, err)
 	})
 	resp, _ = result.(*pb.RangeResponse)
 	return resp, next, err
 }
 
-// countRest adds the number of keys from next on.
+// countRest adds the keys beyond the limit, which start at next, to the total count.
 func (r *rangeStream) countRest(next []byte) error {
 	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.service.services.RequestTimeout, errServerTimeout)
 	defer cancel()
@@ -119,11 +119,11 @@ func (r *rangeStream) countRest(next []byte) error {
 		CountOnly:    true,
 	})
 	r.last.Count += resp.GetCount()
-	return timedOut(ctx, err)
+	return mapServerTimeout(ctx, err)
 }
 
-// keyOrder reports whether the result is in ascending key order.
-func keyOrder(req *pb.RangeRequest) bool {
+// isKeyOrder reports whether the result is in ascending key order.
+func isKeyOrder(req *pb.RangeRequest) bool {
 	return req.SortTarget == pb.RangeRequest_KEY && req.SortOrder != pb.RangeRequest_DESCEND
 }
 

@@ -68,5 +68,6 @@ func (s *recoveryService) Snapshot(
 	_ *recoverypb.SnapshotRequest, out grpc.ServerStreamingServer[recoverypb.SnapshotResponse],
 ) error {
 	send := func(chunk []byte, _ int64) error { return out.Send(&recoverypb.SnapshotResponse{Chunk: chunk}) }
-	return streamSnapshot(out.Context(), s.streams, 0, s.services.node().Maintenance.SnapshotLocal, send)
+	return streamSnapshot(out.Context(), s.streams, 0, /* size unknown */
+		s.services.node().Maintenance.SnapshotLocal, send)
 }

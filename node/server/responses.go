@@ -21,25 +21,25 @@ import (
 
 // reservation is the room that a call holds for its next message. It is not safe for concurrent use.
 type reservation struct {
-	receiver *receiver // nil: the call has no limit
-	held     int64
+	budget *connBudget // nil: the call has no limit
+	held   int64
 }
 
 // trackedMessage is a message whose room is freed when gRPC has written it. It implements mem.BufferPool, because gRPC
 // reports that only by returning buffers to their pool.
 type trackedMessage struct {
 	mem.NopBufferPool
-	message  any
-	receiver *receiver
-	held     int64
-	chunks   atomic.Int64 // the number of chunks that gRPC has yet to write
+	message any
+	budget  *connBudget
+	held    int64
+	chunks  atomic.Int64 // the number of chunks that gRPC has yet to write
 }
 
 // gatewayStream is a stream of the HTTP handler. The handler asks for a message when it has written the previous one.
 type gatewayStream struct {
 	grpc.ClientStream
-	receiver *receiver
-	held     int64
+	budget *connBudget
+	held   int64
 }
 
 type reservationKey struct{}
@@ -49,38 +49,38 @@ var errResponseDropped = &base.Ambiguous{Cause: errors.New("too many responses w
 // newReservation returns an empty reservation for a call. The methods of operators and nodes, and backups, have no
 // limit.
 func (s *Server) newReservation(ctx context.Context, method string) reservation {
-	if !clientRequest(method) || method == pb.Maintenance_Snapshot_FullMethodName {
+	if !isClientRequest(method) || method == pb.Maintenance_Snapshot_FullMethodName {
 		return reservation{}
 	}
 	if !isGateway(ctx) {
-		return reservation{receiver: connOf(ctx).receiver}
+		return reservation{budget: connOf(ctx).budget}
 	}
-	found, _ := s.web.receivers.Load(firstHeader(ctx, gatewayRequestHeader))
-	r, _ := found.(*receiver) // nil if the HTTP request has ended
-	return reservation{receiver: r}
+	found, _ := s.web.budgets.Load(firstHeader(ctx, gatewayRequestHeader))
+	r, _ := found.(*connBudget) // nil if the HTTP request has ended
+	return reservation{budget: r}
 }
 
 // respond runs the handler of a unary call, and returns its response when there is room for it.
 func (r *reservation) respond(ctx context.Context, req any, run func() (any, error)) (resp any, err error) {
-	if repeatable(req) {
+	if isRepeatableRead(req) {
 		return r.read(ctx, run)
 	}
 	if resp, err = run(); err != nil || r.tryHold(sizeOf(resp)) {
 		return resp, err
 	}
-	size, retained := sizeOf(resp), r.receiver.backlog.retained
-	if !retained.TryAcquire(r.receiver.weight(size)) {
+	size, retained := sizeOf(resp), r.budget.backlog.retained
+	if !retained.TryAcquire(r.budget.weight(size)) {
 		return nil, errResponseDropped
 	}
-	defer retained.Release(r.receiver.weight(size))
+	defer retained.Release(r.budget.weight(size))
 	if err := r.await(ctx, size); err != nil && err != base.ErrStopped {
 		return nil, errResponseDropped
 	}
 	return resp, nil
 }
 
-// repeatable reports whether a request only reads, and may have a large response.
-func repeatable(req any) bool {
+// isRepeatableRead reports whether a request only reads, and may have a large response.
+func isRepeatableRead(req any) bool {
 	switch req := req.(type) {
 	case *pb.RangeRequest, *pb.LeaseLeasesRequest, *pb.LeaseTimeToLiveRequest:
 		return true
@@ -110,15 +110,15 @@ func (r *reservation) read(ctx context.Context, run func() (any, error)) (any, e
 // tryHold grows or shrinks the reservation to fit a message, without waiting, and reports whether the message may be
 // sent. A call that already holds some room may always send, so that it does not wait twice if its result has grown.
 func (r *reservation) tryHold(size int) bool {
-	if r.receiver == nil {
+	if r.budget == nil {
 		return true
 	}
-	switch need := r.receiver.weight(size); {
+	switch need := r.budget.weight(size); {
 	case need < r.held:
-		r.receiver.release(r.held - need)
+		r.budget.release(r.held - need)
 		r.held = need
 	case need > r.held:
-		if !r.receiver.tryAcquire(need - r.held) {
+		if !r.budget.tryAcquire(need - r.held) {
 			return r.held > 0
 		}
 		r.held = need
@@ -128,8 +128,8 @@ func (r *reservation) tryHold(size int) bool {
 
 // await waits for room, after tryHold has failed.
 func (r *reservation) await(ctx context.Context, size int) error {
-	need := r.receiver.weight(size)
-	if err := r.receiver.acquire(ctx, need); err != nil {
+	need := r.budget.weight(size)
+	if err := r.budget.acquire(ctx, need); err != nil {
 		return err
 	}
 	r.held = need
@@ -139,19 +139,19 @@ func (r *reservation) await(ctx context.Context, size int) error {
 // attach passes the room on to a message, and returns what to give to gRPC. Over HTTP, the room is freed by
 // gatewayStream, or at the end of the request.
 func (r *reservation) attach(message any) any {
-	if r.held > 0 && !r.receiver.http {
-		message = &trackedMessage{message: message, receiver: r.receiver, held: r.held}
+	if r.held > 0 && !r.budget.isHTTP {
+		message = &trackedMessage{message: message, budget: r.budget, held: r.held}
 	}
 	r.held = 0
 	return message
 }
 
 // cancel frees the room that no message has taken.
-func (r *reservation) cancel() { r.tryHold(0) }
+func (r *reservation) cancel() { r.tryHold(0 /* size */) }
 
 // sizeOf returns the encoded size of a message.
 func sizeOf(message any) int {
-	if e, ok := message.(*encoded); ok {
+	if e, ok := message.(*encodedResponse); ok {
 		return e.Len()
 	}
 	m, _ := message.(proto.Message)
@@ -161,7 +161,7 @@ func sizeOf(message any) int {
 // split returns the encoded message in chunks, so that a client that reads slowly is seen to make progress. The
 // buffers must belong to no pool.
 func (t *trackedMessage) split(encoded mem.BufferSlice) (chunks mem.BufferSlice) {
-	t.chunks.Store(1)
+	t.chunks.Store(1) // an extra reference, so that the room is freed even if gRPC returns no chunk
 	defer t.Put(nil)
 	for _, buffer := range encoded {
 		for data := buffer.ReadOnlyData(); len(data) > 0; {
@@ -181,22 +181,22 @@ func (t *trackedMessage) split(encoded mem.BufferSlice) (chunks mem.BufferSlice)
 // Put implements mem.BufferPool.
 func (t *trackedMessage) Put(chunk *[]byte) {
 	if chunk != nil {
-		t.receiver.advance()
+		t.budget.recordProgress()
 	}
 	if t.chunks.Add(-1) == 0 {
-		t.receiver.release(t.held)
+		t.budget.release(t.held)
 	}
 }
 
 // RecvMsg implements grpc.ClientStream.
 func (s *gatewayStream) RecvMsg(message any) error {
 	if s.held > 0 {
-		s.receiver.release(s.held)
+		s.budget.release(s.held)
 		s.held = 0
 	}
 	err := s.ClientStream.RecvMsg(message)
 	if err == nil {
-		s.held = s.receiver.weight(sizeOf(message))
+		s.held = s.budget.weight(sizeOf(message))
 	}
 	return err
 }

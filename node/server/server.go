@@ -52,7 +52,7 @@ type Config struct {
 	Guard *auth.Guard
 	// UnixMicros reads the wall clock. Default: that of the machine.
 	UnixMicros func() int64
-	// Bound maps listener ports to the keyspace of clients that name none.
+	// Bound maps listener ports to keyspaces. A request that names no keyspace gets the keyspace of its port.
 	Bound map[int]string
 	// Leaving reports whether the node is being decommissioned. Call Server.UpdateHealth when that changes. Default:
 	// never.
@@ -109,8 +109,8 @@ type Server struct {
 	healthMu    sync.Mutex              // orders the updates of health
 	serving     atomic.Bool             // see SetServing
 	late        map[string]*lateService // by name
-	calls       *calls                  // the active calls, which a stop drains
-	counts      counts
+	calls       *callTracker            // the active calls, which a stop drains
+	counts      callCounters
 	lastRequest atomic.Int64 // when the last unary request of a client began, in Unix nanoseconds
 	// methods returns the permissions by full method name. It is first called by Serve, when all services are
 	// registered.
@@ -167,9 +167,9 @@ func NewServer(cfg Config) (*Server, error) {
 			MaxConnectionAge: cfg.ConnectionAge,
 		}),
 		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
-		grpc.InTapHandle(s.receive),
-		grpc.UnaryInterceptor(s.unary),
-		grpc.StreamInterceptor(s.stream),
+		grpc.InTapHandle(s.checkBeforeRead),
+		grpc.UnaryInterceptor(s.interceptUnary),
+		grpc.StreamInterceptor(s.interceptStream),
 	)
 	s.register()
 	s.SetServing(false)
@@ -193,8 +193,8 @@ func (s *Server) register() {
 	reflection.Register(s)
 }
 
-// Provide makes the server serve from the parts of a node that is now a member of a cluster. Requests that need them
-// waited until now (admission.go).
+// Provide gives the server the node's parts, once the node is a member of a cluster. Requests that need them waited
+// until now (admission.go).
 func (s *Server) Provide(p Parts) {
 	s.services.parts.Store(&p)
 	close(s.services.provided)
@@ -202,7 +202,7 @@ func (s *Server) Provide(p Parts) {
 
 // Status returns the status of all nodes and ranges. Call it only after Provide.
 func (s *Server) Status(ctx context.Context) *clusterpb.StatusResponse {
-	return s.services.collect(ctx, true)
+	return s.services.collectStatus(ctx, true /* withRanges */)
 }
 
 // AlsoServeHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is
@@ -237,13 +237,13 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 // SetServing sets whether the node serves client requests: true once the cluster has registered its start, false when
 // it stops or is fenced. The health service reports it. Fencing also ends all watches, so that their clients go to
 // another node.
-func (s *Server) SetServing(ok bool) {
-	if n := s.services.node(); n != nil && !ok {
+func (s *Server) SetServing(serving bool) {
+	if n := s.services.node(); n != nil && !serving {
 		if err := n.Members.MayServe(); err != nil {
 			s.watchStreams.endAll(err)
 		}
 	}
-	s.serving.Store(ok)
+	s.serving.Store(serving)
 	s.UpdateHealth()
 }
 

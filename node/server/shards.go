@@ -102,12 +102,12 @@ func (c *services) indexedShards(
 	return out
 }
 
-// groupStatuses returns the status of all shard groups. A cluster without storage agents is spared the requests.
+// groupStatuses returns the status of all shard groups. It sends no requests if no node has a storage agent.
 func (c *services) groupStatuses(ctx context.Context) (out []*clusterpb.ShardGroupStatus) {
 	if !slices.ContainsFunc(c.node().Members.Nodes(), func(n *metapb.NodeRecord) bool { return len(n.Agents) > 0 }) {
 		return nil
 	}
-	var answers []answer
+	var answers []nodeAnswer
 	var wg sync.WaitGroup
 	wg.Go(func() { answers = c.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: &clusterpb.ListShardsRequest{}}) })
 	records, err := c.shardGroups(ctx)
@@ -120,7 +120,7 @@ func (c *services) groupStatuses(ctx context.Context) (out []*clusterpb.ShardGro
 	return out
 }
 
-func groupStatus(rec *metapb.KeyspaceRecord, answers []answer) *clusterpb.ShardGroupStatus {
+func groupStatus(rec *metapb.KeyspaceRecord, answers []nodeAnswer) *clusterpb.ShardGroupStatus {
 	g := &clusterpb.ShardGroupStatus{Record: rec}
 	for _, a := range answers {
 		for _, agent := range a.status.GetAgents() {

@@ -22,9 +22,9 @@ type slowCalls struct {
 	omitted int
 }
 
-// add records a call that took slowCall or longer. It leaves out the text of err, which may quote the request.
+// add records a call that took at least slowCallThreshold. It leaves out the text of err, which may quote the request.
 func (s *slowCalls) add(took time.Duration, err error) {
-	if !clientRequest(s.method) || waitsForClients(s.method) || unbounded(s.method) {
+	if !isClientRequest(s.method) || waitsForClients(s.method) || hasNoServerTimeout(s.method) {
 		return
 	}
 	s.mu.Lock()

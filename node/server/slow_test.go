@@ -19,7 +19,7 @@ import (
 func TestSlowCallsBecomeFewEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var got []string
-		c := counts{methods: map[string]*methodCounts{}}
+		c := callCounters{methods: map[string]*methodCounts{}}
 		const put, lock = pb.KV_Put_FullMethodName, lockpb.Lock_Lock_FullMethodName
 		for _, method := range []string{put, lock} {
 			c.methods[method] = &methodCounts{
@@ -32,7 +32,7 @@ func TestSlowCallsBecomeFewEvents(t *testing.T) {
 			time.Sleep(took)
 			active.end(err)
 		}
-		call(put, slowCall-1, nil)
+		call(put, slowCallThreshold-1, nil)
 		call(lock, time.Hour, nil)
 		call(put, time.Second, status.Error(codes.Unavailable, "a secret key"))
 		call(put, time.Second, nil)

@@ -37,8 +37,8 @@ func (s *maintenanceService) Snapshot(
 	return streamSnapshot(out.Context(), s.streams, total, s.services.node().Maintenance.Snapshot, send)
 }
 
-// streamSnapshot sends the output of save in chunks. total is an estimate of its size. It fails if the client receives
-// nothing for archiveStall.
+// streamSnapshot calls save to write a snapshot, and sends it in chunks. total is an estimate of the snapshot's size.
+// The transfer fails if the client receives nothing for snapshotStallTimeout.
 func streamSnapshot(
 	ctx context.Context,
 	streams *sync.WaitGroup,
@@ -58,16 +58,16 @@ func streamSnapshot(
 		}
 		done <- err
 	})
-	tick := time.NewTicker(archiveStall / 4)
+	tick := time.NewTicker(snapshotStallTimeout / 4)
 	defer tick.Stop()
 	for {
 		select {
 		case err := <-done:
 			return err
 		case <-tick.C:
-			if since := w.sending.Load(); since != nil && time.Since(*since) > archiveStall {
+			if since := w.sending.Load(); since != nil && time.Since(*since) > snapshotStallTimeout {
 				return status.Errorf(codes.DeadlineExceeded, "snapshot canceled: the client read no data for %s",
-					archiveStall)
+					snapshotStallTimeout)
 			}
 		}
 	}

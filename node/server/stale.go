@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// AnswersStale reports whether a method heeds base.StaleHeader. These methods only describe the cluster, and an
-// operator needs them most when it has lost its quorum.
+// AnswersStale reports whether a method answers from possibly stale data if the request has base.StaleHeader. These
+// methods only describe the cluster, and an operator needs them most when it has lost its quorum.
 func AnswersStale(method string) bool {
 	switch method {
 	case clusterpb.Cluster_ListKeyspaces_FullMethodName,
@@ -26,7 +26,7 @@ func AnswersStale(method string) bool {
 	return false
 }
 
-// wantsStale reports whether a call is to be answered without a quorum, even by a node that may not serve.
+// wantsStale reports whether a call is to be answered without a quorum, even on a fenced node.
 func wantsStale(ctx context.Context, method string) bool {
 	return AnswersStale(method) && len(metadata.ValueFromIncomingContext(ctx, base.StaleHeader)) > 0
 }

@@ -22,24 +22,24 @@ import (
 	"github.com/cairndb/cairn/node/operations"
 )
 
-// answer is a node's response to a status request, or the error.
-type answer struct {
+// nodeAnswer is a node's response to a status request, or the error.
+type nodeAnswer struct {
 	record *metapb.NodeRecord
 	status *clusterpb.NodeStatusResponse
 	err    error
 }
 
-// collect requests the status of all nodes in parallel, each with a time-out, and merges the responses. The result is
-// not a consistent snapshot. It lists unreachable nodes as such.
-func (c *services) collect(ctx context.Context, ranges bool) *clusterpb.StatusResponse {
+// collectStatus requests the status of all nodes in parallel, each with a time-out, and merges the responses. The
+// result is not a consistent snapshot. It lists unreachable nodes as such.
+func (c *services) collectStatus(ctx context.Context, withRanges bool) *clusterpb.StatusResponse {
 	var names map[uint64]string
 	var wg sync.WaitGroup
-	if ranges {
+	if withRanges {
 		wg.Go(func() { names = c.keyspaceNames(ctx) })
 	}
-	resp := merge(c.Identity().ClusterID, c.askAll(ctx, &clusterpb.NodeStatusRequest{Ranges: ranges, Ahead: true}))
+	resp := merge(c.Identity().ClusterID, c.askAll(ctx, &clusterpb.NodeStatusRequest{Ranges: withRanges, Ahead: true}))
 	wg.Wait()
-	if !ranges && len(resp.Ahead) > 0 {
+	if !withRanges && len(resp.Ahead) > 0 {
 		names = c.keyspaceNames(ctx)
 	}
 	for _, a := range resp.Ahead {
@@ -52,7 +52,7 @@ func (c *services) collect(ctx context.Context, ranges bool) *clusterpb.StatusRe
 }
 
 // askAll sends a request to all nodes, and returns their answers in the order of their ids.
-func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest) []answer {
+func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest) []nodeAnswer {
 	own := c.Identity()
 	nodes := slices.DeleteFunc(slices.Clone(c.node().Members.Nodes()), func(n *metapb.NodeRecord) bool {
 		return base.NodeID(n.NodeId) == own.NodeID
@@ -60,7 +60,7 @@ func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest)
 	nodes = append(nodes, c.ownRecord())
 	slices.SortFunc(nodes, func(a, b *metapb.NodeRecord) int { return cmp.Compare(a.NodeId, b.NodeId) })
 
-	answers := make([]answer, len(nodes))
+	answers := make([]nodeAnswer, len(nodes))
 	var g errgroup.Group
 	g.SetLimit(operations.StatusFanout)
 	for i, n := range nodes {
@@ -86,7 +86,7 @@ func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest)
 	return answers
 }
 
-// keyspaceNames returns the keyspace names by id. They need a quorum of `sys`; without it, a status shows ids.
+// keyspaceNames returns the keyspace names by id. Reading them needs a quorum of `sys`; without it, a status shows ids.
 func (c *services) keyspaceNames(ctx context.Context) map[uint64]string {
 	ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
 	defer cancel()
@@ -122,7 +122,7 @@ func (c *services) askNode(
 }
 
 // merge builds the cluster status from the nodes' responses.
-func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
+func merge(cluster uint64, answers []nodeAnswer) *clusterpb.StatusResponse {
 	resp := &clusterpb.StatusResponse{ClusterId: cluster}
 	reports := make(map[base.RangeID][]*clusterpb.ReplicaStatus)
 	for _, a := range answers {
@@ -158,8 +158,8 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 	return resp
 }
 
-// mergeAhead adds one node's report of the keyspaces whose revisions are ahead of the clock to all. For each keyspace,
-// it sums the numbers of such ranges, and keeps the range that is furthest ahead.
+// mergeAhead merges one node's report into the list all. Both list the keyspaces with ranges whose revisions are ahead
+// of the clock. For each keyspace, it sums the numbers of such ranges, and keeps the range that is furthest ahead.
 func mergeAhead(all, report []*clusterpb.KeyspaceAhead) []*clusterpb.KeyspaceAhead {
 	for _, a := range report {
 		i := slices.IndexFunc(all, func(b *clusterpb.KeyspaceAhead) bool { return b.KeyspaceId == a.KeyspaceId })
@@ -201,7 +201,7 @@ func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 	e.Keyspace = base.KeyspaceID(e.Descriptor_.GetKeyspaceId()).String()
 	e.LeaderNode = nodeOf(e.Descriptor_, e.LeaderReplica)
 	e.Lease, e.Rate = leader.GetLease(), leader.GetRate()
-	match := matches(leader)
+	match := matchIndexes(leader)
 	for _, d := range e.Descriptor_.GetReplicas() {
 		entry := &clusterpb.ReplicaEntry{Node: d.NodeId, Replica: d.ReplicaId, Role: d.Role, Match: match[d.ReplicaId]}
 		if own := byReplica[d.ReplicaId]; own != nil {
@@ -218,8 +218,8 @@ func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 	return e
 }
 
-// matches returns the highest log index that each replica has, as known to the leader.
-func matches(leader *clusterpb.ReplicaStatus) map[uint64]uint64 {
+// matchIndexes returns the highest log index that each replica has, as known to the leader.
+func matchIndexes(leader *clusterpb.ReplicaStatus) map[uint64]uint64 {
 	if leader == nil {
 		return nil
 	}

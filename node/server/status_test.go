@@ -36,17 +36,17 @@ func descriptor(generation uint64, replicas ...uint64) *metapb.RangeDescriptor {
 
 // threeAnswers returns the status of three nodes with replicas of one range: replica 11 leads at term 5, and n3 is one
 // term behind.
-func threeAnswers() []answer {
+func threeAnswers() []nodeAnswer {
 	d := descriptor(2, 11, 12, 13)
-	status := func(node uint64, r *clusterpb.ReplicaStatus) answer {
+	status := func(node uint64, r *clusterpb.ReplicaStatus) nodeAnswer {
 		r.ReplicaId = node + 10
 		if r.Descriptor_ == nil {
 			r.Descriptor_ = d
 		}
-		return answer{record: &metapb.NodeRecord{NodeId: node, Address: fmt.Sprintf("h%d:1", node)},
+		return nodeAnswer{record: &metapb.NodeRecord{NodeId: node, Address: fmt.Sprintf("h%d:1", node)},
 			status: &clusterpb.NodeStatusResponse{Replicas: []*clusterpb.ReplicaStatus{r}}}
 	}
-	return []answer{
+	return []nodeAnswer{
 		status(1, &clusterpb.ReplicaStatus{
 			Term:          5,
 			Leader:        true,
@@ -91,7 +91,7 @@ func TestMergeUsesNewestReports(t *testing.T) {
 
 func TestMergeWithUnreachableLeader(t *testing.T) {
 	answers := threeAnswers()
-	answers[0] = answer{record: answers[0].record, err: errors.New("connection refused")}
+	answers[0] = nodeAnswer{record: answers[0].record, err: errors.New("connection refused")}
 	resp := merge(0xc1, answers)
 	if n := resp.Nodes[0]; n.Reachable || n.Error != "connection refused" {
 		t.Errorf("n1: got %v, want it unreachable with the error", n)
@@ -124,7 +124,7 @@ func TestStatusOfAllNodes(t *testing.T) {
 	}
 	members[3].State = metapb.NodeState_NODE_STATE_REPLACED
 	answers := threeAnswers()
-	serveNode := func(at int, id base.NodeID, a answer) *grpc.ClientConn {
+	serveNode := func(at int, id base.NodeID, a nodeAnswer) *grpc.ClientConn {
 		n := newFakeNode()
 		n.id.NodeID, n.id.Address = id, members[at].Address
 		n.records, n.replicas = members, a.status.Replicas

@@ -175,11 +175,12 @@ func (s *usersService) SetLimits(
 	return &accesspb.SetLimitsResponse{}, err
 }
 
-// mergeLimits returns old with the limits that change sets, or nil if all are the default.
-func mergeLimits(old, change *accesspb.Limits) *accesspb.Limits {
+// mergeLimits returns a copy of old, overridden by the fields that are set in update. It returns nil if all limits then
+// have their defaults.
+func mergeLimits(old, update *accesspb.Limits) *accesspb.Limits {
 	l := &accesspb.Limits{}
 	proto.Merge(l, old)
-	proto.Merge(l, change)
+	proto.Merge(l, update)
 	if l.GetRequestsPerSecond()|l.GetBytesPerSecond()|l.GetStreams()|l.GetWatches() == 0 {
 		return nil
 	}

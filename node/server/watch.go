@@ -21,7 +21,8 @@ import (
 	"github.com/cairndb/cairn/node/watch"
 )
 
-// errWatchID refuses the ID noWatch: the end of such a watch would look like the refusal of another.
+// errWatchID refuses the watch ID -1 (noWatch). A client could not tell the cancellation of such a watch from a refused
+// create request, which has the same ID.
 var errWatchID = status.Error(codes.InvalidArgument, "etcdserver: the watch ID -1 is reserved")
 
 // watchService implements etcd's Watch service.
@@ -45,7 +46,7 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 		roomFreed:      make(chan struct{}, 1),
 		requiresLeader: requiresLeader(ctx),
 	}
-	if w.requiresLeader && !services.splits(ks) {
+	if w.requiresLeader && !services.isSharded(ks) {
 		if err := s.server.awaitLeader(ctx, ks); err != nil {
 			return err
 		}
@@ -57,7 +58,8 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 	s.server.watchStreams.add(w)
 	defer s.server.watchStreams.remove(w)
 	if w.requiresLeader {
-		defer s.server.guards.add(s.server, &leaderGuard{hasLeader: w.hasLeaders, end: w.End})()
+		removeGuard := s.server.guards.add(s.server, &leaderGuard{hasLeader: w.hasLeaders, end: w.End})
+		defer removeGuard()
 	}
 	defer w.close()
 	if err := services.node().Members.MayServe(); err != nil {
@@ -115,7 +117,7 @@ func (w *watchStream) receive() error {
 		case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
 			// checkedStream has refused a request to create a watch. Count the watch anyway, because Outs subtracts a
 			// watch from the caller's count for every refusal.
-			_ = w.count(0, nil)
+			_ = w.countWatch(0 /* keyBytes */, nil /* start */)
 			w.refuse(rpctypes.ErrGRPCPermissionDenied)
 			continue
 		case err != nil:
@@ -162,18 +164,18 @@ func (w *watchStream) waitForRoom() bool {
 // refuse rejects a request to create a watch, in etcd's format. The refusal passes through the node's stream, so that
 // responses keep the order of their requests.
 func (w *watchStream) refuse(why error) {
-	w.nodeStream.Create(0, watchhub.Spec{Keyspace: w.keyspace, Refusal: ToStatus(why).Error()})
+	w.nodeStream.Create(0 /* any watch ID */, watchhub.Spec{Keyspace: w.keyspace, Refusal: ToStatus(why).Error()})
 }
 
-// count counts a request to create a watch at start against the caller's limit. Even after an error, the request must
-// be passed to the node or refused.
-func (w *watchStream) count(keyBytes int, start []byte) error {
+// countWatch counts a create request against the caller's limit of watches. start is the watch's first key. The request
+// is counted even after an error, so the caller must then call refuse, whose response undoes the count.
+func (w *watchStream) countWatch(keyBytes int, start []byte) error {
 	weight, err := w.pass.AddWatch(keyBytes)
 	info := watchInfo{weight: weight}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if n := w.watches.keys; w.requiresLeader && start != nil && n < watchLeaderKeys &&
-		(n == 0 || w.server.services.splits(w.keyspace)) {
+		(n == 0 || w.server.services.isSharded(w.keyspace)) {
 		info.key = slices.Clone(start[:min(len(start), watchLeaderKeyBytes)])
 	}
 	w.watches.add(info)
@@ -185,7 +187,7 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 	if len(start) == 0 {
 		start = []byte{0} // the smallest key
 	}
-	if err := cmp.Or(w.count(len(r.Key)+len(r.RangeEnd), start),
+	if err := cmp.Or(w.countWatch(len(r.Key)+len(r.RangeEnd), start),
 		hideSecrets(w.keyspace, r.Key, &r.RangeEnd)); err != nil {
 		w.refuse(err)
 		return
@@ -230,7 +232,7 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 	w.queue = append(w.queue, outs...)
 	for i := range outs {
 		w.queued += outs[i].Bytes
-		if weight := w.watches.release(&outs[i]); weight > 0 {
+		if weight := w.watches.onResponse(&outs[i]); weight > 0 {
 			w.pass.DropWatch(weight)
 		}
 	}
@@ -273,7 +275,7 @@ func (w *watchStream) send(plan *responsePlan) {
 	defer w.server.plans.Put(plan)
 	defer plan.release()
 	id := w.server.services.Identity()
-	from := headerFields{
+	header := headerFields{
 		cluster: id.ClusterID,
 		member:  uint64(id.NodeID),
 		term:    func() uint64 { return w.server.services.node().Router.Term(w.keyspace) },
@@ -286,15 +288,15 @@ func (w *watchStream) send(plan *responsePlan) {
 		plan.arrange(outs)
 		bytes := 0
 		for _, at := range plan.starts {
-			if w.stream.SendMsg(plan.encode(from, at)) != nil {
+			if w.stream.SendMsg(plan.encode(header, at)) != nil {
 				return // the stream is over, which ends receive too
 			}
 			if bytes += plan.bytes[at]; bytes >= watch.WatchSentBytes {
-				w.sent(bytes)
+				w.onSent(bytes)
 				bytes = 0
 			}
 		}
-		w.sent(bytes)
+		w.onSent(bytes)
 	}
 }
 
@@ -313,7 +315,7 @@ func (w *watchStream) next(plan *responsePlan, sent []watchhub.Out) []watchhub.O
 	return outs
 }
 
-func (w *watchStream) sent(bytes int) {
+func (w *watchStream) onSent(bytes int) {
 	if bytes == 0 {
 		return
 	}

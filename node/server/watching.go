@@ -61,9 +61,9 @@ func (t *watchTable) add(info watchInfo) {
 	}
 }
 
-// release updates the table for a response of the stream, and must see all responses in order. It returns the weight of
-// the watch that o ends, or 0.
-func (t *watchTable) release(o *watchhub.Out) (weight int64) {
+// onResponse updates the table for a response of the stream, and must see all responses in order. It returns the weight
+// of the watch that o ends, or 0.
+func (t *watchTable) onResponse(o *watchhub.Out) (weight int64) {
 	var ended watchInfo
 	refused := o.Kind == watchhub.Canceled && o.Watch == noWatch
 	switch {
@@ -100,10 +100,10 @@ func (t *watchTable) startKeys() [][]byte {
 	return keys
 }
 
-// hasLeaders reports whether the ranges in which a stream's watches begin have leaders. Without such keys, it reports
-// whether the node knows any leader.
+// hasLeaders reports whether the ranges in which a stream's watches begin have leaders. If the stream has recorded no
+// start keys, it reports whether the node knows any leader.
 func (w *watchStream) hasLeaders(known map[base.KeyspaceID]bool) bool {
-	if !w.server.services.splits(w.keyspace) {
+	if !w.server.services.isSharded(w.keyspace) {
 		return w.server.firstRangeHasLeader(w.keyspace, known)
 	}
 	w.mu.Lock()

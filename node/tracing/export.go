@@ -131,7 +131,8 @@ const exportTimeout = 10 * time.Second
 
 func newClosingClient(endpoint string) *closingClient {
 	c := &closingClient{}
-	// Naming the default proxy gives the library's client its own connections, instead of a pool of the process.
+	// Setting a proxy, even the default one, makes the library create its own connection pool instead of sharing the
+	// process's.
 	transport := otlptracehttp.WithProxy(http.ProxyFromEnvironment)
 	if strings.HasPrefix(endpoint, "http:") {
 		c.httpClient = &http.Client{

@@ -35,7 +35,8 @@ type Tracer struct {
 // Span is a running span.
 type Span struct{ span trace.Span }
 
-// Serve starts the span of a request. parent and state are its headers; without a valid parent, a new trace starts.
+// Serve starts the span of a request. parent and state are the values of its ParentHeader and StateHeader; without a
+// valid parent, a new trace starts.
 func (t *Tracer) Serve(ctx context.Context, name, parent, state string) (context.Context, Span) {
 	if t == nil {
 		return ctx, Span{}

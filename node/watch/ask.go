@@ -13,23 +13,23 @@ func (w *Watches) startRequest(a *watchhub.Request) {
 	w.pending[a.ID] = cancel
 	w.wg.Go(func() {
 		defer cancel()
-		answer := w.answer(ctx, a)
+		answer := w.execute(ctx, a)
 		w.mailbox.do(func(h *watchhub.Hub) {
-			w.forget(a.ID)
+			w.cancelRequest(a.ID)
 			h.OnResponse(a.ID, answer)
 		})
 	})
 }
 
-// forget cancels a request that was answered, or whose answer is no longer needed.
-func (w *Watches) forget(id uint64) {
+// cancelRequest cancels a request that was answered, or whose answer is no longer needed.
+func (w *Watches) cancelRequest(id uint64) {
 	if cancel := w.pending[id]; cancel != nil {
 		cancel()
 		delete(w.pending, id)
 	}
 }
 
-func (w *Watches) answer(ctx context.Context, a *watchhub.Request) (out watchhub.Response) {
+func (w *Watches) execute(ctx context.Context, a *watchhub.Request) (out watchhub.Response) {
 	switch a.Kind {
 	case watchhub.Pull:
 		w.counts.pulls.Add(1)

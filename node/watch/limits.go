@@ -12,11 +12,11 @@ const (
 	// WatchSentBytes is how much a stream must have sent before the hub is woken to account for it. Waking the hub for
 	// every response would be too expensive.
 	WatchSentBytes = 64 << 10
-	// watchStall is how long a stream may send nothing while other streams wait for the memory of its queue. It is
-	// longer than the server lets a stalled connection delay a healthy stream. watchStallCheck is the interval of the
-	// check for stalled streams while memory is short.
-	watchStall      = 5 * time.Second
-	watchStallCheck = time.Second
+	// stallTimeout is how long a stream may send nothing while other streams wait for the memory of its queue. It is
+	// longer than node/server's stallTimeout, because a healthy stream may have to wait that long for another client's
+	// stalled connection. stallCheckInterval is the interval of the check for stalled streams while memory is short.
+	stallTimeout       = 5 * time.Second
+	stallCheckInterval = time.Second
 	// watchSendCost is the approximate CPU time for sending one response, measured with a hundred connections. The
 	// pause between two steps is computed from it (pace.go).
 	watchSendCost = 12 * time.Microsecond

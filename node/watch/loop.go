@@ -11,10 +11,10 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// errStalled is Unavailable, so that etcd's clients resume their watches.
+// errStalled has the code Unavailable, so that etcd's clients resume their watches.
 var errStalled = status.Error(codes.Unavailable, "watch consumer too slow, and other streams need the memory")
 
-// run is the loop: it passes the mail to the hub, steps it, and carries out the effects.
+// run is the loop: it passes the input from the mailbox to the hub, steps the hub, and carries out the effects.
 func (w *Watches) run() {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -42,16 +42,16 @@ func (w *Watches) run() {
 			w.onSent(id, bytes, now)
 		}
 		eff := w.hub.Step(now)
-		wake, open := p.next(now, w.carryOut(&eff), eff.Wake)
+		wake, mayWakeEarly := p.next(now, w.carryOut(&eff), eff.Wake)
 		if w.hub.Starved() {
 			if now >= nextCheck {
 				w.endStalled(now)
-				nextCheck = now.Add(watchStallCheck)
+				nextCheck = now.Add(stallCheckInterval)
 			}
 			wake = min(cmp.Or(wake, nextCheck), nextCheck)
 		}
-		if open {
-			w.mailbox.open()
+		if mayWakeEarly {
+			w.mailbox.resumeWakeups()
 		}
 		if wake == 0 {
 			timer.Stop()
@@ -76,7 +76,7 @@ func (w *Watches) carryOut(eff *watchhub.Effects) (unbatched int) {
 		w.startRequest(&eff.Requests[i])
 	}
 	for _, id := range eff.Cancel {
-		w.forget(id)
+		w.cancelRequest(id)
 	}
 	return unbatched
 }
@@ -101,7 +101,7 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 		}
 		events += len(o.Events)
 		if s.unsent == 0 {
-			s.progress = now
+			s.lastProgress = now
 		}
 		if s.unsent += o.Bytes; s.unsent >= watchhub.WatchStreamBytes && !s.behind {
 			s.behind = true
@@ -138,20 +138,20 @@ func (w *Watches) onSent(id watchhub.StreamID, bytes int, now base.Instant) {
 	if s == nil {
 		return
 	}
-	s.progress = now
+	s.lastProgress = now
 	if s.unsent -= bytes; s.behind && s.unsent <= watchhub.WatchStreamBytes/2 {
 		s.behind = false
 		w.counts.behind.Add(-1)
 	}
 }
 
-// endStalled ends the streams that have sent nothing of their queues for watchStall.
+// endStalled ends the streams that have sent nothing of their queues for stallTimeout.
 func (w *Watches) endStalled(now base.Instant) {
 	ended := 0
 	for _, s := range w.streams {
-		if s.unsent > 0 && now.Sub(s.progress) >= watchStall {
+		if s.unsent > 0 && now.Sub(s.lastProgress) >= stallTimeout {
 			s.sink.End(errStalled)
-			s.progress = now // do not end the stream again while it closes
+			s.lastProgress = now // do not end the stream again while it closes
 			ended++
 		}
 	}
@@ -177,6 +177,6 @@ func (w *Watches) endStreams() {
 		s.sink.End(base.ErrStopped)
 	}
 	for id := range w.pending {
-		w.forget(id)
+		w.cancelRequest(id)
 	}
 }

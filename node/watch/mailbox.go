@@ -9,18 +9,18 @@ import (
 )
 
 // mailbox collects the input of the loop. It never blocks a replica that applies entries. Consecutive reports of a
-// range are merged, so that many writes are one step. If the loop is so far behind that the mailbox exceeds its limit,
-// events are dropped: the hub sees a gap, and reads them from the store.
+// range's applied events are merged, so that the hub handles many writes at once. If the loop is so far behind that the
+// mailbox exceeds its limit, events are dropped: the hub sees a gap, and reads them from the store.
 type mailbox struct {
-	mu       sync.Mutex
-	room     sync.Cond
-	mail     mail
-	spare    mail
-	bytes    int  // size of the queued events
-	requests int  // number of queued client requests
-	held     bool // the loop is running or pausing, so applied changes and sent bytes do not wake it
-	due      bool // applied changes or sent bytes have arrived since the last take
-	closed   bool
+	mu            sync.Mutex
+	room          sync.Cond
+	mail          mail
+	spare         mail
+	bytes         int  // size of the queued events
+	requests      int  // number of queued client requests
+	wakeupsHeld   bool // the loop is running or pausing, so applied changes and sent bytes do not wake it
+	wakeupPending bool // applied changes or sent bytes have arrived since the last take
+	closed        bool
 
 	signal chan struct{} // capacity 1: there is mail
 }
@@ -48,8 +48,8 @@ func newMailbox() *mailbox {
 	return m
 }
 
-// applied adds a report of a range's replica. The mailbox then owns the report and its events.
-func (m *mailbox) applied(a *watchhub.Applied) {
+// addApplied adds a report of a range's replica. The mailbox then owns the report and its events.
+func (m *mailbox) addApplied(a *watchhub.Applied) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -70,7 +70,7 @@ func (m *mailbox) applied(a *watchhub.Applied) {
 		}
 	}
 	m.bytes += size
-	if hasPrevious && follows(m.mail.items[i].applied, a) {
+	if hasPrevious && canMerge(m.mail.items[i].applied, a) {
 		old := m.mail.items[i].applied
 		old.Events, old.Next, old.Compacted = append(old.Events, a.Events...), a.Next, a.Compacted
 		return
@@ -79,8 +79,8 @@ func (m *mailbox) applied(a *watchhub.Applied) {
 	m.mail.items = append(m.mail.items, item{applied: a})
 }
 
-// follows reports whether two reports of a range can be merged.
-func follows(old, a *watchhub.Applied) bool {
+// canMerge reports whether two reports of a range can be merged.
+func canMerge(old, a *watchhub.Applied) bool {
 	return a.From == old.Next && a.Prev == old.Prev &&
 		desc.Generation(a.Descriptor) == desc.Generation(old.Descriptor) &&
 		desc.SameSpan(a.Descriptor, old.Descriptor)
@@ -121,9 +121,9 @@ func (m *mailbox) do(f func(*watchhub.Hub)) bool {
 	return true
 }
 
-// sent adds to the bytes that were sent on a stream. Small amounts do not wake the loop: they are far below what makes
-// a stream full.
-func (m *mailbox) sent(id watchhub.StreamID, bytes int) {
+// addSent adds to the bytes that were sent on a stream. Small amounts do not wake the loop: they are far below what
+// makes a stream full.
+func (m *mailbox) addSent(id watchhub.StreamID, bytes int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -135,9 +135,10 @@ func (m *mailbox) sent(id watchhub.StreamID, bytes int) {
 	}
 }
 
-// wakeUnlessHeld wakes the loop for input that may wait for the end of its pause.
+// wakeUnlessHeld signals input that is not urgent. If the loop is running or pausing, the signal is deferred until
+// resumeWakeups.
 func (m *mailbox) wakeUnlessHeld() {
-	if m.due = true; !m.held {
+	if m.wakeupPending = true; !m.wakeupsHeld {
 		m.wake()
 	}
 }
@@ -149,8 +150,8 @@ func (m *mailbox) wake() {
 	}
 }
 
-// take returns the mail, which belongs to the loop until the next take. Until the loop calls open, applied changes and
-// sent bytes do not wake it.
+// take returns the mail, which belongs to the loop until the next take. Until the loop calls resumeWakeups, applied
+// changes and sent bytes do not wake it.
 func (m *mailbox) take() mail {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -162,16 +163,16 @@ func (m *mailbox) take() mail {
 	m.spare.items = base.Emptied(m.spare.items)
 	clear(m.spare.last)
 	clear(m.spare.sent)
-	m.mail, m.spare, m.bytes, m.requests, m.held, m.due = m.spare, taken, 0, 0, true, false
+	m.mail, m.spare, m.bytes, m.requests, m.wakeupsHeld, m.wakeupPending = m.spare, taken, 0, 0, true, false
 	m.room.Broadcast()
 	return taken
 }
 
-// open lets all input wake the loop again. Input that has arrived meanwhile wakes it at once.
-func (m *mailbox) open() {
+// resumeWakeups lets all input wake the loop again. Input that has arrived meanwhile wakes it at once.
+func (m *mailbox) resumeWakeups() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.held = false; m.due {
+	if m.wakeupsHeld = false; m.wakeupPending {
 		m.wake()
 	}
 }

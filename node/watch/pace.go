@@ -23,7 +23,7 @@ type pace struct {
 // next is called after each step. It returns when to step again, or 0 if no timer is needed, and whether applied
 // changes may wake the loop earlier. unbatched is the result of Watches.send, and hubWake is when the hub wants its
 // next step.
-func (p *pace) next(now base.Instant, unbatched int, hubWake base.Instant) (wake base.Instant, open bool) {
+func (p *pace) next(now base.Instant, unbatched int, hubWake base.Instant) (wake base.Instant, mayWakeEarly bool) {
 	if d := time.Duration(unbatched) * watchSendCost; d >= minPause {
 		p.until = max(p.until, now.Add(min(d, maxPause)))
 	}

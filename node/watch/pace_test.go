@@ -70,7 +70,7 @@ func TestMailboxDuringPause(t *testing.T) {
 	}
 	apply := func() {
 		a := applied(r.write("k"))
-		m.applied(&a)
+		m.addApplied(&a)
 	}
 	expectWoken := func(event string, want bool) {
 		t.Helper()
@@ -86,7 +86,7 @@ func TestMailboxDuringPause(t *testing.T) {
 	}
 	expectWoken("all input taken", false)
 	apply()
-	m.sent(1, WatchSentBytes)
+	m.addSent(1, WatchSentBytes)
 	expectWoken("applied events and sent bytes, in a pause", false)
 	m.replicaRemoved(theRange)
 	expectWoken("removed replica, in a pause", true)
@@ -96,15 +96,15 @@ func TestMailboxDuringPause(t *testing.T) {
 	if len(mail.items) != 3 || mail.items[0].applied == nil || mail.sent[1] != WatchSentBytes {
 		t.Errorf("got mail %+v, want 3 items with the applied events first, and %d sent bytes", mail, WatchSentBytes)
 	}
-	m.open()
+	m.resumeWakeups()
 	expectWoken("end of the pause without input", false)
-	m.sent(1, WatchSentBytes-1)
+	m.addSent(1, WatchSentBytes-1)
 	expectWoken("a few sent bytes", false)
-	m.sent(1, 1)
+	m.addSent(1, 1)
 	expectWoken("many sent bytes", true)
 	m.take()
 	apply()
-	m.open()
+	m.resumeWakeups()
 	expectWoken("end of the pause with input", true)
 }
 

@@ -34,11 +34,11 @@ func TestQueuesOfAllStreamsAreLimited(t *testing.T) {
 		for range events {
 			w.OnEvents(applied(w.fakeRange.write(strings.Repeat("k", eventBytes))))
 		}
-		time.Sleep(watchStall / 2)
+		time.Sleep(stallTimeout / 2)
 		total := 0
 		for _, to := range stalled {
 			if total += to.queued(); len(to.ended) > 0 {
-				t.Fatalf("a stream was ended after %s", watchStall/2)
+				t.Fatalf("a stream was ended after %s", stallTimeout/2)
 			}
 		}
 		if limit := watchhub.WatchQueuedBytes + 2*eventBytes; total > limit {

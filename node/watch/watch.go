@@ -102,7 +102,7 @@ func (w *Watches) Stop() {
 }
 
 // OnEvents reports what this node's replica of a range has applied. It does not block.
-func (w *Watches) OnEvents(a watchhub.Applied) { w.mailbox.applied(&a) }
+func (w *Watches) OnEvents(a watchhub.Applied) { w.mailbox.addApplied(&a) }
 
 // OnReplicaRemoved reports that this node's replica of a range was removed.
 func (w *Watches) OnReplicaRemoved(id base.RangeID) { w.mailbox.replicaRemoved(id) }
@@ -130,7 +130,7 @@ type stream struct {
 	unsent    int  // bytes that were not reported as sent
 	behind    bool // unsent has exceeded the limit
 
-	progress base.Instant // when bytes were last reported as sent, or there were none to send
+	lastProgress base.Instant // when bytes were last reported as sent, or there were none to send
 }
 
 // Open creates a stream. It returns base.ErrStopped when the node stops.
@@ -170,7 +170,7 @@ func (s *stream) request(f func(*watchhub.Hub)) {
 }
 
 // Sent reports that the sink has passed this many bytes of responses on to the client.
-func (s *stream) Sent(bytes int) { s.owner.mailbox.sent(s.id, bytes) }
+func (s *stream) Sent(bytes int) { s.owner.mailbox.addSent(s.id, bytes) }
 
 // Close ends the stream. The sink may still get responses, which it can discard.
 func (s *stream) Close() {

@@ -1,5 +1,5 @@
-// Package memnet is an in-memory transport for tests. Links can be cut or held. Frames are only delivered by calls to
-// Deliver, in deterministic order.
+// Package memnet is an in-memory transport for tests. A test can cut a link, or delay its frames. Frames are only
+// delivered by calls to Deliver, in deterministic order.
 package memnet
 
 import (

@@ -24,8 +24,8 @@ type Cluster struct {
 	Restart func(transport.Handler)
 }
 
-// limit is a generous timeout for operations that normally complete at once.
-const limit = 20 * time.Second
+// timeout is a generous timeout for operations that normally complete at once.
+const timeout = 20 * time.Second
 
 // Run runs the suite. open returns a cluster with the two handlers.
 func Run(t *testing.T, open func(t *testing.T, one, two transport.Handler) *Cluster) {
@@ -39,8 +39,8 @@ func Run(t *testing.T, open func(t *testing.T, one, two transport.Handler) *Clus
 		{"too large frames are rejected", testTooLarge},
 		{"an unknown node is unreachable", testUnknown},
 		{"a restarted node is reported down and up once", testRestart},
-		{"streams pass messages, end and error", testBulk},
-		{"streams have flow control", testBulkFlow},
+		{"streams pass messages, end and error", testStreams},
+		{"streams have flow control", testStreamFlowControl},
 		{"sending after Close fails", testClosed},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -114,10 +114,10 @@ func (r *Recorder) PeerDown(base.NodeID, error) { r.record(func() { r.down++ }) 
 // PeerUp implements transport.Handler.
 func (r *Recorder) PeerUp(base.NodeID) { r.record(func() { r.up++ }) }
 
-// until waits until ok returns true, and pumps if necessary.
-func (r *Recorder) until(t *testing.T, c *Cluster, what string, ok func() bool) {
+// waitUntil waits until ok returns true, and pumps if necessary.
+func (r *Recorder) waitUntil(t *testing.T, c *Cluster, what string, ok func() bool) {
 	t.Helper()
-	deadline := time.NewTimer(limit)
+	deadline := time.NewTimer(timeout)
 	defer deadline.Stop()
 	tick := time.NewTicker(5 * time.Millisecond) // the condition may change without a call to this recorder
 	defer tick.Stop()
@@ -133,7 +133,7 @@ func (r *Recorder) until(t *testing.T, c *Cluster, what string, ok func() bool) 
 		case <-r.signal:
 		case <-tick.C:
 		case <-deadline.C:
-			t.Fatalf("timeout after %s: %s", limit, what)
+			t.Fatalf("timeout after %s: %s", timeout, what)
 		}
 	}
 }
@@ -147,7 +147,7 @@ func testOrder(t *testing.T, c *Cluster, _, two *Recorder) {
 			}
 		}
 	}
-	two.until(t, c, "all frames", func() bool {
+	two.waitUntil(t, c, "all frames", func() bool {
 		return len(two.frames[transport.Raft]) == n && len(two.frames[transport.Support]) == n
 	})
 	for class, frames := range two.frames {
@@ -175,11 +175,11 @@ func testClasses(t *testing.T, c *Cluster, _, two *Recorder) {
 	c2 := *c
 	c2.Pump = func() {}
 	if !pumped(c) {
-		two.until(t, &c2, "the other class", func() bool { return len(two.frames[transport.Support]) == 1 })
+		two.waitUntil(t, &c2, "the other class", func() bool { return len(two.frames[transport.Support]) == 1 })
 	}
 	close(block)
 	<-done
-	two.until(t, c, "both", func() bool {
+	two.waitUntil(t, c, "both", func() bool {
 		return len(two.frames[transport.Raft]) == 1 && len(two.frames[transport.Support]) == 1
 	})
 }
@@ -220,7 +220,7 @@ func testTooLarge(t *testing.T, c *Cluster, _, _ *Recorder) {
 
 func testUnknown(t *testing.T, c *Cluster, one, _ *Recorder) {
 	_ = c.Nodes[0].Send(99, transport.Support, []byte("x")) // may be queued before the address is resolved
-	one.until(t, c, "down", func() bool { return one.down > 0 })
+	one.waitUntil(t, c, "down", func() bool { return one.down > 0 })
 	if err := c.Nodes[0].Send(99, transport.Support, []byte("x")); !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("Send to an unknown node: got %v, want ErrUnreachable", err)
 	}
@@ -234,9 +234,9 @@ func testRestart(t *testing.T, c *Cluster, one, two *Recorder) {
 	if err := c.Nodes[0].Send(2, transport.Support, []byte("before")); err != nil {
 		t.Fatal(err)
 	}
-	two.until(t, c, "a frame", func() bool { return len(two.frames[transport.Support]) == 1 })
+	two.waitUntil(t, c, "a frame", func() bool { return len(two.frames[transport.Support]) == 1 })
 	c.Stop()
-	one.until(t, c, "down", func() bool {
+	one.waitUntil(t, c, "down", func() bool {
 		one.mu.Unlock()
 		_ = c.Nodes[0].Send(2, transport.Support, []byte("lost"))
 		one.mu.Lock()
@@ -247,16 +247,16 @@ func testRestart(t *testing.T, c *Cluster, one, two *Recorder) {
 	}
 	restarted := NewRecorder()
 	c.Restart(restarted)
-	restarted.until(t, c, "a frame after the restart", func() bool {
+	restarted.waitUntil(t, c, "a frame after the restart", func() bool {
 		restarted.mu.Unlock()
 		_ = c.Nodes[0].Send(2, transport.Support, []byte("after"))
 		restarted.mu.Lock()
 		return len(restarted.frames[transport.Support]) > 0
 	})
-	one.until(t, c, "up", func() bool { return one.up == 2 })
+	one.waitUntil(t, c, "up", func() bool { return one.up == 2 })
 }
 
-func testBulk(t *testing.T, c *Cluster, _, two *Recorder) {
+func testStreams(t *testing.T, c *Cluster, _, two *Recorder) {
 	two.Bulk = func(_ context.Context, from base.NodeID, s transport.Stream) error {
 		for {
 			m, err := s.Recv()
@@ -274,7 +274,7 @@ func testBulk(t *testing.T, c *Cluster, _, two *Recorder) {
 			}
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	s, err := c.Nodes[0].OpenStream(ctx, 2, transport.Snapshots)
 	if err != nil {
@@ -305,7 +305,7 @@ func testBulk(t *testing.T, c *Cluster, _, two *Recorder) {
 	}
 }
 
-func testBulkFlow(t *testing.T, c *Cluster, _, two *Recorder) {
+func testStreamFlowControl(t *testing.T, c *Cluster, _, two *Recorder) {
 	release := make(chan struct{})
 	two.Bulk = func(_ context.Context, _ base.NodeID, s transport.Stream) error {
 		<-release
@@ -315,7 +315,7 @@ func testBulkFlow(t *testing.T, c *Cluster, _, two *Recorder) {
 			}
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	s, err := c.Nodes[0].OpenStream(ctx, 2, transport.Snapshots)
 	if err != nil {
