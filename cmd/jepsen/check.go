@@ -13,7 +13,7 @@ import (
 func newCheck(out io.Writer) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "check HISTORY…",
-		Short: "Check history files of earlier runs again",
+		Short: "Recheck the history files of earlier runs",
 		Long: `Check history files again, with the checkers of their workloads.
 
 The history of a killed run is truncated. Its readable part is checked, and the exit code is 3.`,

@@ -30,6 +30,7 @@ type listedNemesis struct {
 	Supported bool     `json:"able"` // whether this machine can run the nemesis
 }
 
+// listedWorkload describes a workload or a chore.
 type listedWorkload struct {
 	Name  string `json:"name"`
 	About string `json:"about"`

@@ -73,22 +73,22 @@ Nemeses that this machine cannot run are skipped.`,
 	fs.DurationVar(&f.length, "for", 10*time.Minute, "`LENGTH` of the run, excluding checks and slow recoveries")
 	fs.StringSliceVar(&f.workloads, "workload", []string{"all"}, "`NAMES` of workloads, which run concurrently, or all")
 	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"},
-		"`NAMES` or classes (F01) of nemeses, all, or none; "+
-			"with PostgreSQL, all is the same as postgres: the nemeses pg-*")
+		"`NAMES` of nemeses or fault classes (see jepsen list), all, or none; "+
+			"with PostgreSQL, all selects only the pg-* nemeses")
 	fs.StringVar(&f.database, "database", "",
-		"run the spread workloads on the shards of a database; "+
-			"`MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
+		"run the workloads named spread* on the shards of a database; "+
+			"`MODE` is postgres, or a way to run shardkv: embedded, agent (as a separate process) or mixed")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
-		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes beside the faults")
+		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes during the run")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
 	fs.BoolVar(&f.endurance, "endurance", false,
 		"measure memory, files and latency after each stage, and fail if one keeps growing; "+
-			"uses the nemeses that can spare two nodes")
+			"two nodes are never restarted")
 	fs.DurationVar(&f.pause, "pause", 0, "pause of each client after each request, which limits the load")
 	fs.Uint64Var(&f.seed, "seed", 0,
-		"`SEED` of all random choices, such as order, durations and target nodes (default: the time)")
-	fs.StringVar(&f.report, "report", "", "`DIR` of the report (default: out/jepsen/ and the time)")
+		"`SEED` of all random choices, such as order, durations and target nodes (default: the current time)")
+	fs.StringVar(&f.report, "report", "", "`DIR` of the report (default: out/jepsen/TIMESTAMP)")
 	fs.StringVar(&f.binary, "binary", "", "`FILE` of the cairn binary to run (default: built from this module)")
 	fs.BoolVar(&f.loopback, "loopback", false,
 		"run nodes on the loopback interface: needs no root, but skips nemeses that need namespaces")
@@ -102,8 +102,8 @@ Nemeses that this machine cannot run are skipped.`,
 	return c
 }
 
-// kinds returns the workloads with the given names.
-func kinds(asked []string) ([]linearizability.Kind, error) {
+// selectWorkloads returns the workloads with the given names.
+func selectWorkloads(asked []string) ([]linearizability.Kind, error) {
 	var out []linearizability.Kind
 	var all []string
 	for _, k := range workloads.Kinds() {
@@ -155,7 +155,7 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 		problems = append(problems, errors.New("--busy-admin needs --database postgres"))
 	}
 	if database == jepsen.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
-		f.nemeses = []string{string(jepsen.Servers)}
+		f.nemeses = []string{string(jepsen.PostgresServers)}
 	}
 	if f.endurance &&
 		(f.mix || f.minOK > 0 || database != "" && database != jepsen.Agent || !slices.Contains(f.workloads, "all")) {
@@ -166,7 +166,7 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	if onlyShards && slices.Contains(f.workloads, "all") {
 		f.workloads = database.Workloads()
 	}
-	ks, err := kinds(f.workloads)
+	ks, err := selectWorkloads(f.workloads)
 	for _, k := range ks {
 		if onlyShards && !slices.Contains(database.Workloads(), k.Name) {
 			problems = append(problems, fmt.Errorf("--workload %s cannot run on shards: use %s",
@@ -188,8 +188,8 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	return ks, nil
 }
 
-// missing returns the capabilities that this machine or this run lacks, with the reasons.
-func (f *runFlags) missing(ks []linearizability.Kind) (missing map[jepsen.Capability]string) {
+// missingCapabilities returns the capabilities that this machine or this run lacks, with the reasons.
+func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[jepsen.Capability]string) {
 	if !f.loopback {
 		missing = jepsen.MissingCapabilities()
 	} else {
@@ -209,7 +209,7 @@ func (f *runFlags) missing(ks []linearizability.Kind) (missing map[jepsen.Capabi
 		missing[jepsen.Agents] = "needs --database agent or mixed"
 	}
 	if database != jepsen.Postgres {
-		missing[jepsen.Servers] = "needs --database postgres"
+		missing[jepsen.PostgresServers] = "needs --database postgres"
 	}
 	return missing
 }
@@ -219,12 +219,12 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	missing := f.missing(ks)
+	missing := f.missingCapabilities(ks)
 	nemeses, skipped, err := jepsen.Select(f.nemeses, missing)
 	if err != nil {
 		return usagef("--nemesis: %w", err)
 	}
-	if why := cmp.Or(missing[jepsen.Namespaces], missing[jepsen.Servers]); why != "" &&
+	if why := cmp.Or(missing[jepsen.Namespaces], missing[jepsen.PostgresServers]); why != "" &&
 		jepsen.Database(f.database) == jepsen.Postgres {
 		fmt.Fprintf(out, "SKIPPED --database postgres: %s\n", why)
 		return nil
@@ -238,7 +238,7 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	if dir == "" {
 		dir = filepath.Join(f.reportRoot, f.started)
 	}
-	rep, err := f.start(ctx, dir, jepsen.Options{
+	rep, err := f.runCluster(ctx, dir, jepsen.Options{
 		Name:      filepath.Base(dir),
 		Dir:       dir,
 		Workloads: ks,
@@ -259,7 +259,7 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	if f.output == "json" {
 		err = printJSON(out, rep)
 	} else {
-		err = summary(out, dir, rep)
+		err = printSummary(out, dir, rep)
 	}
 	if err == nil && !rep.Passed {
 		err = errNotPassed
@@ -267,8 +267,8 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	return err
 }
 
-// start runs a cluster. If the run passes, it deletes the stores.
-func (f *runFlags) start(ctx context.Context, dir string, o jepsen.Options) (rep *jepsen.Report, err error) {
+// runCluster runs a cluster. If the run passes, it deletes the stores.
+func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options) (rep *jepsen.Report, err error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, fmt.Errorf("report: %w", err)
 	}
@@ -296,8 +296,8 @@ func (f *runFlags) start(ctx context.Context, dir string, o jepsen.Options) (rep
 	return jepsen.Run(ctx, c, o)
 }
 
-// summary prints a short result. The HTML page contains the details.
-func summary(out io.Writer, dir string, r *jepsen.Report) error {
+// printSummary prints a short result. The HTML page contains the details.
+func printSummary(out io.Writer, dir string, r *jepsen.Report) error {
 	result := "PASSED"
 	if !r.Passed {
 		result = "FAILED"

@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
-// buildFlags select the binary that plays scenarios.
+// buildFlags control how the binary that runs scenarios is built.
 type buildFlags struct {
 	dir   string
 	plant []string // names of the bugs from linearizability/mutants to build into the nodes
@@ -29,9 +29,10 @@ type buildFlags struct {
 
 func (f *buildFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.dir, "report", filepath.Join("out", "virtual"), "`DIR` for the reports, and for the binary")
-	c.Flags().StringSliceVar(&f.plant, "plant", nil, "build the nodes with the planted bugs `NAMES` of "+mutants.Dir)
+	c.Flags().StringSliceVar(&f.plant, "plant", nil,
+		"build the nodes with planted bugs; `NAMES` are patches in "+mutants.Dir)
 	c.Flags().BoolVar(&f.cover, "cover", false,
-		"collect the coverage of node/... in the folder cover of --report; a search also lists unreached log messages")
+		"write coverage of node/... to DIR/cover, where DIR is --report; a search also lists unreached log messages")
 }
 
 // replayCommand returns the command that replays a report. It repeats the flags that change the code, because they
@@ -88,10 +89,10 @@ func newSearch(out io.Writer) *cobra.Command {
 	f := &searchFlags{}
 	c := &cobra.Command{
 		Use:   "search [SCENARIO_FILE…]",
-		Short: "Run many clusters of real nodes in virtual time, each drawn from a seed",
-		Long: `Run clusters of real nodes in virtual time. Each seed draws a cluster, its workloads, faults and
-operators, and the schedule of all goroutines. With scenario files,
-a seed draws only what a file leaves open.
+		Short: "Run many clusters of real nodes in virtual time, each generated from a seed",
+		Long: `Run clusters of real nodes in virtual time. The seed determines the cluster, its workloads, faults
+and chores, and the order in which goroutines run. If scenario files are given, the seed determines only
+what the files do not specify.
 
 Run it in the source tree. The first run compiles every package again, which takes some minutes.`,
 		Example: `  jepsen search --seeds 100
@@ -103,10 +104,10 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs := c.Flags()
 	fs.SortFlags = false
 	fs.Uint64Var(&f.first, "first", 1, "the first `SEED`")
-	fs.Uint64Var(&f.seeds, "seeds", 0, "stop after `N` seeds, or N for each file")
-	fs.DurationVar(&f.length, "for", 0, "start no seed after this `DURATION`")
-	fs.DurationVar(&f.cpu, "cpu", 0, "start no seed after this `DURATION` of CPU time")
-	fs.IntVar(&f.nodes, "nodes", 0, "number of nodes (default: 3 to 9)")
+	fs.Uint64Var(&f.seeds, "seeds", 0, "stop after `N` seeds, or after N seeds per scenario file")
+	fs.DurationVar(&f.length, "for", 0, "stop starting new seeds after this `DURATION`")
+	fs.DurationVar(&f.cpu, "cpu", 0, "stop starting new seeds after this `DURATION` of CPU time")
+	fs.IntVar(&f.nodes, "nodes", jepsen.RandomSize, "number of nodes (default: 3 to 9)")
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
 	fs.BoolVar(&f.twice, "twice", false, "run each seed twice, and fail if the runs differ")
 	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
@@ -116,8 +117,11 @@ Run it in the source tree. The first run compiles every package again, which tak
 }
 
 func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) error {
-	if f.seeds == 0 && f.length <= 0 && f.cpu <= 0 || f.workers < 1 {
-		return usagef("a search needs a worker, and an end: give --seeds, --for or --cpu")
+	if f.seeds == 0 && f.length <= 0 && f.cpu <= 0 {
+		return usagef("the search would never end: give --seeds, --for or --cpu")
+	}
+	if f.workers < 1 {
+		return usagef("--workers must be at least 1")
 	}
 	scenarios, err := f.scenarios(files)
 	if err != nil {
@@ -128,12 +132,12 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 		return err
 	}
 	start, search := time.Now(), &jepsen.Search{Player: player, Dir: f.dir, Workers: f.workers, Twice: f.twice}
-	search.Played = func(s jepsen.Scenario, o *jepsen.Outcome, sum *jepsen.Summary) bool {
+	search.OnResult = func(s jepsen.Scenario, o *jepsen.Outcome, sum *jepsen.Summary) bool {
 		if len(o.Failures) > 0 {
-			printOutcome(out, s, o, 1)
+			printOutcome(out, s, o, 1 /* maxFailures */)
 			fmt.Fprintln(out, "  next:", f.replayCommand(search.ReportDir(s.Seed)))
 		} else if f.verbose {
-			printOutcome(out, s, o, 0)
+			printOutcome(out, s, o, 0 /* maxFailures */)
 		}
 		return (f.keepGoing || len(sum.Failed) == 0) && (f.length == 0 || time.Since(start) < f.length) &&
 			(f.cpu == 0 || sum.CPU < f.cpu)
@@ -196,15 +200,15 @@ func (f *searchFlags) scenarios(files []string) (iter.Seq[jepsen.Scenario], erro
 	}, nil
 }
 
-// printOutcome prints a line about a scenario, and the first lines of at most the given number of failures.
-func printOutcome(out io.Writer, s jepsen.Scenario, o *jepsen.Outcome, failures int) {
+// printOutcome prints the verdict of a scenario, and one line for each of its first maxFailures failures.
+func printOutcome(out io.Writer, s jepsen.Scenario, o *jepsen.Outcome, maxFailures int) {
 	verdict := "passed"
 	if len(o.Failures) > 0 {
 		verdict = "FAILED"
 	}
 	fmt.Fprintf(out, "seed %d %s: hash %s, %s virtual, %s CPU\n", s.Seed, verdict, o.Hash,
 		o.Virtual.Round(time.Second), o.CPU.Round(100*time.Millisecond))
-	for _, f := range o.Failures[:min(failures, len(o.Failures))] {
+	for _, f := range o.Failures[:min(maxFailures, len(o.Failures))] {
 		fmt.Fprintf(out, "  %s: %.400s\n", f.Checker, strings.ReplaceAll(f.What, "\n", "; "))
 	}
 }
@@ -224,7 +228,7 @@ search for a smaller scenario that fails the same check, and write its report, t
 	f.register(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
 		seed, err := strconv.ParseUint(args[0], 10, 64)
-		s := jepsen.Draw(seed, 0)
+		s := jepsen.Draw(seed, jepsen.RandomSize)
 		if err != nil {
 			if s, err = jepsen.ReadScenario(args[0]); err != nil {
 				return &usageError{err}

@@ -16,7 +16,7 @@ import (
 )
 
 func newMany() *cobra.Command {
-	m := &sim.Many{}
+	m := &sim.Batch{}
 	var (
 		seedDir, summaryPath, output string
 		shrinkBudget                 int
@@ -42,7 +42,7 @@ func newMany() *cobra.Command {
 				w.Env = append(os.Environ(), "GOGC=400") // a worker's heap is small: trade memory for speed
 				return w
 			}
-			m.Progress = progress(cmd.ErrOrStderr())
+			m.Progress = newProgressPrinter(cmd.ErrOrStderr())
 			sum, err := m.Run(cmd.Context())
 			if err != nil {
 				return err
@@ -56,9 +56,9 @@ func newMany() *cobra.Command {
 	f.DurationVar(&m.For, "for", 0, "start no more seeds after this time")
 	f.IntVar(&m.Workers, "workers", runtime.NumCPU(), "number of processes")
 	f.DurationVar(&m.Limit, "limit", 5*time.Minute, "time limit for one seed")
-	f.StringSliceVar(&m.Only.Classes, "class", nil, "only faults of these classes, such as F01,F09")
+	f.StringSliceVar(&m.Only.Classes, "class", nil, "inject only faults of these classes (see sim list)")
 	f.BoolVar(&m.Only.Shards, "shards", false, "add shards to every seed")
-	f.BoolVar(&m.Only.Txns, "txns", false, "add transactions over ranges to every seed")
+	f.BoolVar(&m.Only.Txns, "txns", false, "add cross-range transactions to every seed")
 	f.StringVar(&seedDir, "keep", "out/sim", "directory for shrunk failing seeds")
 	f.IntVar(&shrinkBudget, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
 	f.StringVar(&summaryPath, "summary", "", "write statistics to this file, for sim merge")
@@ -68,8 +68,8 @@ func newMany() *cobra.Command {
 	return c
 }
 
-// progress returns a function that prints new failures, and a summary every 5 seconds.
-func progress(to io.Writer) func(*sim.Summary) {
+// newProgressPrinter returns a function that prints new failures, and a summary every 5 seconds.
+func newProgressPrinter(to io.Writer) func(*sim.Summary) {
 	last, printed := time.Now(), 0
 	return func(s *sim.Summary) {
 		for ; printed < len(s.Failures); printed++ {
@@ -89,7 +89,7 @@ func progress(to io.Writer) func(*sim.Summary) {
 // failed, or if requireAll is set and some fault or situation never occurred.
 func report(
 	cmd *cobra.Command,
-	m *sim.Many,
+	m *sim.Batch,
 	sum *sim.Summary,
 	seedDir, summaryPath, output string,
 	shrinkBudget int,
@@ -155,20 +155,22 @@ func shrinkAndSave(p *sim.Plan, budget int, dir string) (string, error) {
 }
 
 func newWorker() *cobra.Command {
-	var only sim.Only
+	var only sim.Filter
 	c := &cobra.Command{
 		Use: "worker", Short: "Run seeds from standard input (started by many)", Hidden: true, Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return sim.Work(cmd.InOrStdin(), cmd.OutOrStdout(), only) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return sim.RunWorker(cmd.InOrStdin(), cmd.OutOrStdout(), only)
+		},
 	}
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to every seed")
-	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to every seed")
+	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to every seed")
 	c.Flags().StringSliceVar(&only.Classes, "class", nil, "only faults of these classes")
 	return c
 }
 
 func newMerge() *cobra.Command {
 	return &cobra.Command{
-		Use: "merge FILE...", Short: "Combine the summaries of several parts", Args: cobra.MinimumNArgs(1),
+		Use: "merge FILE...", Short: "Combine the summaries of several runs of sim many", Args: cobra.MinimumNArgs(1),
 		Example: "  sim merge part1.json part2.json",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var total *sim.Summary

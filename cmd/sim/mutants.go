@@ -26,8 +26,9 @@ func newMutants() *cobra.Command {
 		h     hunt
 	)
 	c := &cobra.Command{
-		Use: "mutants", Short: "Plant known bugs and report how many seeds find them", Args: cobra.NoArgs,
-		Long: "Plant known bugs, one at a time, and report how many seeds find them. Each one is a patch in " +
+		Use: "mutants", Short: "Plant known bugs and report how many seeds it takes to find them", Args: cobra.NoArgs,
+		Long: "Plant known bugs, one at a time, and report how many seeds it takes to find them.\n" +
+			"Each bug is a patch in " +
 			mutants.Dir + ".\n" +
 			"Run it in the source tree: it builds the simulator, or tests, with each patch.",
 		Example: "  sim mutants\n  sim mutants --name blind-retry --hunts 5\n  sim mutants --tests",
@@ -58,12 +59,12 @@ func newMutants() *cobra.Command {
 		},
 	}
 	c.Flags().StringSliceVar(&names, "name", nil, "only these planted bugs")
-	c.Flags().BoolVar(&tests, "tests", false, "run the tests that the patches name, instead of seeds")
+	c.Flags().BoolVar(&tests, "tests", false, "run the Go tests listed in each patch instead of the simulator")
 	c.Flags().Uint64Var(&h.seeds, "seeds", 400, "maximum number of seeds per hunt")
-	c.Flags().IntVar(&h.hunts, "hunts", 3, "number of hunts per bug, from different seeds")
+	c.Flags().IntVar(&h.hunts, "hunts", 3, "number of hunts per bug; a hunt runs seeds until one fails")
 	c.Flags().Uint64Var(&h.first, "first", 1, "the first seed")
 	c.Flags().BoolVar(&h.shards, "shards", false, "add shards to every seed")
-	c.Flags().BoolVar(&h.txns, "txns", false, "add transactions over ranges to every seed")
+	c.Flags().BoolVar(&h.txns, "txns", false, "add cross-range transactions to every seed")
 	return c
 }
 
@@ -111,14 +112,14 @@ func (h *hunt) run(ctx context.Context, out io.Writer, root string, all []*mutan
 		fmt.Fprintf(out, "%-28s found in %d of %d hunts, median %d seeds: %.160s\n",
 			m.Name, len(seedsNeeded), h.hunts, seedsNeeded[len(seedsNeeded)/2], lastFailure)
 	}
-	return conclude(out, len(all), survived)
+	return printTotals(out, len(all), survived)
 }
 
 // runUntilFailure runs seeds in parallel until one fails.
 func (h *hunt) runUntilFailure(ctx context.Context, worker string, first uint64) (*sim.Summary, error) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	m := &sim.Many{
+	m := &sim.Batch{
 		First: first, Seeds: h.seeds, Workers: runtime.NumCPU(), Limit: 5 * time.Minute,
 		Command: func() *exec.Cmd {
 			return exec.Command(worker, "worker", fmt.Sprint("--shards=", h.shards), fmt.Sprint("--txns=", h.txns))
@@ -147,7 +148,7 @@ func build(m *mutants.Mutant, root, dir string) (string, error) {
 	return binary, nil
 }
 
-// runTests runs the tests that the patches name. Each test must fail.
+// runTests runs the tests listed in each patch, with the bug planted. Each test must fail.
 func runTests(out io.Writer, root string, all []*mutants.Mutant) error {
 	type job struct {
 		mutant *mutants.Mutant
@@ -191,11 +192,11 @@ func runTests(out io.Writer, root string, all []*mutants.Mutant) error {
 	if firstErr != nil {
 		return firstErr
 	}
-	return conclude(out, total, survived)
+	return printTotals(out, total, survived)
 }
 
-// conclude prints how many planted bugs were found, and returns errFailed if any survived.
-func conclude(out io.Writer, total, survived int) error {
+// printTotals prints how many planted bugs were found, and returns errFailed if any survived.
+func printTotals(out io.Writer, total, survived int) error {
 	fmt.Fprintf(out, "%d of %d found\n", total-survived, total)
 	if survived > 0 {
 		return errFailed

@@ -14,7 +14,7 @@ import (
 
 func newRun() *cobra.Command {
 	var (
-		only        sim.Only
+		only        sim.Filter
 		seed        uint64
 		file, trace string
 		twice, plan bool
@@ -44,9 +44,9 @@ func newRun() *cobra.Command {
 	c.Flags().StringVar(&file, "file", "", "seed file to use instead of a seed")
 	c.Flags().StringVar(&trace, "trace", "", "file for the trace, or - for standard output")
 	c.Flags().BoolVar(&twice, "twice", false, "run twice and compare the hashes")
-	c.Flags().BoolVar(&plan, "plan", false, "only print the plan")
+	c.Flags().BoolVar(&plan, "plan", false, "print the cluster, workloads and faults as JSON, without running them")
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
-	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to the seed")
+	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to the seed")
 	return c
 }
 
@@ -79,7 +79,7 @@ func runOne(out io.Writer, p *sim.Plan, trace string, twice bool) error {
 		fmt.Fprintf(out, "VIOLATION %s: %s\n", v.Checker, v.What)
 	}
 	if twice {
-		if again := sim.Run(p, nil); again.Hash != r.Hash {
+		if again := sim.Run(p, nil /* trace */); again.Hash != r.Hash {
 			return fmt.Errorf("not deterministic: the second run has hash %016x", again.Hash)
 		}
 		fmt.Fprintln(out, "the second run has the same hash")

@@ -10,7 +10,7 @@ import (
 
 func newShrink() *cobra.Command {
 	var (
-		only   sim.Only
+		only   sim.Filter
 		seed   uint64
 		budget int
 		dir    string
@@ -30,7 +30,7 @@ func newShrink() *cobra.Command {
 	c.Flags().IntVar(&budget, "runs", 500, "maximum number of runs")
 	c.Flags().StringVar(&dir, "to", "out/sim", "directory for the file")
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
-	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to the seed")
+	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to the seed")
 	return c
 }
 

@@ -50,14 +50,14 @@ type appClient struct {
 
 // newClient returns a Go client of the cluster.
 func (c *Cluster) newClient(ctx context.Context, keyspace string, dialTimeout time.Duration) (*goclient.Client, error) {
-	addresses, options := c.reachable(ctx)
+	addresses, options := c.clientEndpoints(ctx)
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 	return goclient.New(goclient.Config{
 		Endpoints:      addresses,
 		DialOptions:    options,
 		Keyspace:       keyspace,
 		DialTimeout:    dialTimeout,
-		RequestTimeout: c.stretch(changeTimeout),
+		RequestTimeout: c.scaleTimeout(changeTimeout),
 		Credentials:    c.credentials,
 	})
 }
@@ -101,7 +101,7 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 
 func (app *appClient) work(ctx context.Context, i int) {
 	key := fmt.Sprint(appKeyspaceName, "/", i)
-	for n := 0; pause(ctx, nil, app.pause); n++ {
+	for n := 0; sleep(ctx, app.pause); n++ {
 		start := time.Now()
 		call, done := app.withTimeout(context.WithoutCancel(ctx), appTimeout)
 		what, err := "a write to a shard", error(nil)
@@ -130,8 +130,8 @@ func appRequest(ctx context.Context, client *goclient.Client, key string, n int)
 	return "a get", err
 }
 
-// runScripts sends a request with a new client whenever a node logs something. Unlike the workers, such a client does
-// not know which nodes to avoid.
+// runScripts imitates short-lived scripts: whenever a node logs something, it creates a client and sends one request.
+// Unlike the workers' client, a new client has not learned which nodes to avoid.
 func (app *appClient) runScripts(ctx context.Context, c *Cluster) {
 	for n := 0; c.awaitStep(ctx, func(e virtual.Event) bool { return e.Output != "" }) != nil; n++ {
 		start := time.Now()
@@ -175,7 +175,7 @@ func (app *appClient) waitForAll(ctx context.Context, since time.Time) error {
 		if late == 0 {
 			return nil
 		}
-		if !pause(ctx, nil, appPause) {
+		if !sleep(ctx, appPause) {
 			return fmt.Errorf("%d of %d workers of the application client did not succeed: %w",
 				late, appWorkers, ctx.Err())
 		}
@@ -194,8 +194,8 @@ func (app *appClient) end() {
 // stopAppClient stops the client, and reports its errors as a violation unless other nemeses were active.
 func (c *Cluster) stopAppClient(app *appClient, nemesis string) {
 	app.end()
-	if app.failed > 0 && c.onlyNemesis() {
-		c.violated("no failed request", "%s: %d of %d calls with a timeout of %s failed: %v",
+	if app.failed > 0 && c.isOnlyNemesis() {
+		c.recordViolation("no failed request", "%s: %d of %d calls with a timeout of %s failed: %v",
 			nemesis, app.failed, app.calls.Load(), appTimeout, app.errors)
 	}
 	c.logger.Info("application client stopped",
@@ -203,9 +203,9 @@ func (c *Cluster) stopAppClient(app *appClient, nemesis string) {
 		"longest", app.longest.Round(time.Millisecond))
 }
 
-// planned wraps a nemesis that applications must not notice. An application client runs from before the fault until
-// after the heal, and none of its calls may fail.
-func planned(name string, begin beginFunc) beginFunc {
+// withoutClientErrors wraps a nemesis that applications must not notice. An application client runs from before the
+// fault until after the heal, and none of its calls may fail.
+func withoutClientErrors(name string, begin beginFunc) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		app, err := c.newAppClient(ctx)
 		if err != nil {
@@ -222,10 +222,10 @@ func planned(name string, begin beginFunc) beginFunc {
 	}
 }
 
-// balanceLoad acts as a load balancer in front of a node, until stop is called. It checks the health of the node once a
-// second, and relies on the result until the next check. It does not repeat a request.
-func (c *Cluster) balanceLoad(ctx context.Context, n *Node) (stop func()) {
-	if c.machines == nil || !c.onlyNemesis() {
+// startLoadBalancer acts as a load balancer in front of a node, until stop is called. It checks the health of the node
+// once a second, and relies on the result until the next check. It does not repeat a request.
+func (c *Cluster) startLoadBalancer(ctx context.Context, n *Node) (stop func()) {
+	if c.machines == nil || !c.isOnlyNemesis() {
 		return func() {}
 	}
 	running, cancel := context.WithCancel(ctx)
@@ -237,14 +237,14 @@ func (c *Cluster) balanceLoad(ctx context.Context, n *Node) (stop func()) {
 				health, err = healthpb.NewHealthClient(k.conn).Check(ctx, &healthpb.HealthCheckRequest{})
 				return err
 			})
-			if pause(ctx, nil, time.Second); health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
+			if sleep(ctx, time.Second); health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
 				continue
 			}
 			err := c.callKV(ctx, n, func(ctx context.Context, k *nodeConn) error {
 				return onlyError(k.call(ctx, &pb.RangeRequest{Key: []byte(probeKey)}))
 			})
 			if err != nil && ctx.Err() == nil {
-				c.violated("no failed request", "a read through a load balancer at %s: %v", n.Name, err)
+				c.recordViolation("no failed request", "a read through a load balancer at %s: %v", n.Name, err)
 			}
 		}
 	})

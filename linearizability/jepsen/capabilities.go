@@ -16,7 +16,7 @@ const Namespaces Capability = "namespaces"
 // AllNemeses returns all nemeses.
 func AllNemeses() []Nemesis {
 	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(),
-		diskNemeses(), machineNemeses(), membershipNemeses(), operatorNemeses(), copyNemeses(), rangeNemeses(),
+		diskNemeses(), machineNemeses(), membershipNemeses(), operatorNemeses(), storeCopyNemeses(), rangeNemeses(),
 		shardNemeses(), postgresNemeses())
 }
 
@@ -30,7 +30,7 @@ func MissingCapabilities() map[Capability]string {
 		missing[Tap] = err.Error()
 	}
 	if err := findPostgres(); err != nil {
-		missing[Servers] = err.Error()
+		missing[PostgresServers] = err.Error()
 	}
 	return missing
 }
@@ -38,7 +38,7 @@ func MissingCapabilities() map[Capability]string {
 // MissingOnLoopback returns the missing capabilities of a cluster without namespaces.
 func MissingOnLoopback() map[Capability]string {
 	const why = "nodes run on the loopback interface"
-	return map[Capability]string{Namespaces: why, Tap: why, Servers: why, Virtual: needsVirtual}
+	return map[Capability]string{Namespaces: why, Tap: why, PostgresServers: why, Virtual: needsVirtual}
 }
 
 // tryNamespaces creates and removes a namespace and a bridge.
@@ -49,7 +49,7 @@ func tryNamespaces() (err error) {
 	if _, err := exec.LookPath("ip"); err != nil {
 		return errors.New("command ip (package iproute2) not found")
 	}
-	n := newNetwork("t")
+	n := newNetwork("t" /* suffix */)
 	defer func() { err = errors.Join(err, n.remove()) }()
 	if err := n.make(1); err != nil {
 		return fmt.Errorf("cannot create a namespace: %s", strings.TrimSpace(err.Error()))

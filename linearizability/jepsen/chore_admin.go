@@ -28,31 +28,32 @@ var completeSettings = regexp.MustCompile(`(?s)first: \w+\n.*last: \w+\n$`)
 // rollOut stores a new version of a configuration document, and rolls it out. At random, it pauses, cancels or reverts
 // the rollout.
 func rollOut(ctx context.Context, c *Cluster, r *base.Rand) error {
-	name, file, bad := c.newName("settings"), c.newPath("settings"), false
+	name, file, mustFail := c.newName("settings"), c.newPath("settings"), false
 	document, text := fileDocument, "first: "+name+"\nlast: "+name+"\noverlays: {zone=z2: {last: other}}\n"
 	if c.group != nil && oneIn(r, 2) {
 		document, text = groupName, fmt.Sprintf("commit_delay: %dus\n", c.lastName.Load())
-		if bad = oneIn(r, 3); bad {
+		if mustFail = oneIn(r, 3); mustFail {
 			text += "unknown_setting: 1\n"
 		}
 	}
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		return err
 	}
-	if _, err := c.operate(ctx, r, "config set %s --file %s", document, file); err != nil {
+	if _, err := c.runCLI(ctx, r, "config set %s --file %s", document, file); err != nil {
 		return err
 	}
 	line := "config rollout " + document + oneOf(r, "", "", " --stages 1", " --ttl 20s")
 	if check := oneOf(r, "", "", healthyPath, unhealthyPath); check != "" && c.machines != nil {
-		line, bad = line+" --check http://"+webAddress+check, bad || check == unhealthyPath
+		line, mustFail = line+" --check http://"+webAddress+check, mustFail || check == unhealthyPath
 	}
 	op, undisturbed, err := c.followRollout(ctx, r, line)
 	switch done := op.GetState() == metapb.OperationState_OPERATION_STATE_DONE; {
 	case err != nil:
 		return err
-	case done && bad:
-		return wrongf("settings that the database or a check refuses were rolled out: %s", opText(op))
-	case !done && !bad && undisturbed:
+	case done && mustFail:
+		return wrongf("a rollout succeeded although the database or a health check rejects its settings: %s",
+			opText(op))
+	case !done && !mustFail && undisturbed:
 		return fmt.Errorf("%s: %s", line, opText(op))
 	case done && oneIn(r, 4):
 		_, _, _ = c.followRollout(ctx, r, "config rollback "+document) // there may be no earlier version
@@ -65,7 +66,7 @@ func (c *Cluster) draftSettings(ctx context.Context, r *base.Rand, file string) 
 	name := c.newName("draft")
 	read := oneOf(r, "ls", "history "+name, "get "+name)
 	for _, line := range []string{"set " + name + " --file " + file, read, "rm " + name} {
-		if _, err := c.operate(ctx, r, "config %s", line); err != nil {
+		if _, err := c.runCLI(ctx, r, "config %s", line); err != nil {
 			return err
 		}
 	}
@@ -77,18 +78,18 @@ func (c *Cluster) draftSettings(ctx context.Context, r *base.Rand, file string) 
 func (c *Cluster) followRollout(ctx context.Context, r *base.Rand, line string) (
 	op *metapb.Operation, undisturbed bool, err error) {
 	var started struct{ ID uint64 }
-	err = c.operateJSON(ctx, r, &started, "%s %s", line, quickRollout)
-	for err != nil && strings.Contains(err.Error(), "is active: wait for it") && pause(ctx, nil, 5*time.Second) {
-		err = c.operateJSON(ctx, r, &started, "%s %s", line, quickRollout) // a temporary version is being undone
+	err = c.runCLIJSON(ctx, r, &started, "%s %s", line, quickRollout)
+	for err != nil && strings.Contains(err.Error(), "is active: wait for it") && sleep(ctx, 5*time.Second) {
+		err = c.runCLIJSON(ctx, r, &started, "%s %s", line, quickRollout) // an earlier rollout's --ttl is expiring
 	}
 	if err != nil {
 		return nil, false, err
 	}
-	pause(ctx, nil, time.Duration(r.Int63n(int64(10*time.Second))))
+	sleep(ctx, time.Duration(r.Int63n(int64(10*time.Second))))
 	change := oneOf(r, "show", "show", "pause", "cancel")
-	_, _ = c.operate(ctx, r, "op %s %d", change, started.ID) // the rollout may have ended already
-	if change == "pause" && pause(ctx, nil, 3*time.Second) {
-		_, _ = c.operate(ctx, r, "op resume %d", started.ID)
+	_, _ = c.runCLI(ctx, r, "op %s %d", change, started.ID) // the rollout may have ended already
+	if change == "pause" && sleep(ctx, 3*time.Second) {
+		_, _ = c.runCLI(ctx, r, "op resume %d", started.ID)
 	}
 	limit, cancel := c.withTimeout(ctx, nemesisTimeout)
 	defer cancel()
@@ -114,15 +115,19 @@ func (c *Cluster) awaitSettings(ctx context.Context, r *base.Rand, document stri
 // manageUsers creates a user with access to one keyspace, and checks what the user may do before and after that access
 // is revoked.
 func manageUsers(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+	return withMirror(ctx, c, r, oneIn(r, 2) /* single */, func(m *mirror) error {
 		user, dir, keyspace := c.newName("user"), c.newPath("certs"), m.kv.Name()
 		var issued struct{ Serial string }
-		err := c.operateJSON(ctx, r, &issued, "user add %s --role readwrite --keyspace %s --out %s",
+		err := c.runCLIJSON(ctx, r, &issued, "user add %s --role readwrite --keyspace %s --out %s",
 			user, keyspace, dir)
 		if err != nil {
 			return err
 		}
-		cfg := goclient.Config{Endpoints: endpoints(c), Keyspace: keyspace, RequestTimeout: c.stretch(changeTimeout)}
+		cfg := goclient.Config{
+			Endpoints:      endpoints(c),
+			Keyspace:       keyspace,
+			RequestTimeout: c.scaleTimeout(changeTimeout),
+		}
 		if cfg.Credentials, err = goclient.LoadCredentials(dir); err != nil {
 			return err
 		}
@@ -134,19 +139,19 @@ func manageUsers(ctx context.Context, c *Cluster, r *base.Rand) error {
 		if onlyError(client.Keyspace("default").Put(ctx, user, nil)) == nil {
 			return wrongf("%s has written to a keyspace without a role", user)
 		}
-		if onlyError(client.CreateKeyspace(ctx, user, true)) == nil {
+		if onlyError(client.CreateKeyspace(ctx, user, true /* single */)) == nil {
 			return wrongf("%s has created a keyspace without a role", user)
 		}
-		_, err = c.operate(ctx, r, "user limit %s --keyspace %s --requests 50 --bytes 100000", user, keyspace)
+		_, err = c.runCLI(ctx, r, "user limit %s --keyspace %s --requests 50 --bytes 100000", user, keyspace)
 		if err = errors.Join(err, useRole(ctx, client), usePassword(ctx, c, keyspace)); err != nil {
 			return err
 		}
 		end := oneOf(r, "user rm "+user, "user revoke "+user+" --role readwrite --keyspace "+keyspace,
 			"cert revoke "+issued.Serial)
-		if _, err := c.operate(ctx, r, "%s", end); err != nil {
+		if _, err := c.runCLI(ctx, r, "%s", end); err != nil {
 			return err
 		}
-		pause(ctx, nil, c.stretch(2*time.Second))
+		sleep(ctx, c.scaleTimeout(2*time.Second))
 		// Without a valid certificate, the client retries until the timeout.
 		soon, cancel := c.withTimeout(ctx, requestTimeout)
 		defer cancel()
@@ -170,7 +175,7 @@ func useRole(ctx context.Context, client *goclient.Client) error {
 		err = errors.Join(err, failure)
 		break
 	}
-	return errors.Join(err, onlyError(client.TimeToLive(ctx, s.Lease().ID, true)), s.Close(ctx))
+	return errors.Join(err, onlyError(client.TimeToLive(ctx, s.Lease().ID, true /* keys */)), s.Close(ctx))
 }
 
 // usePassword creates a user with a password and access to a span of keys, through etcd's Auth API. It checks that the
@@ -215,16 +220,16 @@ func usePassword(ctx context.Context, c *Cluster, keyspace string) error {
 // rotateCA creates and revokes a join token, rotates the CA, and gives the harness a certificate from the new CA.
 func rotateCA(ctx context.Context, c *Cluster, r *base.Rand) error {
 	var token struct{ ID string }
-	if err := c.operateJSON(ctx, r, &token, "token create --ttl 10m"); err != nil {
+	if err := c.runCLIJSON(ctx, r, &token, "token create --ttl 10m"); err != nil {
 		return err
 	}
-	if _, err := c.operate(ctx, r, "token revoke %s", token.ID); err != nil || c.rotations.Add(1) > maxRotations {
+	if _, err := c.runCLI(ctx, r, "token revoke %s", token.ID); err != nil || c.rotations.Add(1) > maxRotations {
 		return err
 	}
-	if _, err := c.operate(ctx, r, "ca rotate"); err != nil {
+	if _, err := c.runCLI(ctx, r, "ca rotate"); err != nil {
 		return err
 	}
-	pause(ctx, nil, time.Duration(r.Int63n(int64(30*time.Second))))
+	sleep(ctx, time.Duration(r.Int63n(int64(30*time.Second))))
 	return c.logIn(ctx)
 }
 
@@ -233,7 +238,7 @@ const maxRotations = 3
 
 // replaceCA invalidates all certificates at once. After the harness has logged in again, the cluster must be healthy.
 func replaceCA(ctx context.Context, c *Cluster, _ *base.Rand) error {
-	if _, err := c.operateLocally(ctx, "ca", "rotate", "--now"); err != nil {
+	if _, err := c.runCLIOnSocket(ctx, "ca", "rotate", "--now"); err != nil {
 		return err
 	}
 	if err := c.logIn(ctx); err != nil {

@@ -19,17 +19,17 @@ import (
 
 // backUp saves a snapshot, restores it on the spare machine, and compares a keyspace with its mirror.
 func backUp(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+	return withMirror(ctx, c, r, oneIn(r, 2) /* single */, func(m *mirror) error {
 		if err := m.change(ctx, 12); err != nil {
 			return err
 		}
 		file := c.newPath("snapshot")
 		defer os.Remove(file)
-		if _, err := c.operate(ctx, r, "snapshot save %s", file); err != nil {
+		if _, err := c.runCLI(ctx, r, "snapshot save %s", file); err != nil {
 			return err
 		}
 		if err := m.restore(ctx, file); err != nil {
-			return wrongf("restore: %v", err) // nothing disturbs the spare machine
+			return wrongf("restore: %v", err) // no fault can excuse this: nemeses leave the spare machine alone
 		}
 		return m.saveLocally(ctx, file)
 	})
@@ -57,9 +57,9 @@ func (m *mirror) restore(ctx context.Context, file string) error {
 	defer client.Close()
 	if err = n.start(); err == nil {
 		kv := client.Keyspace(m.kv.Name())
-		err = m.try(ctx, "read", func() error { return m.compare(ctx, kv) })
+		err = m.retry(ctx, "read", func() error { return m.compare(ctx, kv) })
 		for _, id := range m.leases {
-			_, missing := kv.TimeToLive(ctx, id, false)
+			_, missing := kv.TimeToLive(ctx, id, false /* keys */)
 			err = errors.Join(err, missing)
 		}
 	}
@@ -78,7 +78,7 @@ func (m *mirror) saveLocally(ctx context.Context, file string) error {
 		return len(sys) > 0 && hasReplicaAt(st.Nodes, sys[0], n.ClientAddr)
 	}
 	before := hasSys()
-	if _, err := c.operateAt(ctx, n, "snapshot save %s --local", file); err != nil {
+	if _, err := c.runCLIAt(ctx, n, "snapshot save %s --local", file); err != nil {
 		return err
 	}
 	out, err := c.command(ctx, "snapshot", "status", file)
@@ -101,7 +101,7 @@ func AllFinales() []Chore {
 			Needs: []Capability{Virtual}, Percent: 12},
 		{Name: "recover", About: "loses most machines, and follows the docs to recover", Do: recoverCluster,
 			Needs: []Capability{Virtual, NoDatabase}, Percent: 45},
-		{Name: "replace-ca", About: "ends all certificates with cairn ca rotate --now", Do: replaceCA,
+		{Name: "replace-ca", About: "invalidates all certificates with cairn ca rotate --now", Do: replaceCA,
 			Needs: []Capability{Secure}, Percent: 30},
 	}
 }
@@ -111,8 +111,8 @@ const NoDatabase Capability = "alone"
 
 // recoverCluster loses a majority of the machines once or twice, while clients write.
 func recoverCluster(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, true, func(single *mirror) error {
-		return withMirror(ctx, c, r, false, func(sharded *mirror) error {
+	return withMirror(ctx, c, r, singleKeyspace, func(single *mirror) error {
+		return withMirror(ctx, c, r, shardedKeyspace, func(sharded *mirror) error {
 			for range oneOf(r, 1, 2, 2) {
 				d := &disaster{cluster: c, rand: r, mirrors: []*mirror{single, sharded}}
 				if err := d.play(ctx); err != nil {
@@ -159,7 +159,7 @@ func (d *disaster) play(ctx context.Context) error {
 // prepare changes the mirrors, and chooses the nodes to lose. Sometimes a survivor misses the drop of a keyspace.
 func (d *disaster) prepare(ctx context.Context) error {
 	c := d.cluster
-	err := withMirror(ctx, c, d.rand, false, func(doomed *mirror) error {
+	err := withMirror(ctx, c, d.rand, shardedKeyspace, func(doomed *mirror) error {
 		d.dropped = doomed.kv.Name()
 		if err := doomed.split(ctx); err != nil {
 			return err
@@ -189,14 +189,15 @@ func (m *mirror) setReplicas(ctx context.Context, n string) error {
 	return m.cluster.retryCommand(ctx, m.rand, "policy set --keyspace %s replicas=%s", m.kv.Name(), n)
 }
 
-// heal gives the mirrors their replicas back, and waits until the cluster is healthy.
+// heal restores the default number of replicas for the mirrors, and waits until the cluster is healthy.
 func (d *disaster) heal(ctx context.Context) error {
 	for _, m := range d.mirrors {
 		if err := m.setReplicas(ctx, "default"); err != nil {
 			return err
 		}
 	}
-	return errors.Join(d.drop(ctx, d.dropped), d.cluster.awaitHealth(ctx)) // the survivor may have missed the drop
+	// Drop the keyspace again, because the survivor may have missed the first drop.
+	return errors.Join(d.drop(ctx, d.dropped), d.cluster.awaitHealth(ctx))
 }
 
 // loseMajority cuts the power of all machines while clients write, and restarts only the survivors.
@@ -218,7 +219,7 @@ func (d *disaster) loseMajority(ctx context.Context) (err error) {
 	r := base.NewRand(d.rand.Uint64())
 	// This chore is interrupted, so it leaves a keyspace at a random point between its creation and its drop.
 	clients.Go(func() { _ = keyspaceLifecycle(writing, c, r) })
-	pause(ctx, nil, time.Duration(d.rand.Int63n(int64(c.stretch(oneOf(d.rand, time.Second, 4*time.Second))))))
+	sleep(ctx, time.Duration(d.rand.Int63n(int64(c.scaleTimeout(oneOf(d.rand, time.Second, 4*time.Second))))))
 	for i := range c.Nodes {
 		err = errors.Join(err, c.losePower(i))
 	}
@@ -227,7 +228,7 @@ func (d *disaster) loseMajority(ctx context.Context) (err error) {
 	for _, m := range d.mirrors { // the first write on a connection to a rebooted machine would be ambiguous
 		err = errors.Join(err, m.client.Close(), m.connect(ctx, m.kv.Name()))
 	}
-	for _, i := range without(c.Len(), d.lost) {
+	for _, i := range nodesExcept(c.Len(), d.lost) {
 		err = errors.Join(err, c.Restart(ctx, i))
 	}
 	return err
@@ -237,14 +238,14 @@ func (d *disaster) loseMajority(ctx context.Context) (err error) {
 // cluster could otherwise only be restored from a backup.
 func (d *disaster) chooseLost(ctx context.Context) error {
 	c := d.cluster
-	st, err := c.status(ctx, 0)
+	st, err := c.status(ctx, 0 /* node */)
 	if err != nil {
 		return err
 	}
 	const draws = 100
 	for range draws {
 		d.lost = drawNodes(c, d.rand, c.Len()/2+1)
-		survivors := without(c.Len(), d.lost)
+		survivors := nodesExcept(c.Len(), d.lost)
 		isLost := func(r *clusterpb.RangeEntry) bool {
 			holds := func(i int) bool { return hasReplicaAt(st.Nodes, r.Descriptor_, c.Nodes[i].ClientAddr) }
 			own := base.KeyspaceID(r.Descriptor_.KeyspaceId) < base.KeyspaceDefault
@@ -261,7 +262,7 @@ func (d *disaster) chooseLost(ctx context.Context) error {
 // prefix of these writes, first >= second.
 func countUp(ctx context.Context, kv goclient.KV) {
 	revision, err := kv.Put(ctx, "first", nil)
-	for n := 0; err == nil && pause(ctx, nil, appPause); n++ {
+	for n := 0; err == nil && sleep(ctx, appPause); n++ {
 		value := fmt.Appendf(nil, "%d-%09d", revision/1e6, n)
 		var result *goclient.TxnResult
 		result, err = kv.Txn(ctx, goclient.Txn{
@@ -277,7 +278,7 @@ func countUp(ctx context.Context, kv goclient.KV) {
 
 // makePlan runs cairn recover plan, either on the stores of the stopped survivors or against a running survivor.
 func (d *disaster) makePlan(ctx context.Context) error {
-	c, survivors := d.cluster, without(d.cluster.Len(), d.lost)
+	c, survivors := d.cluster, nodesExcept(d.cluster.Len(), d.lost)
 	d.plan = c.newPath("plan")
 	line := []string{"recover", "plan", d.plan, "--lost", strings.Join(d.lostIDs, ","), "-o", "json"}
 	if host := c.Nodes[d.survivor]; oneIn(d.rand, 2) {
@@ -286,7 +287,7 @@ func (d *disaster) makePlan(ctx context.Context) error {
 				return fmt.Errorf("cannot kill %s", c.Nodes[i].Name)
 			}
 		}
-	} else if pause(ctx, nil, c.stretch(5*time.Second)); c.config.Secure {
+	} else if sleep(ctx, c.scaleTimeout(5*time.Second)); c.config.Secure {
 		line = append(line, "--host", host.store)
 	} else {
 		line = append(line, "--host", host.ClientAddr)
@@ -313,7 +314,7 @@ func (d *disaster) apply(ctx context.Context) (err error) {
 			applied[step.Node], err = true, errors.Join(err, d.applyAt(ctx, d.byID[step.Node]))
 		}
 	}
-	for _, i := range without(d.cluster.Len(), d.lost) {
+	for _, i := range nodesExcept(d.cluster.Len(), d.lost) {
 		err = errors.Join(err, d.cluster.Restart(ctx, i))
 	}
 	return err
@@ -330,7 +331,7 @@ func (d *disaster) replaceLost(ctx context.Context) error {
 	defer cancel()
 	for _, id := range d.lostIDs {
 		err := eventually(limit, func(ctx context.Context) error {
-			return onlyError(c.operateAt(ctx, c.Nodes[d.survivor], "node rm %[1]s --yes-it-is-dead %[1]s", id))
+			return onlyError(c.runCLIAt(ctx, c.Nodes[d.survivor], "node rm %[1]s --yes-it-is-dead %[1]s", id))
 		})
 		if err != nil {
 			return err
@@ -366,8 +367,8 @@ func (d *disaster) drop(ctx context.Context, keyspace string) error {
 	return errors.Join(m.drop(ctx), m.client.Close())
 }
 
-// falseAlarm brings the lost machines back after the plan. Once clients have written again, the plan must be refused,
-// and do no harm.
+// falseAlarm restarts the supposedly lost machines after the recovery plan was made. Once clients have written again,
+// the plan is outdated: cairn recover apply must refuse it, and must leave the store intact.
 func (d *disaster) falseAlarm(ctx context.Context) (err error) {
 	for i := range d.cluster.Nodes {
 		err = errors.Join(err, d.cluster.Restart(ctx, i))
@@ -388,8 +389,8 @@ func (d *disaster) falseAlarm(ctx context.Context) (err error) {
 	return nil
 }
 
-// verify checks that keyspaces with a survivor have their content, that a range has kept a prefix of its writes, and
-// that revisions do not go back.
+// verify checks that keyspaces with a surviving replica have their content, that a range has kept a prefix of its
+// writes, and that revisions do not go back.
 func (d *disaster) verify(ctx context.Context) error {
 	kv := d.mirrors[0].client.KV
 	page, err := kv.GetRange(ctx, goclient.Query{Span: goclient.Span{Start: "first", End: "first\x00"}})
@@ -421,7 +422,7 @@ func (d *disaster) verifyMirror(ctx context.Context, m *mirror) error {
 		}
 		m.keys, m.leases = make(map[string]keyVersion), nil
 	}
-	if err := m.try(ctx, "read after the recovery", func() error { return m.compare(ctx, m.kv) }); err != nil {
+	if err := m.retry(ctx, "read after the recovery", func() error { return m.compare(ctx, m.kv) }); err != nil {
 		return err
 	}
 	before := m.lastRevision

@@ -41,7 +41,8 @@ func compete(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return concurrently(r, 3, func(r *base.Rand) error { return k.compete(ctx, r) })
 }
 
-// compete competes with several sessions of one client, one after the other. A further session stays open throughout.
+// compete runs one competing client, which uses several sessions in turn. An additional idle session stays open
+// throughout.
 func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
 	client, err := k.cluster.newClient(ctx, appKeyspaceName, dialTimeout)
 	if err != nil {
@@ -52,7 +53,8 @@ func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
 		return err
 	}
 	for range 4 {
-		s, failure := client.NewSession(ctx, k.cluster.stretch(oneOf(r, 2*time.Second, 5*time.Second, 30*time.Second)))
+		s, failure := client.NewSession(ctx,
+			k.cluster.scaleTimeout(oneOf(r, 2*time.Second, 5*time.Second, 30*time.Second)))
 		for turn := 0; turn < 4 && failure == nil; turn++ {
 			failure = errors.Join(k.takeTurn(ctx, client, s, r), s.Err())
 		}
@@ -82,7 +84,7 @@ func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *gocl
 	if err := k.recordOwner(s, token); err != nil {
 		return err
 	}
-	pause(ctx, nil, time.Millisecond<<r.Int63n(13)) // sometimes longer than the lease
+	sleep(ctx, time.Millisecond<<r.Int63n(13)) // sometimes longer than the lease
 	guarded := goclient.Txn{If: goclient.If(held()), Then: goclient.Do(goclient.PutOp("owner", nil))}
 	result, err := client.Txn(ctx, guarded)
 	if err == nil && !result.Succeeded && s.Err() == nil {
@@ -120,8 +122,8 @@ func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg client
 	inKeyspace := func(ctx context.Context) context.Context {
 		return metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, keyspace)
 	}
-	cfg.Endpoints, _ = c.reachable(ctx) // etcd's client dials only these addresses, so it needs no firewall
-	cfg.Logger, cfg.DialTimeout = zap.NewNop(), c.stretch(statusTimeout)
+	cfg.Endpoints, _ = c.clientEndpoints(ctx) // etcd's client dials only these addresses, so it needs no firewall
+	cfg.Logger, cfg.DialTimeout = zap.NewNop(), c.scaleTimeout(statusTimeout)
 	cfg.DialOptions = []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,
 			invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -146,7 +148,7 @@ func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg client
 func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
-	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+	return withMirror(ctx, c, r, oneIn(r, 2) /* single */, func(m *mirror) error {
 		client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
 		if err != nil {
 			return err
@@ -174,7 +176,7 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 			if kinds == "PUT DELETE " { // the lease has expired
 				// The request may fail: only the leader of a single-range keyspace accepts it.
 				_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(zones)))
-				return maintain(ctx, client, oneOf(r, c.Nodes...).ClientAddr)
+				return sendMaintenanceRequests(ctx, client, oneOf(r, c.Nodes...).ClientAddr)
 			}
 			err = update.Err()
 		}
@@ -182,7 +184,8 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 	})
 }
 
-func maintain(ctx context.Context, client *clientv3.Client, address string) error {
+// sendMaintenanceRequests sends each of etcd's maintenance and listing requests once.
+func sendMaintenanceRequests(ctx context.Context, client *clientv3.Client, address string) error {
 	return errors.Join(
 		onlyError(client.MemberList(ctx)), onlyError(client.AlarmList(ctx)), onlyError(client.Leases(ctx)),
 		onlyError(client.Status(ctx, address)), onlyError(client.Defragment(ctx, address)),
@@ -236,7 +239,7 @@ func useHTTP(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
 		}
 	}
 	origin += oneOf(r, c.Nodes...).ClientAddr
-	client := &http.Client{Transport: transport, Timeout: c.stretch(watchTimeout)}
+	client := &http.Client{Transport: transport, Timeout: c.scaleTimeout(watchTimeout)}
 	for range 4 {
 		request, method := oneOf(r, httpRequests...), http.MethodGet
 		if request.body != "" {
@@ -255,5 +258,5 @@ func useHTTP(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
 			return errors.Join(fmt.Errorf("%s %s: %s: %.200s", method, req.URL, resp.Status, body), err)
 		}
 	}
-	return readEvents(ctx, client, origin+oneOf(r, eventStreams...), c.stretch(4*time.Second))
+	return readEvents(ctx, client, origin+oneOf(r, eventStreams...), c.scaleTimeout(4*time.Second))
 }

@@ -23,7 +23,7 @@ import (
 // useExtremes gives a keyspace long split keys, many leases and a value of the largest size, and backs it up.
 func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 	const leases, requestOverhead = 48, 1 << 10
-	return withMirror(ctx, c, r, false, func(m *mirror) error {
+	return withMirror(ctx, c, r, shardedKeyspace, func(m *mirror) error {
 		suffix := strings.Repeat(oneOf(r, "\x00", "x", "\xff"), oneOf(r, 1<<10, 100<<10))
 		for _, key := range []string{"a", "f", "l"} {
 			if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key+suffix); err != nil {
@@ -45,7 +45,7 @@ func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 		}
 		file := c.newPath("snapshot")
 		defer os.Remove(file)
-		if _, err := c.operate(ctx, r, "snapshot save %s", file); err != nil {
+		if _, err := c.runCLI(ctx, r, "snapshot save %s", file); err != nil {
 			return err
 		}
 		return errors.Join(m.restore(ctx, file), m.change(ctx, 8), c.awaitHealth(ctx))
@@ -54,7 +54,7 @@ func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 
 // surviveOutage makes some ranges of a keyspace lose their quorum. Clients of the other ranges must not be affected.
 func surviveOutage(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, false, func(m *mirror) error {
+	return withMirror(ctx, c, r, shardedKeyspace, func(m *mirror) error {
 		// With one or two replicas, the loss of any replica costs the quorum.
 		replicas := oneOf(r, "1", "2", "2")
 		err := errors.Join(m.split(ctx), m.change(ctx, 8), m.setReplicas(ctx, replicas), c.awaitQuiet(ctx))
@@ -105,17 +105,19 @@ func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 	if err := c.Kill(victim.Index); err != nil {
 		return err
 	}
-	pause(ctx, nil, c.stretch(lastingFault))
+	sleep(ctx, c.scaleTimeout(lastingFault))
 	for key, updates := range spared {
 		version := keyVersion{value: c.newName("v")}
-		err := m.write(ctx, "put beside a lost range", map[string]keyVersion{key: version}, func() (int64, error) {
-			return 0, onlyError(client.Put(ctx, key, version.value))
-		})
+		err := m.write(ctx, "put while another range has no quorum",
+			map[string]keyVersion{key: version}, func() (int64, error) {
+				return 0, onlyError(client.Put(ctx, key, version.value))
+			})
 		if err != nil {
 			return err
 		}
 		if update := <-updates; len(update.Events) != 1 || string(update.Events[0].Kv.Value) != version.value {
-			return fmt.Errorf("beside a lost range, a watch of %s returns %v, %v", key, update.Events, update.Err())
+			return fmt.Errorf("while another range has no quorum, a watch of %s returns %v, %v",
+				key, update.Events, update.Err())
 		}
 	}
 	return nil
@@ -124,13 +126,14 @@ func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 // hibernationTime is the time after which the replicas of an idle range have left memory.
 const hibernationTime = 25 * time.Second
 
-// wakeUp lets the ranges of a mirror hibernate. Then it wakes them with concurrent reads and a call of reshape.
+// wakeUp lets the ranges of a mirror hibernate. Then it wakes them with concurrent reads and a split, merge or
+// conversion.
 func (m *mirror) wakeUp(ctx context.Context) error {
-	pause(ctx, nil, hibernationTime)
+	sleep(ctx, hibernationTime)
 	read, r := make(chan error, 1), base.NewRand(m.rand.Uint64())
 	go func() {
 		read <- concurrently(r, 4, func(r *base.Rand) error {
-			pause(ctx, nil, time.Duration(r.Int63n(int64(m.cluster.stretch(100*time.Millisecond)))))
+			sleep(ctx, time.Duration(r.Int63n(int64(m.cluster.scaleTimeout(100*time.Millisecond)))))
 			reader := &mirror{rand: r, keys: m.keys}
 			return reader.compare(ctx, m.kv)
 		})
@@ -156,7 +159,7 @@ func (m *mirror) replaySlowly(ctx context.Context, first int64) error {
 			missing += events
 		}
 	}
-	pause(ctx, nil, time.Second)
+	sleep(ctx, time.Second)
 	for reached := make(map[int64]int64); missing > 0 && err == nil; {
 		var resp *pb.WatchResponse
 		if resp, err = stream.Recv(); resp.GetCompactRevision() > 0 {

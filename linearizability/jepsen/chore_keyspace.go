@@ -46,6 +46,9 @@ type keyVersion struct {
 // mirrorTTL is so long that no lease of a mirror expires.
 const mirrorTTL = 10 * time.Hour
 
+// Values of withMirror's parameter single.
+const singleKeyspace, shardedKeyspace = true, false
+
 // withMirror creates a keyspace, calls use, and drops the keyspace.
 func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use func(*mirror) error) error {
 	m := &mirror{
@@ -68,7 +71,7 @@ func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use 
 // create creates the keyspace, sometimes with overlapping requests, as the processes of a starting application do.
 func (m *mirror) create(ctx context.Context) error {
 	return concurrently(m.rand, oneOf(m.rand, 1, 3), func(r *base.Rand) error {
-		pause(ctx, nil, time.Duration(r.Int63n(int64(m.cluster.stretch(50*time.Millisecond)))))
+		sleep(ctx, time.Duration(r.Int63n(int64(m.cluster.scaleTimeout(50*time.Millisecond)))))
 		_, err := m.client.CreateKeyspace(ctx, m.kv.Name(), !m.sharded)
 		if status.Code(err) == codes.AlreadyExists {
 			return nil
@@ -78,7 +81,7 @@ func (m *mirror) create(ctx context.Context) error {
 }
 
 func (m *mirror) connect(ctx context.Context, keyspace string) error {
-	client, err := m.cluster.newClient(ctx, "", dialTimeout)
+	client, err := m.cluster.newClient(ctx, "" /* keyspace */, dialTimeout)
 	if err == nil {
 		m.client, m.kv = client, client.Keyspace(keyspace)
 	}
@@ -95,11 +98,11 @@ func (m *mirror) drop(ctx context.Context) error {
 	})
 }
 
-// try repeats a call while it fails with Unavailable, which means that the call had no effect. It turns errors that no
-// fault can explain into a wrongResult.
-func (m *mirror) try(ctx context.Context, what string, call func() error) error {
+// retry repeats a call while it fails with Unavailable, which means that the call had no effect. It turns errors that
+// no fault can explain into a wrongResult.
+func (m *mirror) retry(ctx context.Context, what string, call func() error) error {
 	err := call()
-	for _, again := errors.AsType[*goclient.Unavailable](err); again && pause(ctx, nil, time.Second); {
+	for _, again := errors.AsType[*goclient.Unavailable](err); again && sleep(ctx, time.Second); {
 		err = call()
 		_, again = errors.AsType[*goclient.Unavailable](err)
 	}
@@ -130,7 +133,7 @@ func (m *mirror) write(
 	}
 	m.changes = append(m.changes, len(changes))
 	m.mu.Unlock()
-	return m.try(ctx, what, func() error {
+	return m.retry(ctx, what, func() error {
 		revision, err := call()
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -223,7 +226,7 @@ func (m *mirror) txn(ctx context.Context) error {
 			return 0, err
 		}
 		if !result.Succeeded {
-			return 0, wrongf("a true comparison of key %s has failed", compared)
+			return 0, wrongf("a comparison of key %s failed, although its condition holds", compared)
 		}
 		return result.Revision, nil
 	})
@@ -246,7 +249,7 @@ func (m *mirror) deleteSpan(ctx context.Context, span goclient.Span) error {
 }
 
 func (m *mirror) grant(ctx context.Context) error {
-	return m.try(ctx, "grant", func() error {
+	return m.retry(ctx, "grant", func() error {
 		lease, err := m.kv.Grant(ctx, mirrorTTL)
 		if err == nil {
 			m.leases = append(m.leases, lease.ID)
@@ -261,8 +264,8 @@ func (m *mirror) revoke(ctx context.Context) error {
 	}
 	id := m.leases[0]
 	changes := m.deletions(func(_ string, version keyVersion) bool { return version.lease == id })
-	err := m.try(ctx, "time to live", func() error {
-		state, err := m.kv.TimeToLive(ctx, id, true)
+	err := m.retry(ctx, "time to live", func() error {
+		state, err := m.kv.TimeToLive(ctx, id, true /* keys */)
 		want := slices.Sorted(maps.Keys(changes))
 		if err == nil && !slices.Equal(slices.Sorted(slices.Values(state.Keys)), want) {
 			err = wrongf("lease %x has the keys %q, want %q", id, state.Keys, want)
@@ -294,14 +297,14 @@ func (m *mirror) reshape(ctx context.Context) error {
 		_, _, _ = m.client.SplitRange(ctx, m.kv.Name(), drawKey(m.rand))
 	default:
 		step := oneOf(m.rand, "--sharded --yes", "--single", "--finish --yes")
-		_, err := m.cluster.operate(ctx, m.rand, "keyspace convert %s %s", m.kv.Name(), step)
+		_, err := m.cluster.runCLI(ctx, m.rand, "keyspace convert %s %s", m.kv.Name(), step)
 		m.sharded = err == nil && step == "--finish --yes"
 	}
 	return nil
 }
 
-// reshapeUnderLoad calls reshape while several keys are written concurrently, so that the change of the ranges shares
-// batches with writes.
+// reshapeUnderLoad calls reshape while several keys are written concurrently, so that a split or merge is applied in
+// the same batch as writes.
 func (m *mirror) reshapeUnderLoad(ctx context.Context) error {
 	const writesPerKey = 5
 	var writers errgroup.Group
@@ -318,7 +321,7 @@ func (m *mirror) reshapeUnderLoad(ctx context.Context) error {
 
 // verify reads all keys in one of several ways, and compares them with the map.
 func (m *mirror) verify(ctx context.Context) error {
-	return m.try(ctx, "read", func() error { return m.compare(ctx, m.kv) })
+	return m.retry(ctx, "read", func() error { return m.compare(ctx, m.kv) })
 }
 
 // compare checks that a keyspace has the content of the map.
@@ -355,9 +358,10 @@ func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 	return nil
 }
 
-// readStale reads from any replica, at a revision that the cluster has returned. Only a fault keeps a replica behind.
+// readStale reads from any replica, at a revision that the cluster has returned. It first waits for a second, in which
+// all replicas reach that revision unless a fault is active.
 func (m *mirror) readStale(ctx context.Context) error {
-	pause(ctx, nil, m.cluster.stretch(time.Second))
+	sleep(ctx, m.cluster.scaleTimeout(time.Second))
 	for range 4 {
 		query := goclient.Query{Span: goclient.Key(drawKey(m.rand)), Revision: m.lastRevision, Stale: true}
 		if _, err := m.kv.GetRange(ctx, query); err != nil {
@@ -367,8 +371,8 @@ func (m *mirror) readStale(ctx context.Context) error {
 	return nil
 }
 
-// follow compares the updates of a watch with the changes, until the watch ends.
-func (m *mirror) follow(ctx context.Context, from int64, slowness time.Duration) error {
+// checkWatch compares the updates of a watch with the changes, until the watch ends.
+func (m *mirror) checkWatch(ctx context.Context, from int64, slowness time.Duration) error {
 	for update, err := range m.kv.Watch(ctx, goclient.WatchOptions{From: from, PrevKV: true, Progress: true}) {
 		if err == nil {
 			err = m.checkUpdate(update)
@@ -376,7 +380,7 @@ func (m *mirror) follow(ctx context.Context, from int64, slowness time.Duration)
 		if err != nil {
 			return err
 		}
-		pause(ctx, nil, slowness)
+		sleep(ctx, slowness)
 	}
 	return ctx.Err()
 }
@@ -411,14 +415,14 @@ const watchTimeout = time.Minute
 
 // keyspaceLifecycle creates a keyspace, changes it while a watch follows the changes, and then compacts and drops it.
 func keyspaceLifecycle(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, oneIn(r, 3), func(m *mirror) error {
+	return withMirror(ctx, c, r, oneIn(r, 3) /* single */, func(m *mirror) error {
 		_, start, err := m.kv.Count(ctx, goclient.All())
 		if err != nil {
 			return err
 		}
 		watching, stop := context.WithCancel(ctx)
 		ended, slowness := make(chan error, 1), oneOf(r, 0, 300*time.Millisecond)
-		go func() { ended <- m.follow(watching, start+1, slowness) }()
+		go func() { ended <- m.checkWatch(watching, start+1, slowness) }()
 		if err = m.change(ctx, 30); err == nil && oneIn(r, 8) {
 			err = m.fill(ctx)
 		}
@@ -458,7 +462,7 @@ func (m *mirror) compactAndDrop(ctx context.Context, first int64, ended <-chan e
 			return err
 		}
 	}
-	if err := m.try(ctx, "read after a compaction", func() error { return m.compare(ctx, m.kv) }); err != nil {
+	if err := m.retry(ctx, "read after a compaction", func() error { return m.compare(ctx, m.kv) }); err != nil {
 		return err
 	}
 	if err := m.drop(ctx); err != nil {
@@ -483,7 +487,7 @@ func (m *mirror) cancelWatch(ctx context.Context, from int64) error {
 		if err == nil && watching.Err() != nil && ctx.Err() == nil {
 			return wrongf("a watch of %s continues after the end of its context", m.kv.Name())
 		}
-		pause(ctx, nil, time.Second)
+		sleep(ctx, time.Second)
 		cancel()
 	}
 	return nil

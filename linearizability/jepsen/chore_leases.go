@@ -30,7 +30,7 @@ func concurrently(r *base.Rand, n int, do func(r *base.Rand) error) error {
 
 // churnLeases lets many clients grant, use and revoke leases at the same time, in a keyspace with several ranges.
 func churnLeases(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, false, func(m *mirror) error {
+	return withMirror(ctx, c, r, shardedKeyspace, func(m *mirror) error {
 		if err := m.split(ctx); err != nil {
 			return err
 		}
@@ -57,7 +57,7 @@ func (m *mirror) leaseLifecycle(ctx context.Context, r *base.Rand) error {
 	for range 1 + r.Int63n(3) {
 		key := m.cluster.newName(drawKey(r))
 		put := func() error { return onlyError(m.kv.PutLeased(ctx, key, nil, lease.ID)) }
-		if err := m.try(ctx, "put", put); err != nil {
+		if err := m.retry(ctx, "put", put); err != nil {
 			return err
 		}
 		reads = append(reads, goclient.GetOp(key))
@@ -83,8 +83,8 @@ func (m *mirror) leaseLifecycle(ctx context.Context, r *base.Rand) error {
 	return err
 }
 
-// servedLock is a lock of etcd's Lock service, or a leadership of its Election service.
-type servedLock struct {
+// serviceLock is a lock of etcd's Lock service, or a leadership of its Election service.
+type serviceLock struct {
 	cluster *Cluster
 	client  *clientv3.Client
 	name    []byte
@@ -94,17 +94,17 @@ type servedLock struct {
 	token int64 // fencing token of the latest owner
 }
 
-// useServices lets clients with short timeouts take turns holding a servedLock. Their leases outlast the chore.
+// useServices lets clients with short timeouts take turns holding a serviceLock. Their leases outlast the chore.
 func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
-	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+	return withMirror(ctx, c, r, oneIn(r, 2) /* single */, func(m *mirror) error {
 		client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
 		if err != nil {
 			return err
 		}
 		defer client.Close()
-		l := &servedLock{cluster: c, client: client, name: []byte("lock")}
+		l := &serviceLock{cluster: c, client: client, name: []byte("lock")}
 		turn := oneOf(r, l.lock, l.lead)
 		return concurrently(r, 3, func(r *base.Rand) error {
 			lease, err := client.Grant(ctx, int64(mirrorTTL.Seconds()))
@@ -117,7 +117,7 @@ func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
 }
 
 // retry repeats a call until it succeeds. Each attempt has a random timeout, which is often too short on purpose.
-func (l *servedLock) retry(ctx context.Context, r *base.Rand, call func(context.Context) error) error {
+func (l *serviceLock) retry(ctx context.Context, r *base.Rand, call func(context.Context) error) error {
 	return eventually(ctx, func(ctx context.Context) error {
 		ctx, cancel := l.cluster.withTimeout(ctx, 4*time.Millisecond<<r.Int63n(12))
 		defer cancel()
@@ -126,22 +126,23 @@ func (l *servedLock) retry(ctx context.Context, r *base.Rand, call func(context.
 }
 
 // hold checks that the lock has no other owner and that the token has increased. Then it keeps the lock for a while.
-func (l *servedLock) hold(ctx context.Context, r *base.Rand, token int64) error {
+func (l *serviceLock) hold(ctx context.Context, r *base.Rand, token int64) error {
 	l.mu.Lock()
 	held, previous := l.held, l.token
 	l.held, l.token = true, token
 	l.mu.Unlock()
 	if held || token <= previous {
-		return wrongf("an owner has token %d, the previous one has %d, and still holds it: %t", token, previous, held)
+		return wrongf("the lock was granted with token %d after token %d (still held by the previous owner: %t)",
+			token, previous, held)
 	}
-	pause(ctx, nil, time.Millisecond<<r.Int63n(10))
+	sleep(ctx, time.Millisecond<<r.Int63n(10))
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.held = false
 	return nil
 }
 
-func (l *servedLock) lock(ctx context.Context, r *base.Rand, lease int64) error {
+func (l *serviceLock) lock(ctx context.Context, r *base.Rand, lease int64) error {
 	service := lockpb.NewLockClient(l.client.ActiveConnection())
 	var got *lockpb.LockResponse
 	err := l.retry(ctx, r, func(ctx context.Context) (err error) {
@@ -159,7 +160,7 @@ func (l *servedLock) lock(ctx context.Context, r *base.Rand, lease int64) error 
 	})
 }
 
-func (l *servedLock) lead(ctx context.Context, r *base.Rand, lease int64) error {
+func (l *serviceLock) lead(ctx context.Context, r *base.Rand, lease int64) error {
 	service := electionpb.NewElectionClient(l.client.ActiveConnection())
 	var got *electionpb.CampaignResponse
 	err := l.retry(ctx, r, func(ctx context.Context) (err error) {
@@ -178,7 +179,7 @@ func (l *servedLock) lead(ctx context.Context, r *base.Rand, lease int64) error 
 }
 
 // proclaim publishes a value as the leader. The calls Leader and Observe must then both report this leader.
-func (l *servedLock) proclaim(ctx context.Context, s electionpb.ElectionClient, leader *electionpb.LeaderKey) error {
+func (l *serviceLock) proclaim(ctx context.Context, s electionpb.ElectionClient, leader *electionpb.LeaderKey) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	question, value := &electionpb.LeaderRequest{Name: l.name}, []byte(l.cluster.newName("value"))

@@ -36,7 +36,7 @@ const Secure Capability = "secure"
 func AllChores() []Chore {
 	secure := []Capability{Secure}
 	return []Chore{
-		{Name: "inspect", About: "runs the commands that only read", Do: inspect},
+		{Name: "inspect", About: "runs read-only commands", Do: inspect},
 		{Name: "keyspace", About: "creates, uses and drops a keyspace, with the Go client", Do: keyspaceLifecycle},
 		{Name: "backup", About: "saves snapshots, and restores them into new clusters", Do: backUp},
 		{Name: "sessions", About: "competes for locks and leaderships, with the Go client", Do: compete},
@@ -44,7 +44,7 @@ func AllChores() []Chore {
 		{Name: "leases", About: "grants, uses and revokes many leases over several ranges", Do: churnLeases},
 		{Name: "services", About: "competes through etcd's Lock and Election services", Do: useServices},
 		{Name: "http", About: "uses the health checks, the metrics, the REST API and etcd's gateway", Do: useHTTP},
-		{Name: "config", About: "rolls settings out and back, and cancels that", Do: rollOut},
+		{Name: "config", About: "starts, cancels and reverts rollouts of settings", Do: rollOut},
 		{Name: "users", About: "grants and revokes roles, certificates and passwords", Needs: secure, Do: manageUsers},
 		{Name: "ca", About: "rotates the CA, and manages tokens", Needs: secure, Do: rotateCA},
 	}
@@ -73,7 +73,7 @@ func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 	for _, chore := range r.Chores {
 		c, rand := r.cluster, base.NewRand(rand.Uint64())
 		all.Go(func() {
-			for runs := int64(1); pause(idle, nil, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
+			for runs := int64(1); sleep(idle, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
 				var gateway *Node
 				if c.machines != nil {
 					gateway = oneOf(rand, nil, c.awaitRareStep(idle, rand))
@@ -98,8 +98,8 @@ func withGateway(ctx context.Context, gateway *Node) context.Context {
 	return context.WithValue(ctx, gatewayKey{}, gateway)
 }
 
-// reachable returns the endpoints and the options for a new client.
-func (c *Cluster) reachable(ctx context.Context) ([]string, []grpc.DialOption) {
+// clientEndpoints returns the endpoints and the options for a new client.
+func (c *Cluster) clientEndpoints(ctx context.Context) ([]string, []grpc.DialOption) {
 	gateway, _ := ctx.Value(gatewayKey{}).(*Node)
 	if gateway == nil {
 		return endpoints(c), nil
@@ -117,14 +117,14 @@ func (c *Cluster) reachable(ctx context.Context) ([]string, []grpc.DialOption) {
 func (c *Cluster) doChore(ctx context.Context, chore Chore, rand *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, choreTimeout)
 	defer cancel()
-	addresses, _ := c.reachable(ctx)
+	addresses, _ := c.clientEndpoints(ctx)
 	c.logger.Info("chore started", "chore", chore.Name, "endpoints", addresses)
 	c.choresStarted.Add(1)
 	err := chore.Do(ctx, c, rand)
 	c.choresEnded.Add(1)
 	c.logger.Info("chore ended", "chore", chore.Name, "error", err)
 	if _, wrong := errors.AsType[*wrongResult](err); wrong {
-		c.violated("chore "+chore.Name, "%v", err)
+		c.recordViolation("chore "+chore.Name, "%v", err)
 		return nil
 	}
 	return err
@@ -136,7 +136,7 @@ func (r *run) finishChores(ctx context.Context) {
 	c, rand := r.cluster, base.NewRand(r.Seed)
 	reportViolations := func() {
 		for _, f := range c.takeViolations() {
-			r.report.fail(-1, f.Checker, "%s", f.What)
+			r.report.fail(wholeRun, f.Checker, "%s", f.What)
 		}
 	}
 	defer reportViolations()
@@ -145,29 +145,29 @@ func (r *run) finishChores(ctx context.Context) {
 			return // the cluster may be broken, and then each further check would only wait for its timeout
 		}
 		if err := do(); err != nil {
-			r.report.fail(-1, name, "%v", err)
+			r.report.fail(wholeRun, name, "%v", err)
 		}
 	}
 	if c.machines != nil {
 		check("the cluster becomes idle", func() error { return c.awaitQuiet(ctx) })
 	}
-	c.calmSince.Store(0) // a finale may inject faults
+	c.faultFreeSince.Store(0) // a finale may inject faults
 	for _, chore := range slices.Concat(r.Chores, r.Finale) {
 		check("chore "+chore.Name+" succeeds without faults", func() error { return c.doChore(ctx, chore, rand) })
 	}
 	if c.machines != nil {
 		check("nodes stop gracefully", c.stopAll)
 		for _, stacks := range c.config.World.Leaks() {
-			r.report.fail(-1, "no leaked goroutines", "%s", stacks)
+			r.report.fail(wholeRun, "no leaked goroutines", "%s", stacks)
 		}
 	}
 }
 
-// inspect runs some of the commands that only read.
+// inspect runs some of the read-only commands.
 func inspect(ctx context.Context, c *Cluster, r *base.Rand) error {
 	for range 4 {
-		line := oneOf(r, c.inspections(r)...)
-		_, err := c.operate(ctx, r, "%s -o %s", line, oneOf(r, "table", "json"))
+		line := oneOf(r, c.readOnlyCommands(r)...)
+		_, err := c.runCLI(ctx, r, "%s -o %s", line, oneOf(r, "table", "json"))
 		if line == "debug check" && exitCode(err) == exitInconsistent {
 			return wrongf("%v", err)
 		}
@@ -179,7 +179,7 @@ func inspect(ctx context.Context, c *Cluster, r *base.Rand) error {
 		return nil
 	}
 	bundle := c.newPath("bundle") + ".tar.gz"
-	if _, err := c.operate(ctx, r, "debug bundle %s", bundle); err != nil {
+	if _, err := c.runCLI(ctx, r, "debug bundle %s", bundle); err != nil {
 		return err
 	}
 	if _, err := c.command(ctx, "replay", bundle); exitCode(err) == exitInconsistent {
@@ -188,7 +188,7 @@ func inspect(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return nil
 }
 
-func (c *Cluster) inspections(r *base.Rand) []string {
+func (c *Cluster) readOnlyCommands(r *base.Rand) []string {
 	node, ownRange := oneOf(r, c.Nodes...).Name, 2+r.Int63n(3) // r1 is not in the index
 	lines := []string{
 		"status --ranges", "node ls", "node matrix", "node safe-to-stop " + node, "keyspace ls", "range ls",

@@ -76,7 +76,7 @@ func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients i
 			pool:     pool,
 			slot:     slot,
 			workload: w,
-			caller:   pool.caller(slot, w.keyspace),
+			caller:   pool.newCaller(slot, w.keyspace),
 			rand:     base.NewRand(r.Uint64()),
 		}
 		c.caller.slot = slot / len(pool.workloads)
@@ -86,8 +86,8 @@ func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients i
 	wg.Wait()
 }
 
-// succeeded records that a client has succeeded in an operation which started at start.
-func (pool *clientPool) succeeded(slot int, start time.Time) {
+// recordSuccess records that a client has succeeded in an operation which started at start.
+func (pool *clientPool) recordSuccess(slot int, start time.Time) {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	if pool.done == nil || start.Before(pool.since) {
@@ -132,7 +132,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 	for shouldContinue(ctx, stop) {
 		if err := c.caller.connect(ctx); err != nil {
 			c.caller.nextNode()
-			pause(ctx, stop, pauseNoConnection)
+			sleepUnlessStopped(ctx, stop, pauseNoConnection)
 			continue
 		}
 		req := c.workload.next(c.caller.id, c.rand)
@@ -141,31 +141,31 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			if c.workload.usesLeases {
 				idle = pauseLease
 			}
-			pause(ctx, stop, max(idle, c.pool.pause/10))
+			sleepUnlessStopped(ctx, stop, max(idle, c.pool.pause/10))
 			continue
 		}
 		start := time.Now()
-		op, err := c.caller.do(ctx, req, false)
+		op, err := c.caller.do(ctx, req, false /* final */)
 		ended := time.Now()
-		c.pool.meter.note(ended, ended.Sub(start), op.Outcome)
+		c.pool.meter.record(ended, ended.Sub(start), op.Outcome)
 		if _, watch := req.(*followpb.FollowRequest); !watch && c.pool.calls != nil {
-			c.pool.calls.note(ended, ended.Sub(start), op.Outcome)
+			c.pool.calls.record(ended, ended.Sub(start), op.Outcome)
 		}
 		c.workload.ended(op)
 		switch {
 		case op.Outcome == linearizability.OK && streamBroke(op.Response):
 			c.caller.nextNode()
 		case op.Outcome == linearizability.OK:
-			c.pool.succeeded(c.slot, start)
+			c.pool.recordSuccess(c.slot, start)
 		case op.Outcome == linearizability.Unknown:
 			c.caller.newNumber() // after an unknown outcome, a client must continue as a new process
 			c.caller.nextNode()
 		case retryElsewhere(err):
 			c.caller.nextNode()
-			pause(ctx, stop, pauseRefused)
+			sleepUnlessStopped(ctx, stop, pauseRefused)
 		}
 		if c.pool.pause > 0 {
-			pause(ctx, stop, c.pool.pause)
+			sleepUnlessStopped(ctx, stop, c.pool.pause)
 		}
 	}
 }
@@ -180,8 +180,8 @@ type caller struct {
 	conn     *nodeConn // nil if not connected
 }
 
-// caller returns a caller for a keyspace that starts at a node.
-func (pool *clientPool) caller(node int, ks keyspace) *caller {
+// newCaller returns a caller for a keyspace. It first connects to the node with the given index.
+func (pool *clientPool) newCaller(node int, ks keyspace) *caller {
 	c := &caller{pool: pool, keyspace: ks, node: node}
 	c.newNumber()
 	return c
@@ -197,7 +197,7 @@ func (c *caller) connect(ctx context.Context) (err error) {
 	return err
 }
 
-// do executes a request over the open connection, and records it.
+// do executes a request over the open connection, and records it. final marks the requests that follow the last fault.
 func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
 	op := c.pool.recorder.invoke(c.id, c.keyspace.id, req, final)
 	resp, err := c.execute(ctx, req)
@@ -208,13 +208,13 @@ func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linear
 	if err != nil {
 		text = err.Error()
 	}
-	c.pool.recorder.ended(op, outcomeOf(req, err), resp, text)
+	c.pool.recorder.recordReturn(op, outcomeOf(req, err), resp, text)
 	return op, err
 }
 
 func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message, error) {
 	if f, ok := req.(*followpb.FollowRequest); ok {
-		return result(c.follow(ctx, f))
+		return asMessage(c.runWatch(ctx, f))
 	}
 	if g := c.keyspace.group; g != nil {
 		return g.call(ctx, c.pool.splitKey(firstKey(req)), req)
@@ -260,8 +260,13 @@ func shouldContinue(ctx context.Context, stop <-chan struct{}) bool {
 	}
 }
 
-// pause waits for d. It returns false if ctx or stop ended the wait.
-func pause(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
+// sleep waits for d. It returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	return sleepUnlessStopped(ctx, nil /* stop */, d)
+}
+
+// sleepUnlessStopped is like sleep, but also returns false as soon as stop is closed.
+func sleepUnlessStopped(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {

@@ -80,11 +80,11 @@ func (c *nodeConn) callCluster(ctx context.Context, req proto.Message) (proto.Me
 	cluster := clusterpb.NewClusterClient(c.conn)
 	switch r := req.(type) {
 	case *clusterpb.ListNodesRequest:
-		return result(cluster.ListNodes(ctx, r))
+		return asMessage(cluster.ListNodes(ctx, r))
 	case *clusterpb.ListRangesRequest:
-		return result(cluster.ListRanges(ctx, r))
+		return asMessage(cluster.ListRanges(ctx, r))
 	case *askpb.AskRequest:
-		return result(c.askNode(ctx, r))
+		return asMessage(c.askNode(ctx, r))
 	}
 	return c.callLease(ctx, req)
 }

@@ -32,20 +32,20 @@ const (
 // errNoConnection means that no request was sent.
 var errNoConnection = errors.New("no connection")
 
-// dialer connects to the nodes of a cluster, and knows how long they may take. The zero value suits an insecure cluster
-// on one machine.
+// dialer connects to the nodes of a cluster, and scales timeouts to the cluster's latency. The zero value suits an
+// insecure cluster on one machine.
 type dialer struct {
 	credentials credentials.TransportCredentials // nil without TLS
-	roundTrip   time.Duration                    // between zones
+	roundTrip   time.Duration                    // latency between zones
 }
 
-// stretch scales a timeout to the latency of the cluster: timeout * (1 + roundTrip/100ms).
-func (d dialer) stretch(timeout time.Duration) time.Duration {
+// scaleTimeout scales a timeout to the latency of the cluster: timeout * (1 + roundTrip/100ms).
+func (d dialer) scaleTimeout(timeout time.Duration) time.Duration {
 	return timeout + timeout/100*time.Duration(d.roundTrip.Milliseconds())
 }
 
 func (d dialer) withTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(ctx, d.stretch(timeout))
+	return context.WithTimeout(ctx, d.scaleTimeout(timeout))
 }
 
 func (d dialer) transport() credentials.TransportCredentials {
@@ -64,8 +64,8 @@ type nodeConn struct {
 	keyspace keyspace
 }
 
-// dial opens a connection and waits until it is ready. So a request to a stopped node fails, instead of having an
-// unknown outcome.
+// dial opens a connection and waits until it is ready. A stopped node is thus detected before a request is sent, which
+// avoids an unknown outcome.
 func (d dialer) dial(ctx context.Context, address string, ks keyspace) (*nodeConn, error) {
 	conn, err := grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(d.transport()),
@@ -104,21 +104,21 @@ func (c *nodeConn) call(ctx context.Context, req proto.Message) (proto.Message, 
 	}
 	switch r := req.(type) {
 	case *pb.RangeRequest:
-		return result(c.kv.Range(ctx, r))
+		return asMessage(c.kv.Range(ctx, r))
 	case *pb.PutRequest:
-		return result(c.kv.Put(ctx, r))
+		return asMessage(c.kv.Put(ctx, r))
 	case *pb.DeleteRangeRequest:
-		return result(c.kv.DeleteRange(ctx, r))
+		return asMessage(c.kv.DeleteRange(ctx, r))
 	case *pb.TxnRequest:
-		return result(c.kv.Txn(ctx, r))
+		return asMessage(c.kv.Txn(ctx, r))
 	case *pb.CompactionRequest:
-		return result(c.kv.Compact(ctx, r))
+		return asMessage(c.kv.Compact(ctx, r))
 	}
 	return c.callCluster(ctx, req)
 }
 
-// result converts the response of a typed call. It avoids a non-nil interface with a nil pointer.
-func result[M proto.Message](m M, err error) (proto.Message, error) {
+// asMessage converts the response of a typed call. It avoids a non-nil interface with a nil pointer.
+func asMessage[M proto.Message](m M, err error) (proto.Message, error) {
 	if err != nil {
 		return nil, err
 	}

@@ -15,13 +15,13 @@ func (c *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Mess
 	leases := pb.NewLeaseClient(c.conn)
 	switch r := req.(type) {
 	case *pb.LeaseGrantRequest:
-		return result(leases.LeaseGrant(ctx, r))
+		return asMessage(leases.LeaseGrant(ctx, r))
 	case *pb.LeaseRevokeRequest:
-		return result(leases.LeaseRevoke(ctx, r))
+		return asMessage(leases.LeaseRevoke(ctx, r))
 	case *pb.LeaseTimeToLiveRequest:
-		return result(leases.LeaseTimeToLive(ctx, r))
+		return asMessage(leases.LeaseTimeToLive(ctx, r))
 	case *pb.LeaseLeasesRequest:
-		return result(leases.LeaseLeases(ctx, r))
+		return asMessage(leases.LeaseLeases(ctx, r))
 	case *pb.LeaseKeepAliveRequest:
 		ctx, cancel := context.WithCancel(ctx) // ends the stream
 		defer cancel()
@@ -30,7 +30,7 @@ func (c *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Mess
 			return nil, err
 		}
 		_ = in.Send(r) // if Send fails, Recv returns the error
-		return result(in.Recv())
+		return asMessage(in.Recv())
 	}
 	return nil, fmt.Errorf("unsupported request: %T", req)
 }

@@ -191,11 +191,11 @@ func TestClientsSwitchNodesAfterErrors(t *testing.T) {
 	}
 	close(stop)
 	await(t, ended)
-	if err := l.final(ctx); err != nil {
+	if err := l.runFinalReads(ctx); err != nil {
 		t.Fatal(err)
 	}
 
-	got := count(l.recorder.history.Ops)
+	got := countOutcomes(l.recorder.history.Ops)
 	if w.next != w.ended || w.outcomes.Unknown == 0 || w.outcomes.Failed == 0 || w.outcomes.OK == 0 {
 		t.Errorf("got %d requests, %d ended, outcomes %+v; want all ended, and some of each outcome",
 			w.next, w.ended, w.outcomes)
@@ -217,7 +217,7 @@ func TestClientsSwitchNodesAfterErrors(t *testing.T) {
 	if !last.Final || last.Outcome != linearizability.OK {
 		t.Errorf("got last operation %+v, want a successful final read", last)
 	}
-	if open := l.recorder.unfinished(); len(open) != w.outcomes.Unknown || writtenKeys(open).has("probe") {
+	if open := l.recorder.carriedOver(); len(open) != w.outcomes.Unknown || writtenKeys(open).has("probe") {
 		t.Errorf("got %d unfinished operations, want the %d with an unknown outcome", len(open), w.outcomes.Unknown)
 	}
 }

@@ -31,7 +31,7 @@ type Config struct {
 	Loopback bool
 	Database Database
 	Flaw     Flaw
-	// BusyAdmin adds an administrator who locks catalogs and makes mistakes. Database must be Postgres.
+	// BusyAdmin simulates a database administrator who locks catalogs and makes mistakes. Database must be Postgres.
 	BusyAdmin bool
 	// Endurance makes Run an endurance run: see docs/contributing/endurance.md. Database must be Agent or empty.
 	Endurance bool
@@ -53,29 +53,29 @@ type Config struct {
 // Cluster is a set of nodes that run as processes on this machine. Its methods are safe for concurrent use.
 type Cluster struct {
 	dialer
-	Nodes       []*Node
-	config      Config
-	binary      string
-	network     *network           // nil on the loopback interface, and in virtual time
-	links       links              // nil on the loopback interface
-	machines    []*virtual.Machine // by node index; nil unless time is virtual
-	certs       string             // directory with the credentials of the harness; empty without TLS
-	steps       map[string]int     // how often simulated nodes have made each step, see stepName
-	logger      *slog.Logger
-	endurance   bool
-	splits      splitState
-	group       *shardGroup    // nil without a database
-	sql         *sqlClient     // the group's client; nil without PostgreSQL
-	admin       *administrator // nil without Config.BusyAdmin
-	sockets     string         // directory with short links to the nodes' directories
-	spare       *Node          // joins only in the nemesis join-one
-	concurrent  atomic.Bool    // concurrent nemeses are active
-	calmSince   atomic.Int64   // Unix nanoseconds at which the heal began; 0 during a fault, or if faults overlapped
-	clockFaults atomic.Bool    // a nemesis has changed a clock, which then stays wrong
-	forming     atomic.Bool    // the nemeses of Config.formation are being injected
-	rotations   atomic.Int64   // number of attempts to rotate the CA
-	lastName    atomic.Int64   // counter from which newName makes unique names
-	appKeyspace atomic.Uint64  // keyspace of application clients; 0 if not created yet
+	Nodes          []*Node
+	config         Config
+	binary         string
+	network        *network           // nil on the loopback interface, and in virtual time
+	links          links              // nil on the loopback interface
+	machines       []*virtual.Machine // by node index; nil unless time is virtual
+	certs          string             // directory with the credentials of the harness; empty without TLS
+	steps          map[string]int     // occurrences of each log message and file change, by stepName
+	logger         *slog.Logger
+	endurance      bool
+	rangeChanges   rangeChangeState
+	group          *shardGroup    // nil without a database
+	sql            *sqlClient     // the group's client; nil without PostgreSQL
+	admin          *administrator // nil without Config.BusyAdmin
+	sockets        string         // directory with short links to the nodes' directories
+	spare          *Node          // joins only in the nemesis join-one
+	faultsOverlap  atomic.Bool    // concurrent nemeses are active
+	faultFreeSince atomic.Int64   // Unix nanoseconds at which the heal began; 0 during a fault, or if faults overlapped
+	clockFaults    atomic.Bool    // a nemesis has changed a clock, which then stays wrong
+	forming        atomic.Bool    // the nemeses of Config.formation are being injected
+	rotations      atomic.Int64   // number of attempts to rotate the CA
+	lastName       atomic.Int64   // counter from which newName makes unique names
+	appKeyspace    atomic.Uint64  // keyspace of application clients; 0 if not created yet
 
 	choresStarted, choresEnded atomic.Int64
 
@@ -123,7 +123,7 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	}
 	members := addresses[:cfg.Nodes]
 	for i, a := range addresses {
-		n, err := c.node(i, a, cfg.Dir, members)
+		n, err := c.newNode(i, a, cfg.Dir, members)
 		if err != nil {
 			return nil, err
 		}
@@ -167,7 +167,7 @@ func (c *Cluster) startNodes(ctx context.Context) error {
 	}
 	var err error
 	if c.machines != nil {
-		err = c.form(ctx)
+		err = c.formCluster(ctx)
 	} else {
 		for _, n := range c.Nodes {
 			err = errors.Join(err, n.start())
@@ -208,7 +208,7 @@ func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int)
 	for _, name := range removed {
 		c.logger.Info("removed the network of a killed run", "name", name)
 	}
-	c.network = newNetwork("")
+	c.network = newNetwork("" /* suffix */)
 	c.links = c.network
 	if err := c.network.make(nodes); err != nil {
 		return nil, err
@@ -222,8 +222,8 @@ func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int)
 // nodePort is the port of nodes in namespaces.
 const nodePort = "7400"
 
-// node returns a node without starting it.
-func (c *Cluster) node(i int, address, dir string, all []string) (*Node, error) {
+// newNode returns a node without starting it.
+func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, error) {
 	name := fmt.Sprintf("node%d", i+1)
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -258,14 +258,14 @@ func (c *Cluster) waitReady(ctx context.Context) error {
 	defer cancel()
 	want := min(len(c.Nodes), 3)
 	for {
-		st, err := c.status(ctx, 0)
+		st, err := c.status(ctx, 0 /* node */)
 		if err == nil {
 			err = checkReplicated(st, want)
 		}
 		if err == nil {
 			return nil
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return fmt.Errorf("cluster not ready after %s: %w; end of a log:\n%s",
 				startTimeout, err, lastLines(c.Nodes[0].Log, 10))
 		}
@@ -372,10 +372,10 @@ func (c *Cluster) Kill(i int) error { return c.Nodes[i].end(syscall.SIGKILL) }
 func (c *Cluster) Restart(_ context.Context, i int) error { return c.Nodes[i].start() }
 
 // Pause stops a node's process with SIGSTOP.
-func (c *Cluster) Pause(i int) error { return c.Nodes[i].pause(true) }
+func (c *Cluster) Pause(i int) error { return c.Nodes[i].setPaused(true) }
 
 // Resume continues a paused process.
-func (c *Cluster) Resume(i int) error { return c.Nodes[i].pause(false) }
+func (c *Cluster) Resume(i int) error { return c.Nodes[i].setPaused(false) }
 
 // links changes the links between nodes. Either end may be Clients.
 type links interface {

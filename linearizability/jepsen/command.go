@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// The harness runs the command cairn as an operator would. Whatever happens to the cluster, a command must end.
+// The harness runs the command cairn as an operator would. No fault may make a command hang.
 
 const (
 	// commandTimeout is the time after which a command counts as hung. Commands that wait for an operation get a
@@ -69,15 +69,15 @@ func (c *Cluster) command(ctx context.Context, args ...string) (string, error) {
 	if err := cmd.Start(); err != nil {
 		return "", err
 	}
-	hangs := time.AfterFunc(c.stretch(commandTimeout), func() { _ = cmd.Process.Signal(syscall.SIGQUIT) })
+	hangs := time.AfterFunc(c.scaleTimeout(commandTimeout), func() { _ = cmd.Process.Signal(syscall.SIGQUIT) })
 	err := cmd.Wait()
 	failure := &commandError{strings.Join(args, " "), cmd.ProcessState.ExitCode(), errOut.String()}
 	switch status := cmd.ProcessState.Sys().(syscall.WaitStatus); {
 	case !hangs.Stop(), status.Signaled() && status.Signal() == syscall.SIGKILL:
-		c.violated("commands end", "%v", failure)
+		c.recordViolation("commands end", "%v", failure)
 	// An unknown node is no mistake in the arguments, because the node may have left the cluster.
 	case failure.code == exitUsage && !strings.Contains(failure.output, "unknown node"):
-		c.violated("commands accept valid arguments", "%v", failure)
+		c.recordViolation("commands accept valid arguments", "%v", failure)
 	case failure.code == 0:
 		return out.String(), nil
 	}
@@ -91,8 +91,8 @@ func ignoreExit(err error) error {
 	return err
 }
 
-// operateAt runs a command against a node. The line is split at spaces after it is formatted.
-func (c *Cluster) operateAt(ctx context.Context, n *Node, format string, args ...any) (string, error) {
+// runCLIAt runs a command against a node. The line is split at spaces after it is formatted.
+func (c *Cluster) runCLIAt(ctx context.Context, n *Node, format string, args ...any) (string, error) {
 	line := append(strings.Fields(fmt.Sprintf(format, args...)), "--host", n.ClientAddr)
 	if c.certs != "" {
 		line = append(line, "--certs", c.certs)
@@ -100,22 +100,22 @@ func (c *Cluster) operateAt(ctx context.Context, n *Node, format string, args ..
 	return c.command(ctx, line...)
 }
 
-// operate runs a command against a random node.
-func (c *Cluster) operate(ctx context.Context, r *base.Rand, format string, args ...any) (string, error) {
-	return c.operateAt(ctx, c.Nodes[c.randomNode(r)], format, args...)
+// runCLI runs a command against a random node.
+func (c *Cluster) runCLI(ctx context.Context, r *base.Rand, format string, args ...any) (string, error) {
+	return c.runCLIAt(ctx, c.Nodes[c.randomNode(r)], format, args...)
 }
 
-// operateJSON runs a command against a random node, and decodes its output into v.
-func (c *Cluster) operateJSON(ctx context.Context, r *base.Rand, v any, format string, args ...any) error {
-	out, err := c.operate(ctx, r, format+" -o json", args...)
+// runCLIJSON runs a command against a random node, and decodes its output into v.
+func (c *Cluster) runCLIJSON(ctx context.Context, r *base.Rand, v any, format string, args ...any) error {
+	out, err := c.runCLI(ctx, r, format+" -o json", args...)
 	if err != nil {
 		return err
 	}
 	return json.Unmarshal([]byte(out), v)
 }
 
-// operateLocally tries a command on the admin socket of each node in turn, until the command succeeds.
-func (c *Cluster) operateLocally(ctx context.Context, args ...string) (out string, err error) {
+// runCLIOnSocket tries a command on the admin socket of each node in turn, until the command succeeds.
+func (c *Cluster) runCLIOnSocket(ctx context.Context, args ...string) (out string, err error) {
 	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
@@ -127,7 +127,7 @@ func (c *Cluster) operateLocally(ctx context.Context, args ...string) (out strin
 				return out, nil
 			}
 		}
-		if !pause(ctx, nil, time.Second) {
+		if !sleep(ctx, time.Second) {
 			return "", errors.Join(err, fmt.Errorf("cairn %s: %w", strings.Join(args, " "), ctx.Err()))
 		}
 	}
@@ -146,7 +146,7 @@ func (c *Cluster) logIn(ctx context.Context) error {
 	limit, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
 	err := eventually(limit, func(ctx context.Context) error {
-		if _, err := c.operateLocally(ctx, "user", "add", "harness", "--role", "admin", "--out", dir); err != nil {
+		if _, err := c.runCLIOnSocket(ctx, "user", "add", "harness", "--role", "admin", "--out", dir); err != nil {
 			return err
 		}
 		pair, err := tls.LoadX509KeyPair(filepath.Join(dir, goclient.CertFile), filepath.Join(dir, goclient.KeyFile))
@@ -168,7 +168,7 @@ func (c *Cluster) joinToken(ctx context.Context) (string, error) {
 	if !c.config.Secure {
 		return "", nil
 	}
-	out, err := c.operateLocally(ctx, "token", "create")
+	out, err := c.runCLIOnSocket(ctx, "token", "create")
 	return strings.TrimSpace(out), err
 }
 

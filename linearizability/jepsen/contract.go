@@ -10,10 +10,25 @@ import (
 // capability is missing.
 type Capability string
 
+// A fault class is a group of related faults. docs/contributing/testing.md describes the classes.
+const (
+	killClass       = "F01"
+	powerLossClass  = "F02"
+	pauseClass      = "F03"
+	partitionClass  = "F04"
+	cutPairClass    = "F05"
+	oneWayClass     = "F06"
+	flakyLinkClass  = "F07"
+	clockClass      = "F08"
+	diskClass       = "F09"
+	membershipClass = "F11" // also includes other faults that must begin in a healthy cluster
+	rangeClass      = "F12" // splits, merges, moves and leadership transfers
+)
+
 // Nemesis injects one kind of fault into a running cluster.
 type Nemesis struct {
 	Name  string // for example kill-leader
-	Class string // the family of the fault, F01 to F16: for example, F01 kills processes
+	Class string // the fault class, such as killClass
 	About string // one line
 	Needs []Capability
 	// Begin injects the fault.

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 )
 
-// saveDiagnostics writes the status reported by each node to a file, and the goroutine stacks of each process to its
-// log. This ends the processes.
+// saveDiagnostics writes the status reported by each node to a file. It then kills each process with SIGQUIT, which
+// dumps the goroutine stacks into the process's log.
 func (c *Cluster) saveDiagnostics(ctx context.Context, path string) error {
 	var b strings.Builder
 	for i, n := range c.Nodes {
@@ -27,7 +27,7 @@ func (c *Cluster) saveDiagnostics(ctx context.Context, path string) error {
 	}
 	err := os.WriteFile(path, []byte(b.String()), 0o644)
 	for _, n := range c.Nodes {
-		err = errors.Join(err, n.pause(false), n.end(syscall.SIGQUIT))
+		err = errors.Join(err, n.setPaused(false), n.end(syscall.SIGQUIT))
 	}
 	return err
 }

@@ -50,9 +50,9 @@ func (c *Cluster) addEnduranceFlags() error {
 	return nil
 }
 
-// enduranceNemeses adapts the requested nemeses to an endurance run. It keeps some that stop no node, replaces others
-// by variants that spare the survivors, and drops the rest. Planned changes run without an application client, whose
-// timeout a long run on a shared machine would exceed by chance.
+// enduranceNemeses adapts the requested nemeses to an endurance run. It keeps a selection of those that restart no
+// node, replaces others by variants that spare the survivors, and drops the rest. The variants run no appClient,
+// because during a long run on a shared machine some call would time out by chance.
 func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
 	nonSurvivor := func(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 		return []int{survivors + int(r.Int63n(int64(c.Len()-survivors)))}, nil
@@ -76,15 +76,15 @@ func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
 	return out
 }
 
-// planEndurance returns more stages than fit into length. The nemeses take turns in a fixed order, so that all parts of
-// the run are alike.
+// planEndurance returns enough stages to fill length; endure stops when the time is over. The nemeses take turns in a
+// fixed order, so that all parts of the run are alike.
 func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages []stage) {
 	r := base.NewRand(seed)
 	nemeses = shuffled(r, enduranceNemeses(nemeses))
 	for i := range int(length/enduranceStage) + 1 {
 		s := stage{Name: nemesisNone, Length: enduranceStage}
 		if len(nemeses) > 0 {
-			s = draw(r, nemeses[i%len(nemeses):][:1], enduranceStage)
+			s = drawStage(r, nemeses[i%len(nemeses):][:1], enduranceStage)
 		}
 		s.Number = i
 		s.Rounds = slices.Insert(s.Rounds, 0, round{
@@ -108,7 +108,7 @@ func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 			break
 		}
 		earlier := r.unknownWrites
-		if !r.stage(ctx, s) {
+		if !r.runStage(ctx, s) {
 			return ran, ran + 1
 		}
 		err := r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return r.cleanUp(ctx, s.Number, earlier) })
@@ -123,7 +123,7 @@ func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 	}
 	for _, q := range r.report.Growth {
 		if err := q.Check(); err != nil {
-			r.report.fail(-1, "growth is bounded", "%v", err)
+			r.report.fail(wholeRun, "growth is bounded", "%v", err)
 		}
 	}
 	return ran, ran
@@ -204,7 +204,7 @@ func (data stageData) remove(ctx context.Context, address string) error {
 
 // mergeExcept merges the ranges of manyRangesKeyspace, and keeps only the boundaries that start with prefix.
 func (r *run) mergeExcept(ctx context.Context, prefix string) error {
-	all, err := r.waitCovered(ctx)
+	all, err := r.waitIndexComplete(ctx)
 	// Go backward, so that each range still has its listed end key when it is merged.
 	for _, rg := range slices.Backward(all) {
 		d := rg.Descriptor_
@@ -218,7 +218,7 @@ func (r *run) mergeExcept(ctx context.Context, prefix string) error {
 			}
 			return err
 		}
-		err = errors.Join(err, r.cluster.callNode(ctx, 0, changeTimeout, mergeWithNext))
+		err = errors.Join(err, r.cluster.callNode(ctx, 0 /* node */, changeTimeout, mergeWithNext))
 	}
 	return err
 }

@@ -20,12 +20,12 @@ import (
 
 const mib = 1 << 20
 
-// gauges are the quantities of an endurance run.
+// gauges are the quantities that an endurance run measures after each stage.
 type gauges struct {
-	resident, heap, goroutines, descriptors, series  growth.Quantity
-	tables, wal, segments, recorder, events, files   growth.Quantity
-	ranges, harness, median, tail, rate, machineLoad growth.Quantity
-	cpu, versions, entries, keptEvents               growth.Quantity
+	resident, heap, goroutines, openFiles, series  growth.Quantity
+	tables, wal, segments, recorder, events, files growth.Quantity
+	ranges, harness, p50, p99, rate, machineLoad   growth.Quantity
+	cpu, versions, entries, keptEvents             growth.Quantity
 
 	cpuSeconds [survivors]float64 // CPU time that each survivor had used at the previous measurement
 }
@@ -37,12 +37,12 @@ func newGauges() *gauges {
 		versions: growth.Quantity{Name: "version cache, MiB", Limit: 32},
 		entries:  growth.Quantity{Name: "entry cache, MiB", Limit: 8},
 		// A node keeps three lists of 20,000 events, at about 300 bytes per event.
-		keptEvents:  growth.Quantity{Name: "events in memory, MiB", Limit: 18},
-		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
-		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
-		series:      growth.Quantity{Name: "metric series", Noise: 3},
-		tables:      growth.Quantity{Name: "Pebble's tables, MiB", Noise: 1},
-		wal:         growth.Quantity{Name: "Pebble's WAL, MiB", Limit: 64},
+		keptEvents: growth.Quantity{Name: "events in memory, MiB", Limit: 18},
+		goroutines: growth.Quantity{Name: "goroutines", Noise: 3},
+		openFiles:  growth.Quantity{Name: "open files and sockets", Noise: 3},
+		series:     growth.Quantity{Name: "metric series", Noise: 3},
+		tables:     growth.Quantity{Name: "Pebble's tables, MiB", Noise: 1},
+		wal:        growth.Quantity{Name: "Pebble's WAL, MiB", Limit: 64},
 		// The limit allows six full segments, the current segment and a spare, each slightly over 8 MiB.
 		segments:    growth.Quantity{Name: "log segments, MiB", Limit: 72},
 		recorder:    growth.Quantity{Name: "flight recorder, MiB", Limit: 80},
@@ -50,8 +50,8 @@ func newGauges() *gauges {
 		files:       growth.Quantity{Name: "files in the store", Noise: 5},
 		ranges:      growth.Quantity{Name: "ranges and shards", Noise: 5},
 		harness:     growth.Quantity{Name: "heap of the harness, MiB", Noise: 8},
-		median:      growth.Quantity{Name: "p50 between faults, ms", Noise: 1},
-		tail:        growth.Quantity{Name: "p99 between faults, ms", Noise: 20},
+		p50:         growth.Quantity{Name: "p50 between faults, ms", Noise: 1},
+		p99:         growth.Quantity{Name: "p99 between faults, ms", Noise: 20},
 		cpu:         growth.Quantity{Name: "CPU per request, ms", Noise: 0.1},
 		rate:        growth.Quantity{Name: "requests per second"},
 		machineLoad: growth.Quantity{Name: "load average of the machine"},
@@ -61,15 +61,15 @@ func newGauges() *gauges {
 func (g *gauges) all() []*growth.Quantity {
 	return []*growth.Quantity{
 		&g.resident, &g.heap, &g.versions, &g.entries, &g.keptEvents, &g.goroutines,
-		&g.descriptors, &g.series, &g.files, &g.tables, &g.wal,
-		&g.segments, &g.recorder, &g.events, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
+		&g.openFiles, &g.series, &g.files, &g.tables, &g.wal,
+		&g.segments, &g.recorder, &g.events, &g.ranges, &g.p50, &g.p99, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
 	}
 }
 
-// noteLatency records the latency of a stage's clients between its faults.
-func (g *gauges) noteLatency(at float64, b *bucket) {
-	g.median.Add("clients", at, float64(b.percentile(0.5))/float64(time.Millisecond))
-	g.tail.Add("clients", at, float64(b.percentile(0.99))/float64(time.Millisecond))
+// recordLatency records the latency of a stage's clients between its faults.
+func (g *gauges) recordLatency(at float64, b *bucket) {
+	g.p50.Add("clients", at, float64(b.percentile(0.5))/float64(time.Millisecond))
+	g.p99.Add("clients", at, float64(b.percentile(0.99))/float64(time.Millisecond))
 }
 
 // measure measures the nodes and the harness between two stages, when no client is connected.
@@ -80,7 +80,7 @@ func (r *run) measure(ctx context.Context) error {
 			return fmt.Errorf("measuring %s: %w", n.Name, err)
 		}
 	}
-	all, err := r.waitCovered(ctx)
+	all, err := r.waitIndexComplete(ctx)
 	if err != nil {
 		return err
 	}
@@ -118,7 +118,7 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	}
 	g, metrics := r.gauges, parseMetrics(string(text))
 	if started := metrics["process_start_time_seconds"]; n.Index < survivors && started > float64(r.start.Unix()+1) {
-		r.report.fail(-1, "endurance", "%s was restarted, which hides its leaks", n.Name)
+		r.report.fail(wholeRun, "endurance", "%s was restarted, which hides its leaks", n.Name)
 	}
 	values, err := g.diskUsage(n.args[slices.Index(n.args, "--store")+1])
 	if err != nil {
@@ -137,7 +137,7 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 		return errors.New("the metric go_gc_heap_live_bytes is missing")
 	}
 	values[&g.goroutines] = metrics["go_goroutines"]
-	values[&g.descriptors] = metrics["process_open_fds"]
+	values[&g.openFiles] = metrics["process_open_fds"]
 	values[&g.series] = float64(len(metrics))
 	// Unlike latency, the CPU time per request hardly depends on other programs on the machine.
 	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors {

@@ -20,7 +20,7 @@ func diskNemeses() []Nemesis {
 	row := func(name, about string, choose chooseNodes, d *faultpb.Disk) Nemesis {
 		return Nemesis{
 			Name:  name,
-			Class: "F09",
+			Class: diskClass,
 			About: about,
 			Begin: nodeFaults(choose, func(*base.Rand) (*faultpb.SetFaultsRequest, string) {
 				return &faultpb.SetFaultsRequest{Disk: d}, fmt.Sprint(d)
@@ -28,14 +28,14 @@ func diskNemeses() []Nemesis {
 		}
 	}
 	return []Nemesis{
-		row("disk-stall", "a node's syncs block", anyNode, &faultpb.Disk{StallSyncs: true}),
-		row("disk-stall-leader", "the syncs of the clients' leader block", leader, &faultpb.Disk{StallSyncs: true}),
+		row("disk-stall", "a node's disk syncs hang", anyNode, &faultpb.Disk{StallSyncs: true}),
+		row("disk-stall-leader", "the leader's disk syncs hang", leader, &faultpb.Disk{StallSyncs: true}),
 		row("disk-slow", "each write and sync of a node takes 30 ms longer",
 			anyNode, &faultpb.Disk{SlowMicros: 30_000}),
 		row("disk-slow-all", "each write and sync of every node takes 5 ms longer",
 			everyNode, &faultpb.Disk{SlowMicros: 5_000}),
 		row("disk-error-sync", "the syncs of the leader fail: it must stop", leader, &faultpb.Disk{FailSyncs: true}),
-		row("disk-error-write", "a node's writes fail: it must stop", leader, &faultpb.Disk{FailWrites: true}),
+		row("disk-error-write", "the leader's disk writes fail: it must stop", leader, &faultpb.Disk{FailWrites: true}),
 		row("disk-full", "a node's disk is full: it must stop", anyNode, &faultpb.Disk{Full: true}),
 	}
 }
@@ -45,7 +45,7 @@ func clockNemeses() []Nemesis {
 	row := func(name, about string, choose chooseNodes, draw func(r *base.Rand) *faultpb.Clock) Nemesis {
 		return Nemesis{
 			Name:  name,
-			Class: "F08",
+			Class: clockClass,
 			About: about,
 			Begin: nodeFaults(choose, func(r *base.Rand) (*faultpb.SetFaultsRequest, string) {
 				c := draw(r)
@@ -75,7 +75,7 @@ func clockNemeses() []Nemesis {
 			anyNode, step(time.Minute, 10*time.Minute)),
 		hours,
 		row("clock-drift", "every clock runs up to 5 % fast or slow, as far as leases allow", everyNode, drift),
-		row("clock-freeze", "a node's wall clock stops", leader, func(*base.Rand) *faultpb.Clock {
+		row("clock-freeze", "the leader's wall clock stops", leader, func(*base.Rand) *faultpb.Clock {
 			return &faultpb.Clock{Frozen: true}
 		}),
 	}
@@ -102,7 +102,8 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsReq
 		for _, i := range chosen {
 			// Another nemesis may have stopped the node, and a disk fault may stop it before it has responded.
 			e := c.SetFaults(ctx, i, req)
-			if stopped := endsNode(req.GetDisk()) && status.Code(e) == codes.Unavailable; c.onlyNemesis() && !stopped {
+			if stopped := endsNode(req.GetDisk()) &&
+				status.Code(e) == codes.Unavailable; c.isOnlyNemesis() && !stopped {
 				err = errors.Join(err, e)
 			}
 		}
@@ -115,7 +116,7 @@ func (c *Cluster) SetFaults(ctx context.Context, i int, req *faultpb.SetFaultsRe
 	if req.Clock != nil {
 		c.clockFaults.Store(true)
 	}
-	c.Nodes[i].expectExit(endsNode(req.GetDisk()))
+	c.Nodes[i].expectExitIf(endsNode(req.GetDisk()))
 	ctx, cancel := c.withTimeout(ctx, statusTimeout)
 	defer cancel()
 	conn, err := membership.DialerWith(c.transport())(c.Nodes[i].ClientAddr)

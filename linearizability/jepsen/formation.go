@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
-// The formation of a cluster, in its first seconds, runs code that never runs again. In virtual time, the harness
-// therefore injects faults and runs chores during the formation too.
+// The formation of a cluster, in its first seconds, exercises code that an established cluster never runs. In virtual
+// time, the harness therefore injects faults and runs chores during the formation too.
 
 // formationNemeses are the nemeses that need no working cluster.
 var formationNemeses = []string{
@@ -28,20 +28,20 @@ var formationNemeses = []string{
 // formationMessages is about the number of messages that a node logs until it has joined.
 const formationMessages = 8
 
-// form starts the initial nodes at random times. Meanwhile it injects the faults of Config.formation, and runs
+// formCluster starts the initial nodes at random times. Meanwhile it injects the faults of Config.formation, and runs
 // Config.firstChores.
-func (c *Cluster) form(ctx context.Context) error {
+func (c *Cluster) formCluster(ctx context.Context) error {
 	var all errgroup.Group
 	for _, n := range c.allNodes() {
 		if n.args[0] == "start" {
 			n.args = append(n.args, "--config-file", "document="+fileDocument+",path="+n.configFile())
 		}
 	}
-	c.concurrent.Store(true) // no nemesis may expect a healthy cluster
+	c.faultsOverlap.Store(true) // no nemesis may expect a healthy cluster
 	all.Go(func() error { return c.disturbFormation(ctx, base.NewRand(rand.Uint64())) })
 	for _, n := range c.Nodes {
 		all.Go(func() error {
-			pause(ctx, nil, time.Millisecond+rand.N(time.Second)*time.Duration(rand.IntN(2)))
+			sleep(ctx, time.Millisecond+rand.N(time.Second)*time.Duration(rand.IntN(2)))
 			return n.start()
 		})
 	}
@@ -72,13 +72,13 @@ func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error
 		}
 	}
 	c.forming.Store(false)
-	pause(ctx, nil, c.config.formation.Hold)
+	sleep(ctx, c.config.formation.Hold)
 	return err
 }
 
-// rehearseGroup creates the shard group with other settings while some nodes are cordoned, and drops it again. The
+// createAndDropGroup creates the shard group with other settings while some nodes are cordoned, and drops it again. The
 // group that the workloads use later thus reuses the name of a dropped group.
-func (c *Cluster) rehearseGroup(ctx context.Context, client *goclient.Client, r *base.Rand) error {
+func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Client, r *base.Rand) error {
 	var cordoned []uint64
 	for _, i := range drawNodes(c, r, int(r.Int63n(3))) {
 		record, err := c.nodeRecord(ctx, c.Nodes[i])
@@ -97,18 +97,18 @@ func (c *Cluster) rehearseGroup(ctx context.Context, client *goclient.Client, r 
 	if err != nil {
 		return fmt.Errorf("create a group with %d copies: %w", copies, err)
 	}
-	st, err := c.status(ctx, 0)
+	st, err := c.status(ctx, 0 /* node */)
 	if err != nil {
 		return err
 	}
 	for _, d := range descriptorsOf(st, base.KeyspaceID(group.ID)) {
 		isCordoned := func(x *metapb.Replica) bool { return slices.Contains(cordoned, x.NodeId) }
 		if len(slices.DeleteFunc(slices.Clone(d.Replicas), isCordoned)) < copies {
-			c.violated("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",
+			c.recordViolation("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",
 				cordoned, d.Replicas)
 		}
 	}
-	pause(ctx, nil, time.Millisecond<<r.Int63n(12))
+	sleep(ctx, time.Millisecond<<r.Int63n(12))
 	err = c.retryCommand(ctx, r, "shard-group drop %[1]s --yes-delete-all-of %[1]s --force", groupName)
 	for _, id := range cordoned {
 		err = errors.Join(err, c.retryCommand(ctx, r, "node uncordon n%d", id))

@@ -36,7 +36,7 @@ func (r *run) checkHealthy(ctx context.Context) {
 		if err := r.withinRecoveryLimit(ctx, func(limit context.Context) error {
 			return eventually(limit, p.holds)
 		}); err != nil {
-			r.report.fail(-1, p.name, "%v", err)
+			r.report.fail(wholeRun, p.name, "%v", err)
 		}
 	}
 }
@@ -56,7 +56,7 @@ func (c *Cluster) awaitHealth(ctx context.Context) error {
 // eventually calls try until it succeeds or limit ends, and returns its last error.
 func eventually(limit context.Context, try func(context.Context) error) error {
 	err := try(limit)
-	for err != nil && pause(limit, nil, pollInterval) {
+	for err != nil && sleep(limit, pollInterval) {
 		// If the deadline interrupted the call, keep the previous error, which is more informative.
 		if latest := try(limit); latest == nil || limit.Err() == nil {
 			err = latest
@@ -73,7 +73,7 @@ func (c *Cluster) allActive(ctx context.Context) error {
 		switch {
 		case err != nil:
 			errs = append(errs, err)
-		case !active(r) || r.Cordoned || r.Draining:
+		case !isActive(r) || r.Cordoned || r.Draining:
 			errs = append(errs, fmt.Errorf("%s: n%d is %s (%s), cordoned %t, draining %t",
 				n.Name, r.NodeId, r.State, r.Reason, r.Cordoned, r.Draining))
 		}
@@ -90,11 +90,11 @@ func (c *Cluster) replicasOnActiveNodes(ctx context.Context) error {
 	}
 	var live []uint64
 	for _, m := range all {
-		if active(m.Record) {
+		if isActive(m.Record) {
 			live = append(live, m.Record.NodeId)
 		}
 	}
-	ranges, err := c.waitCovered(ctx)
+	ranges, err := c.waitIndexComplete(ctx)
 	if err != nil {
 		return err
 	}
@@ -144,7 +144,7 @@ func (c *Cluster) debugCheck(ctx context.Context) error {
 				return err
 			}
 			if f := resp.GetFinding(); f != nil {
-				findings = append(findings, fmt.Errorf("%s: range %d on n%d: %s: %s against %s",
+				findings = append(findings, fmt.Errorf("%s: range %d on n%d: %s: %s differs from %s",
 					f.Part, f.RangeId, f.NodeId, f.What, f.Here, f.There))
 			}
 			if u := resp.GetUnseen(); u != nil {

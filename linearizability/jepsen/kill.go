@@ -10,10 +10,10 @@ import (
 // killNemeses kill processes with SIGKILL. The heal restarts them on their stores.
 func killNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "kill-one", Class: "F01", About: "kills a node, and restarts it on its store", Begin: kill(anyNode)},
-		{Name: "kill-leader", Class: "F01", About: "kills the leader of the clients' range", Begin: kill(leader)},
-		{Name: "kill-minority", Class: "F01", About: "kills a minority of the nodes", Begin: kill(minority)},
-		{Name: "kill-all", Class: "F01", About: "kills all nodes at once", Begin: kill(everyNode)},
+		{Name: "kill-one", Class: killClass, About: "kills a node, and restarts it on its store", Begin: kill(anyNode)},
+		{Name: "kill-leader", Class: killClass, About: "kills the leader of the default keyspace", Begin: kill(leader)},
+		{Name: "kill-minority", Class: killClass, About: "kills a minority of the nodes", Begin: kill(minority)},
+		{Name: "kill-all", Class: killClass, About: "kills all nodes at once", Begin: kill(everyNode)},
 	}
 }
 
@@ -28,7 +28,7 @@ func anyNode(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 // leader, it chooses any node. With a database, it chooses the node that leads the most shards.
 func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	if c.group != nil {
-		return []int{c.busiest(drawNodes(c, r, c.Len()))}, nil
+		return []int{c.leaderOfMostShards(drawNodes(c, r, c.Len()))}, nil
 	}
 	ask, cancel := c.withTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -71,7 +71,7 @@ func kill(choose chooseNodes) beginFunc {
 }
 
 // applyTo returns a nemesis that calls do for each chosen node. The heal calls undo for each of these nodes, even if do
-// has failed. verb starts the description of the fault.
+// has failed. The fault is described by verb and the names of the nodes, as in "killed node1".
 func applyTo(
 	verb string, choose chooseNodes, do func(*Cluster, int) error, undo func(context.Context, *Cluster, int) error,
 ) beginFunc {

@@ -22,9 +22,9 @@ const Tap Capability = "tap"
 
 // LinkRule describes one direction of a link. The zero value is a healthy link.
 type LinkRule struct {
-	Delay, Jitter  time.Duration // the delay of a packet is Delay plus up to Jitter
-	Loss, Double   int64         // percentages of packets that are lost and that are duplicated
-	BytesPerSecond int64         // 0 means no limit
+	Delay, Jitter   time.Duration // the delay of a packet is Delay plus up to Jitter
+	Loss, Duplicate int64         // percentages of packets that are lost and that are duplicated
+	BytesPerSecond  int64         // 0 means no limit
 }
 
 // shaper forwards the packets of shaped links, with delay, loss and a bandwidth limit. It is attached to the bridge
@@ -163,11 +163,12 @@ func (s *shaper) run() {
 
 // forward forwards a packet if it is addressed to the shaper and comes from a node.
 func (s *shaper) forward(p []byte) {
-	if len(p) < 34 || net.HardwareAddr(p[:6]).String() != shaperAddress ||
+	const headerBytes = 14 + 20 // Ethernet and IPv4
+	if len(p) < headerBytes || net.HardwareAddr(p[:6]).String() != shaperAddress ||
 		binary.BigEndian.Uint16(p[12:]) != etherIPv4 {
 		return
 	}
-	link := [2]int{int(p[29]) - 1, int(p[33]) - 1} // the last bytes of the IPv4 addresses
+	link := [2]int{int(p[29]) - 1, int(p[33]) - 1} // the last byte of each IP address is the node's index + 1
 	to, ok := s.macAddresses[link[1]]
 	if !ok {
 		return
@@ -178,7 +179,7 @@ func (s *shaper) forward(p []byte) {
 	switch {
 	case s.queued >= maxQueued, s.rand.Int63n(100) < rule.Loss:
 		copies = 0
-	case s.rand.Int63n(100) < rule.Double:
+	case s.rand.Int63n(100) < rule.Duplicate:
 		copies = 2
 	}
 	wait := rule.Delay + time.Duration(s.rand.Int63n(int64(rule.Jitter)+1))
@@ -218,11 +219,11 @@ func (s *shaper) forward(p []byte) {
 	}
 }
 
-// linkNemeses make links slow, lossy, narrow or unstable.
+// linkNemeses make links slow, lossy or unstable, or limit their bandwidth.
 func linkNemeses() []Nemesis {
 	needs := []Capability{Namespaces, Tap}
 	row := func(name, about string, choose chooseNodes, draw func(r *base.Rand) LinkRule) Nemesis {
-		return Nemesis{Name: name, Class: "F07", About: about, Needs: needs, Begin: shapeLinks(choose, draw)}
+		return Nemesis{Name: name, Class: flakyLinkClass, About: about, Needs: needs, Begin: shapeLinks(choose, draw)}
 	}
 	between := func(r *base.Rand, lo, hi int64) int64 { return lo + r.Int63n(hi-lo+1) }
 	return []Nemesis{
@@ -241,14 +242,14 @@ func linkNemeses() []Nemesis {
 			return LinkRule{Loss: between(r, 1, 5)}
 		}),
 		row("double", "the links of a node duplicate and reorder packets", anyNode, func(r *base.Rand) LinkRule {
-			return LinkRule{Double: between(r, 1, 30), Jitter: 5 * time.Millisecond}
+			return LinkRule{Duplicate: between(r, 1, 30), Jitter: 5 * time.Millisecond}
 		}),
 		row("narrow", "the leader's links have a bandwidth of 1 Mbit/s", leader, func(*base.Rand) LinkRule {
 			return LinkRule{BytesPerSecond: 125_000}
 		}),
 		{
 			Name:  "flap",
-			Class: "F07",
+			Class: flakyLinkClass,
 			About: "the links of a node fail and recover every 0.1 to 2 s",
 			Needs: []Capability{Namespaces},
 			Begin: flap,
@@ -264,9 +265,9 @@ func shapeLinks(choose chooseNodes, draw func(*base.Rand) LinkRule) beginFunc {
 			return "", nil, err
 		}
 		rule := draw(r)
-		links := between(chosen, without(c.Len(), chosen))
+		links := linksBetween(chosen, nodesExcept(c.Len(), chosen))
 		if len(chosen) == c.Len() {
-			links = between(chosen, chosen)
+			links = linksBetween(chosen, chosen)
 		}
 		heal := func(context.Context) (err error) {
 			for _, l := range links {
@@ -291,7 +292,7 @@ func flap(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, erro
 	if err != nil {
 		return "", nil, err
 	}
-	links := between(chosen, without(c.Len(), chosen))
+	links := linksBetween(chosen, nodesExcept(c.Len(), chosen))
 	every := time.Duration(100+r.Int63n(1900)) * time.Millisecond
 	stop, ended := make(chan struct{}), make(chan error, 1)
 	all := func(do func(from, to int) error) (err error) {

@@ -41,8 +41,8 @@ func (c *Cluster) addMachines(nodes int) (addresses []string) {
 	return addresses
 }
 
-// probePause returns the pause between the calls of a client that checks that no request fails. It is longer in virtual
-// time, where an outage lasts as long as in reality, but each call costs much more to simulate.
+// probePause returns the pause between the calls of a client that probes for outages. The pause is longer in virtual
+// time, because each call is expensive to simulate.
 func (c *Cluster) probePause() time.Duration {
 	if c.machines != nil {
 		return 20 * appPause
@@ -84,47 +84,61 @@ func (v virtualLinks) shape(from, to int, rule LinkRule) error {
 
 func (v virtualLinks) unshape(from, to int) error { return v.shape(from, to, LinkRule{}) }
 
-// machineNemeses disturb simulated machines.
+// machineNemeses disturb simulated machines. Those named *-at-step strike just when a node does something unusual: see
+// awaitRareStep.
 func machineNemeses() []Nemesis {
 	row := func(name, class, about string, begin beginFunc) Nemesis {
 		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Virtual}, Begin: begin}
 	}
 	return []Nemesis{
-		row("power-one", "F02", "a machine loses its power and its unsynced writes", cutPower(anyNode)),
-		row("power-own-leader", "F02", "the leader of one of Cairn's own ranges loses power", cutPower(systemLeader)),
-		row("power-majority", "F02", "a majority of the machines loses power", cutPower(majority)),
-		row("power-all", "F02", "all machines lose power", cutPower(everyNode)),
-		row("power-at-step", "F02", "a machine loses power in the middle of a rare step", cutPower(atRareStep)),
-		row("kill-at-step", "F01", "kills a node in the middle of a rare step", kill(atRareStep)),
-		row("pause-at-step", "F03", "pauses a node in the middle of a rare step", pauseNodes(atRareStep)),
-		row("pause-own-leader", "F03", "pauses the leader of one of Cairn's own ranges", pauseNodes(systemLeader)),
-		row("starve-one", "F03", "a machine is overloaded", starve(anyNode)),
-		row("starve-at-step", "F03", "a machine is overloaded from the middle of a rare step", starve(atRareStep)),
-		row("starve-all", "F03", "all machines are overloaded", starve(everyNode)),
-		row("isolate-at-step", "F04", "isolates a node in the middle of a rare step", cut(isolated(atRareStep))),
-		row("isolate-own-leader", "F04", "isolates the leader of one of Cairn's own ranges",
+		row("power-one", powerLossClass, "a machine loses its power and its unsynced writes", cutPower(anyNode)),
+		row("power-own-leader", powerLossClass, "the leader of one of Cairn's own ranges loses power",
+			cutPower(systemLeader)),
+		row("power-majority", powerLossClass, "a majority of the machines loses power", cutPower(majority)),
+		row("power-all", powerLossClass, "all machines lose power", cutPower(everyNode)),
+		row("power-at-step", powerLossClass, "a machine loses power in the middle of a rare step",
+			cutPower(atRareStep)),
+		row("kill-at-step", killClass, "kills a node in the middle of a rare step", kill(atRareStep)),
+		row("pause-at-step", pauseClass, "pauses a node in the middle of a rare step", pauseNodes(atRareStep)),
+		row("pause-own-leader", pauseClass, "pauses the leader of one of Cairn's own ranges", pauseNodes(systemLeader)),
+		row("starve-one", pauseClass, "a machine is overloaded", starve(anyNode)),
+		row("starve-at-step", pauseClass, "a machine is overloaded from the middle of a rare step", starve(atRareStep)),
+		row("starve-all", pauseClass, "all machines are overloaded", starve(everyNode)),
+		row("isolate-at-step", partitionClass, "isolates a node in the middle of a rare step",
+			cut(isolated(atRareStep))),
+		row("isolate-own-leader", partitionClass, "isolates the leader of one of Cairn's own ranges",
 			cut(isolated(systemLeader))),
-		row("reset-connections", "F06", "all connections of a machine break", resetConnections),
-		row("firewall-leader", "F04", "isolates the leader, and resets the connections to it as if it had died",
+		row("reset-connections", oneWayClass, "all connections of a machine break", resetConnections),
+		row("firewall-leader", partitionClass,
+			"isolates the leader, and resets the connections to it as if it had died",
 			firewall),
-		row(lateClients, "F06", "connections of clients break, and their last requests arrive late", breakLate(false)),
-		row("late-peers", "F06", "the same for the connections between nodes", breakLate(true)),
-		row("machine-clock", "F08", "a machine's clock is wrong by up to two days, until NTP sets it",
+		row(lateClients, oneWayClass, "connections of clients break, and their last requests arrive late",
+			breakLate(false /* fromNodes */)),
+		row("late-peers", oneWayClass, "connections between nodes break, and their last messages arrive late",
+			breakLate(true /* fromNodes */)),
+		row("machine-clock", clockClass, "a machine's clock is wrong by up to two days, until NTP sets it",
 			setClocks(anyNode)),
-		row(wrongClocks, "F11", "the same for all machines, which may agree on the wrong time", setClocks(everyNode)),
-		row("machine-disk-stall", "F09", "all syncs of a machine block", stallDisk(anyNode)),
-		row("machine-disk-stall-at-step", "F09", "the same, in the middle of a rare step", stallDisk(atRareStep)),
-		{Name: "reset-agent", Class: "F06", About: "a node loses its connection to the database, which does not notice",
-			Needs: []Capability{Virtual, Agents}, Begin: resetAgent},
+		row(wrongClocks, membershipClass, "all clocks are wrong by up to two days, sometimes by the same amount",
+			setClocks(everyNode)),
+		row("machine-disk-stall", diskClass, "all syncs of a machine block", stallDisk(anyNode)),
+		row("machine-disk-stall-at-step", diskClass,
+			"a machine's disk stalls in the middle of a rare step", stallDisk(atRareStep)),
+		{
+			Name:  "reset-agent",
+			Class: oneWayClass,
+			About: "a node loses its connection to the database, which does not notice",
+			Needs: []Capability{Virtual, Agents},
+			Begin: resetAgent,
+		},
 		{
 			Name:  "delete-credentials",
-			Class: "F11",
+			Class: membershipClass,
 			About: "deletes the keys of a running node, and later cuts its power",
 			Needs: []Capability{Virtual, Secure},
 			Begin: exclusive(deleteCredentials),
 		},
 		// On a full disk, shardkv ends with a panic, which would end all simulated processes.
-		{Name: "machine-disk-full", Class: "F09", About: "no file of a machine can grow",
+		{Name: "machine-disk-full", Class: diskClass, About: "no file of a machine can grow",
 			Needs: []Capability{Virtual, NoDatabase}, Begin: fillMachineDisk},
 	}
 }
@@ -132,8 +146,8 @@ func machineNemeses() []Nemesis {
 // losePower cuts the power of a node's machine, and waits until its processes have ended.
 func (c *Cluster) losePower(i int) error {
 	n := c.allNodes()[i]
-	n.expectExit(true)
-	n.database().expectExit(true)
+	n.expectExit()
+	n.database().expectExit()
 	c.machines[i].LosePower()
 	return n.end(syscall.SIGKILL)
 }
@@ -203,7 +217,7 @@ func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc
 func deleteCredentials(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := oneOf(r, c.Nodes...)
 	err := os.RemoveAll(filepath.Join(n.store, "tls"))
-	pause(ctx, nil, lastingFault)
+	sleep(ctx, lastingFault)
 	restart := func(ctx context.Context) error { return c.Restart(ctx, n.Index) }
 	return "deleted the credentials of " + n.Name, restart, errors.Join(err, c.losePower(n.Index))
 }
@@ -257,7 +271,7 @@ func breakLate(fromNodes bool) beginFunc {
 			}
 		}
 		set(percent)
-		pause(ctx, nil, 4*time.Second) // even a short round must break some connections
+		sleep(ctx, 4*time.Second) // even a short round must break some connections
 		return fmt.Sprintf("%d %% of the writes break their connection", percent), func(context.Context) error {
 			set(0)
 			return nil
@@ -268,7 +282,7 @@ func breakLate(fromNodes bool) beginFunc {
 // fillMachineDisk fills a disk. The node may exit, and the heal restarts it.
 func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	i := c.randomNode(r)
-	c.Nodes[i].expectExit(true)
+	c.Nodes[i].expectExit()
 	c.Nodes[i].diskFull.Store(true)
 	c.machines[i].FillDisk(true)
 	return "filled the disk of " + c.Nodes[i].Name, func(ctx context.Context) error {

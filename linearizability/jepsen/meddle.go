@@ -21,13 +21,18 @@ import (
 func operatorNemeses() []Nemesis {
 	needs := []Capability{Virtual}
 	return []Nemesis{
-		{Name: "meddle", Class: "F11", Needs: needs, Begin: meddle,
+		{Name: "meddle", Class: membershipClass, Needs: needs, Begin: meddle,
 			About: "operators repeat, overlap, interrupt and cancel commands that change nodes, ranges and policies"},
-		{Name: "restart-all", Class: "F11", Needs: needs, Begin: planned("restart-all", restartAll),
-			About: "runs cairn restart --all"},
-		{Name: "alarm", Class: "F11", Needs: needs, Begin: raiseAlarm,
+		{
+			Name:  "restart-all",
+			Class: membershipClass,
+			Needs: needs,
+			Begin: withoutClientErrors("restart-all", restartAll),
+			About: "runs cairn restart --all",
+		},
+		{Name: "alarm", Class: membershipClass, Needs: needs, Begin: raiseAlarm,
 			About: "raises the alarm NOSPACE, and disarms it"},
-		{Name: "foreign-node", Class: "F11", Needs: needs, Begin: exclusive(foreignNode),
+		{Name: "foreign-node", Class: membershipClass, Needs: needs, Begin: exclusive(foreignNode),
 			About: "a node of another cluster takes the address of a stopped node"},
 	}
 }
@@ -51,21 +56,21 @@ func meddle(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, er
 		return "", nil, err
 	}
 	m.victimID = record.NodeId
-	m.victim.mayLeave(true)
+	m.victim.setMayLeave(true)
 	work, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var operators sync.WaitGroup
 	for range 2 {
 		r := base.NewRand(r.Uint64())
 		operators.Go(func() {
-			for pause(work, nil, time.Duration(r.Int63n(int64(time.Second)))) {
+			for sleep(work, time.Duration(r.Int63n(int64(time.Second)))) {
 				commandCtx, interrupt := context.WithTimeout(work, 10*time.Millisecond<<r.Int63n(12))
-				_, _ = c.operate(commandCtx, r, "%s", m.drawCommand(work, r)) // many commands are refused
+				_, _ = c.runCLI(commandCtx, r, "%s", m.drawCommand(work, r)) // many commands are refused
 				interrupt()
 			}
 		})
 	}
 	// Wait a moment, so that the next fault hits operations that are in progress.
-	pause(ctx, nil, time.Duration(r.Int63n(int64(4*time.Second))))
+	sleep(ctx, time.Duration(r.Int63n(int64(4*time.Second))))
 	finish := oneIn(r, 2)
 	return "operators run random commands; " + m.victim.Name + " may leave", func(ctx context.Context) error {
 		stop()
@@ -74,8 +79,8 @@ func meddle(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, er
 	}, nil
 }
 
-// mayLeave permits the processes of a node to exit by themselves, because the node may have been removed.
-func (n *Node) mayLeave(yes bool) {
+// setMayLeave permits the processes of a node to exit by themselves, because the node may have been removed.
+func (n *Node) setMayLeave(yes bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.leaving = yes
@@ -134,7 +139,7 @@ func (m *meddler) undo(ctx context.Context, finish bool) error {
 	if finish {
 		soon, cancel := c.withTimeout(ctx, finishTimeout)
 		// Some operations can never complete. They are canceled below.
-		_ = eventually(soon, func(ctx context.Context) error { return c.endOperations(ctx, resume) })
+		_ = eventually(soon, func(ctx context.Context) error { return c.endOperations(ctx, changeResume) })
 		cancel()
 	}
 	lines := []string{"policy set " + strings.Join(policyKeys(), "=default ") + "=default"}
@@ -143,21 +148,22 @@ func (m *meddler) undo(ctx context.Context, finish bool) error {
 			lines = append(lines, fmt.Sprint("shard resume ", groupName, "/", id))
 		}
 	}
-	// Undo everything twice: an interrupted command may still take effect for as long as a node works on its request.
-	for pass := 0; pass < 2 && pause(ctx, nil, time.Duration(pass)*c.stretch(changeTimeout)); pass++ {
+	// Undo everything twice: an interrupted command may take effect after the first pass, because a node may still be
+	// executing its request.
+	for pass := 0; pass < 2 && sleep(ctx, time.Duration(pass)*c.scaleTimeout(changeTimeout)); pass++ {
 		for _, line := range lines {
 			if err := c.retryCommand(ctx, r, "%s", line); err != nil {
 				return err
 			}
 		}
 		err := eventually(ctx, func(ctx context.Context) error { // a rollback may wait for a drained node
-			return errors.Join(c.endOperations(ctx, cancelled), m.restoreNodes(ctx))
+			return errors.Join(c.endOperations(ctx, changeCancel), m.restoreNodes(ctx))
 		})
 		if err != nil {
 			return err
 		}
 	}
-	m.victim.mayLeave(false)
+	m.victim.setMayLeave(false)
 	return ctx.Err()
 }
 
@@ -166,16 +172,16 @@ func policyKeys() []string { return slices.Sorted(maps.Keys(meddledPolicies)) }
 // retryCommand repeats a command until it succeeds.
 func (c *Cluster) retryCommand(ctx context.Context, r *base.Rand, format string, args ...any) error {
 	for {
-		_, err := c.operate(ctx, r, format, args...)
-		if err == nil || exitCode(err) == exitUsage || !pause(ctx, nil, time.Second) {
+		_, err := c.runCLI(ctx, r, format, args...)
+		if err == nil || exitCode(err) == exitUsage || !sleep(ctx, time.Second) {
 			return err
 		}
 	}
 }
 
 const (
-	resume    = clusterpb.OperationChange_OPERATION_CHANGE_RESUME
-	cancelled = clusterpb.OperationChange_OPERATION_CHANGE_CANCEL
+	changeResume = clusterpb.OperationChange_OPERATION_CHANGE_RESUME
+	changeCancel = clusterpb.OperationChange_OPERATION_CHANGE_CANCEL
 )
 
 // endOperations resumes or cancels each active operation. It returns nil only if no operation was active, so that
@@ -190,7 +196,7 @@ func (c *Cluster) endOperations(ctx context.Context, change clusterpb.OperationC
 		err = errors.Join(err, refusal, fmt.Errorf("operation %d does not end: %s", op.OpId, opText(op)))
 	}
 	if err != nil {
-		pause(ctx, nil, time.Second)
+		sleep(ctx, time.Second)
 	}
 	return err
 }
@@ -223,7 +229,7 @@ func (m *meddler) restoreNodes(ctx context.Context) error {
 func (c *Cluster) hasLeft(ctx context.Context, node uint64) bool {
 	all, _ := c.nodeRecords(ctx) // the caller reports an error anyway
 	return slices.ContainsFunc(all, func(n *clusterpb.NodeInfo) bool {
-		return n.Record.NodeId == node && isFinal(n.Record)
+		return n.Record.NodeId == node && hasLeftForGood(n.Record)
 	})
 }
 
@@ -231,11 +237,11 @@ func (c *Cluster) hasLeft(ctx context.Context, node uint64) bool {
 func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	var op struct{ ID uint64 }
 	earlierChores := c.choresEnded.Load()
-	err := c.operateJSON(ctx, r, &op, "restart --all %s", quickRollout)
+	err := c.runCLIJSON(ctx, r, &op, "restart --all %s", quickRollout)
 	if err != nil {
 		what, err := c.countOperation("restart-all", &refusal{err.Error()})
 		return what, func(ctx context.Context) error {
-			return eventually(ctx, func(ctx context.Context) error { return c.endOperations(ctx, cancelled) })
+			return eventually(ctx, func(ctx context.Context) error { return c.endOperations(ctx, changeCancel) })
 		}, err
 	}
 	_, _ = c.countOperation("restart-all", nil) // counting a success cannot fail
@@ -248,8 +254,8 @@ func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc
 		// the restart.
 		slowedByChore := c.choresStarted.Load() > earlierChores && strings.Contains(got.GetOutcome(), "former latency")
 		done := got.GetState() == metapb.OperationState_OPERATION_STATE_DONE
-		if err == nil && !done && !slowedByChore && c.onlyNemesis() {
-			c.violated("planned work succeeds", "%s", opText(got))
+		if err == nil && !done && !slowedByChore && c.isOnlyNemesis() {
+			c.recordViolation("planned work succeeds", "%s", opText(got))
 		}
 		return err
 	}, nil
@@ -271,7 +277,7 @@ func raiseAlarm(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc
 		})
 	}
 	err = change(ctx, pb.AlarmRequest_ACTIVATE)
-	pause(ctx, nil, 2*time.Second) // let all nodes learn of the alarm
+	sleep(ctx, 2*time.Second) // let all nodes learn of the alarm
 	return "raised NOSPACE", func(ctx context.Context) error {
 		if err := change(ctx, pb.AlarmRequest_DEACTIVATE); err != nil {
 			return err
@@ -281,8 +287,8 @@ func raiseAlarm(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc
 				_, err := k.call(ctx, &pb.PutRequest{Key: []byte("alarm")})
 				return err
 			})
-			if err != nil && c.onlyNemesis() {
-				c.violated("no failed request", "a put at %s after the alarm was disarmed: %v", n.Name, err)
+			if err != nil && c.isOnlyNemesis() {
+				c.recordViolation("no failed request", "a put at %s after the alarm was disarmed: %v", n.Name, err)
 			}
 		}
 		return nil
@@ -301,19 +307,19 @@ func (c *Cluster) callKV(ctx context.Context, n *Node, do func(context.Context, 
 	return do(ctx, k)
 }
 
-// foreignNode stops a node, and starts a cluster of one node at its address. Clients are cut off from it, because they
-// could not tell the clusters apart. The other nodes must ignore it, even while they have no quorum.
+// foreignNode stops a node, and starts a cluster of one node at its address. Clients are cut off from this foreign
+// node, because they could not tell the clusters apart. The other nodes must ignore it, even while they have no quorum.
 func foreignNode(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	order := drawNodes(c, r, c.Len())
 	n, paused := c.Nodes[order[0]], order[1:1+oneOf(r, 0, c.Len()/2, c.Len()/2)]
 	foreign := c.newSoloNode(n.Index, n.ClientAddr, c.newPath("foreign"))
 	foreign.args = append(foreign.args, "--bootstrap-expect", "1")
-	hidden := between([]int{Clients}, order[:1])
+	hidden := linksBetween([]int{Clients}, order[:1])
 	err := errors.Join(n.stop(), hidden.each(c.Cut), foreign.start())
 	for _, i := range paused {
 		err = errors.Join(err, c.Pause(i))
 	}
-	pause(ctx, nil, time.Duration(r.Int63n(int64(10*time.Second)))) // nodes look for their cluster only after a while
+	sleep(ctx, time.Duration(r.Int63n(int64(10*time.Second)))) // nodes look for their cluster only after a while
 	what := fmt.Sprintf("started another cluster in place of %s, and paused [%s]", n.Name, c.names(paused))
 	return what, func(context.Context) (err error) {
 		for _, i := range paused {

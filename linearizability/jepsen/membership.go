@@ -13,86 +13,91 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// membershipNemeses stop, replace, add and remove nodes.
+// membershipNemeses stop, replace, add and remove nodes. "The leader" is that of the default keyspace.
 func membershipNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "stop-one", Class: "F11", About: "stops a node gracefully, and restarts it", Begin: stop(anyNode)},
+		{
+			Name:  "stop-one",
+			Class: membershipClass,
+			About: "stops a node gracefully, and restarts it",
+			Begin: stop(anyNode),
+		},
 		{
 			Name:  "stop-leader",
-			Class: "F11",
-			About: "stops the clients' leader gracefully, and restarts it",
+			Class: membershipClass,
+			About: "stops the leader gracefully, and restarts it",
 			Begin: stop(leader),
 		},
 		{
 			Name:  "stop-all",
-			Class: "F11",
+			Class: membershipClass,
 			About: "stops all nodes gracefully, one after the other, and restarts them",
 			Begin: stop(everyNode),
 		},
 		{
 			Name:  "replace-one",
-			Class: "F11",
+			Class: membershipClass,
 			About: "deletes a node's store; a new node joins in its place",
 			Begin: replace(anyNode),
 		},
 		{
 			Name:  "replace-leader",
-			Class: "F11",
-			About: "deletes the store of the clients' leader; a new node joins in its place",
+			Class: membershipClass,
+			About: "deletes the store of the leader; a new node joins in its place",
 			Begin: replace(leader),
 		},
 		{
 			Name:  "join-one",
-			Class: "F11",
+			Class: membershipClass,
 			About: "adds a node, and decommissions it afterwards",
-			Begin: planned("join-one", joinOne),
+			Begin: withoutClientErrors("join-one", joinOne),
 		},
 		{
 			Name:  "decommission-one",
-			Class: "F11",
+			Class: membershipClass,
 			About: "decommissions a node; a new one takes its place",
-			Begin: planned("decommission-one", decommission("decommission-one", anyNode)),
+			Begin: withoutClientErrors("decommission-one", decommission("decommission-one", anyNode)),
 		},
 		{
 			Name:  "decommission-leader",
-			Class: "F11",
-			About: "decommissions the clients' leader; a new node takes its place",
-			Begin: planned("decommission-leader", decommission("decommission-leader", leader)),
+			Class: membershipClass,
+			About: "decommissions the leader; a new node takes its place",
+			Begin: withoutClientErrors("decommission-leader", decommission("decommission-leader", leader)),
 		},
 		{
 			Name:  "recommission",
-			Class: "F11",
+			Class: membershipClass,
 			About: "starts to decommission a node, and cancels that halfway",
-			Begin: planned("recommission", recommission),
+			Begin: withoutClientErrors("recommission", recommission),
 		},
 		{
 			Name:  "drain-one",
-			Class: "F11",
+			Class: membershipClass,
 			About: "drains, stops, restarts and uncordons a node",
-			Begin: planned("drain-one", drainOne),
+			Begin: withoutClientErrors("drain-one", drainOne),
 		},
 		{
 			Name:  "rolling",
-			Class: "F11",
+			Class: membershipClass,
 			About: "drains and restarts every node, one after the other",
-			Begin: planned("rolling", rolling),
+			Begin: withoutClientErrors("rolling", rollingRestart),
 		},
 		{
 			Name:  "fail-one",
-			Class: "F11",
+			Class: membershipClass,
 			About: "kills a node until it is marked as failed and replaced, then restarts it",
 			Begin: failOne,
 		},
 		{
 			Name:  "lose-zone",
-			Class: "F11",
+			Class: membershipClass,
 			About: "kills all nodes of one of three zones: service must continue",
 			Begin: loseZone,
 		},
 		{
 			Name:  "two-of-three",
-			Class: "F11",
-			About: "kills two of the three nodes that hold the clients' range",
+			Class: membershipClass,
+			About: "kills two of the three nodes that hold the default keyspace",
 			Begin: kill(twoOfThree),
 		},
 	}
@@ -107,13 +112,13 @@ func stop(choose chooseNodes) beginFunc {
 // replace returns a nemesis that deletes the stores of nodes. To avoid a loss of data, it does nothing unless all
 // ranges are fully replicated. That is the case after every recovery, but not always while another nemesis is active.
 func replace(choose chooseNodes) beginFunc {
-	admit := func(ctx context.Context, c *Cluster, i int) error { return c.admit(ctx, c.Nodes[i]) }
-	lose := applyTo("deleted the stores of", choose, (*Cluster).Lose, admit)
+	admit := func(ctx context.Context, c *Cluster, i int) error { return c.startAsNewNode(ctx, c.Nodes[i]) }
+	lose := applyTo("deleted the stores of", choose, (*Cluster).DestroyStore, admit)
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		soon, cancel := c.withTimeout(ctx, statusTimeout)
 		defer cancel()
 		if err := c.waitReplicated(soon); err != nil {
-			return "nothing: some ranges may lack replicas", nil, nil
+			return "skipped: some ranges may lack replicas", nil, nil
 		}
 		return lose(ctx, c, r)
 	}
@@ -123,8 +128,9 @@ func replace(choose chooseNodes) beginFunc {
 // is paused or has ended.
 func (c *Cluster) Stop(i int) error { return c.Nodes[i].stop() }
 
-// Lose kills a node's process and removes its store. After admit, a new node joins at the same address.
-func (c *Cluster) Lose(i int) error {
+// DestroyStore kills a node's process and removes its store. A later call of startAsNewNode starts a new node at the
+// same address.
+func (c *Cluster) DestroyStore(i int) error {
 	if err := c.Kill(i); err != nil {
 		return err
 	}
@@ -138,8 +144,8 @@ func (c *Cluster) Lose(i int) error {
 	return n.removeFiles()
 }
 
-// admit starts a node whose store is empty.
-func (c *Cluster) admit(ctx context.Context, n *Node) error {
+// startAsNewNode starts a node whose store is empty.
+func (c *Cluster) startAsNewNode(ctx context.Context, n *Node) error {
 	token, err := c.joinToken(ctx)
 	if err != nil {
 		return err
@@ -189,13 +195,13 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 		for i := range c.Nodes { // some nodes may be down or have old information
 			st, err := c.status(ctx, i)
 			if err == nil {
-				err = errors.Join(checkReplicated(st, want), copiesComplete(st))
+				err = errors.Join(checkReplicated(st, want), checkCopiesComplete(st))
 			}
 			if err == nil {
 				err = c.allVotersOnMembers(ctx, st)
 			}
 			if err == nil && c.sql != nil {
-				err = c.standbysStream(ctx)
+				err = c.checkStandbysCaughtUp(ctx)
 			}
 			if err == nil {
 				return nil
@@ -213,7 +219,7 @@ func (c *Cluster) allVotersOnMembers(ctx context.Context, st *clusterpb.StatusRe
 	}
 	gone := make(map[uint64]bool)
 	for _, n := range nodes {
-		gone[n.Record.NodeId] = isFinal(n.Record)
+		gone[n.Record.NodeId] = hasLeftForGood(n.Record)
 	}
 	for _, r := range st.Ranges {
 		for _, rep := range r.Descriptor_.GetReplicas() {

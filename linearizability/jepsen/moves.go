@@ -19,25 +19,25 @@ import (
 // This file contains the nemesis that relocates ranges to random nodes and transfers their leaderships.
 
 const (
-	// moveWorkers is the number of workers. Each waits for its relocation, or cancels it.
+	// moveWorkers is the number of goroutines that relocate ranges, each one range at a time.
 	moveWorkers = 2
 	// moveTimeout is the time after which a worker cancels a relocation.
 	moveTimeout = 20 * time.Second
-	// moveGracePeriod is the time for which the heal waits for active relocations before it cancels them. Stages of
-	// short runs are hardly longer than a relocation, and a run must complete some.
+	// moveGracePeriod is the time for which the heal waits for active relocations before it cancels them. Without it, a
+	// run with short stages might complete no relocation, and would fail for that reason.
 	moveGracePeriod = 5 * time.Second
 )
 
-// moves relocates ranges and transfers leaderships until the heal, which waits for active relocations and finally
-// cancels them.
-func moves(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+// moveRanges relocates ranges and transfers leaderships in the background. The heal cancels the relocations that do not
+// complete within moveGracePeriod.
+func moveRanges(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	work, end := context.WithCancel(context.WithoutCancel(ctx)) // the workers run until the heal
 	stop := make(chan struct{})
 	var wg sync.WaitGroup
 	for range moveWorkers {
 		r := base.NewRand(r.Uint64())
 		wg.Go(func() {
-			for pause(work, stop, changePause) {
+			for sleepUnlessStopped(work, stop, changePause) {
 				if r.Int63n(3) == 0 {
 					c.transferOnce(work, r)
 				} else {
@@ -84,7 +84,7 @@ func (c *Cluster) drawRange(ctx context.Context, r *base.Rand) (*metapb.RangeDes
 	return all[r.Int63n(int64(len(all)))].Descriptor_, nil
 }
 
-// randomNode returns a random node.
+// randomNode returns the index of a random node.
 func (c *Cluster) randomNode(r *base.Rand) int { return int(r.Int63n(int64(len(c.Nodes)))) }
 
 // moveOnce relocates a range to random nodes, sometimes with a chosen leader, and counts the outcome.
@@ -101,7 +101,7 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 	}
 	var candidates []uint64
 	for _, m := range all {
-		if active(m.Record) && !m.Record.Cordoned {
+		if isActive(m.Record) && !m.Record.Cordoned {
 			candidates = append(candidates, m.Record.NodeId)
 		}
 	}
@@ -146,7 +146,7 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 // a descriptor without any of the requested nodes is a violation.
 func (c *Cluster) checkMoved(ctx context.Context, id uint64, want, got *metapb.Operation) {
 	var current *metapb.RangeDescriptor
-	err := c.callNode(ctx, 0, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+	err := c.callNode(ctx, 0 /* node */, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 		for _, r := range resp.GetRanges() {
 			if r.Descriptor_.GetRangeId() == id {
@@ -160,7 +160,7 @@ func (c *Cluster) checkMoved(ctx context.Context, id uint64, want, got *metapb.O
 	}
 	isRequested := func(r *metapb.Replica) bool { return slices.Contains(want.Voters, r.NodeId) }
 	if !slices.ContainsFunc(current.Replicas, isRequested) {
-		c.violated("completed relocations take effect", "range %d was relocated to %v (%s), but is on %v",
+		c.recordViolation("completed relocations take effect", "range %d was relocated to %v (%s), but is on %v",
 			id, want.Voters, got.Outcome, current.Replicas)
 	}
 }
@@ -190,5 +190,5 @@ func (c *Cluster) countChange(done Changes, err error) {
 	default:
 		done = Changes{Unanswered: 1}
 	}
-	c.splits.add(done)
+	c.rangeChanges.add(done)
 }

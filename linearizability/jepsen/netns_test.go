@@ -45,7 +45,7 @@ func TestPartitionEdges(t *testing.T) {
 		"two and three":      {halves, 12},
 		"two, one, two":      {bridge, 8},
 		"one pair":           {pairOnly, 2},
-		"four to one":        {oneWay(anyNode, true), 4},
+		"four to one":        {oneWay(anyNode, inbound), 4},
 		"clients and one":    {clientsOff, 2},
 		"a majority and few": {isolated(majority), 12},
 		"all, from none":     {isolated(everyNode), 0},

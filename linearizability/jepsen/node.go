@@ -115,9 +115,11 @@ func (n *Node) wait(cmd *exec.Cmd, done chan struct{}) {
 }
 
 // expectExit permits the process to exit by itself, until the next start.
-func (n *Node) expectExit(yes bool) {
+func (n *Node) expectExit() { n.expectExitIf(true) }
+
+func (n *Node) expectExitIf(expected bool) {
 	n.mu.Lock()
-	n.exitExpected = n.exitExpected || yes
+	n.exitExpected = n.exitExpected || expected
 	n.mu.Unlock()
 }
 
@@ -133,7 +135,7 @@ func (n *Node) end(s syscall.Signal) error {
 	if n.agent == nil {
 		return n.endProcess(s)
 	}
-	return errors.Join(n.endProcess(s), n.agent.pause(false), n.agent.end(s))
+	return errors.Join(n.endProcess(s), n.agent.setPaused(false), n.agent.end(s))
 }
 
 func (n *Node) endProcess(s syscall.Signal) error {
@@ -159,19 +161,19 @@ func (n *Node) endProcess(s syscall.Signal) error {
 	}
 }
 
-// pause stops or continues the node and its database.
-func (n *Node) pause(stop bool) error {
+// setPaused stops or continues the node and its database.
+func (n *Node) setPaused(stop bool) error {
 	if n.machine != nil {
-		return errors.Join(n.pauseProcess(stop), n.machine.pause(roleAny, stop))
+		return errors.Join(n.setProcessPaused(stop), n.machine.setPaused(roleAny, stop))
 	}
 	if n.agent == nil {
-		return n.pauseProcess(stop)
+		return n.setProcessPaused(stop)
 	}
-	return errors.Join(n.pauseProcess(stop), n.agent.pause(stop))
+	return errors.Join(n.setProcessPaused(stop), n.agent.setPaused(stop))
 }
 
-// pauseProcess stops or continues the process. It does nothing if another nemesis has killed the process.
-func (n *Node) pauseProcess(stop bool) error {
+// setProcessPaused stops or continues the process. It does nothing if another nemesis has killed the process.
+func (n *Node) setProcessPaused(stop bool) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !n.running() || n.paused == stop {

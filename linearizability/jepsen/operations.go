@@ -24,9 +24,9 @@ const (
 	// failedShare is the largest share of the nodes that may fail and still have their replicas replaced. It is high
 	// enough for the failure of one node in three.
 	failedShare = 0.67
-	// pauseLatency pauses moves only when writes take 20 times as long as usual. All nodes and clients share one
-	// machine, so slow writes do not indicate too many moves.
-	pauseLatency = 20_000
+	// pauseLatencyPermille makes the scheduler pause moves only when writes take 20 times as long as usual. All nodes
+	// and clients share one machine, so slow writes do not indicate too many moves.
+	pauseLatencyPermille = 20_000
 	// operationTimeout limits the wait for an operation, which may have to move replicas of all ranges.
 	operationTimeout = 90 * time.Second
 )
@@ -53,7 +53,7 @@ func (c *Cluster) callAny(ctx context.Context, call func(context.Context, cluste
 				return &refusal{status.Convert(err).Message()}
 			}
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return err
 		}
 	}
@@ -76,7 +76,7 @@ func (c *Cluster) setPolicy(ctx context.Context) error {
 		p.Cluster.FailedAfterOwnMillis = uint64(failedAfter.Milliseconds())
 		p.Placement = cmp.Or(p.Placement, &metapb.PlacementPolicy{})
 		p.Placement.FailoverAfterMillis = c.config.failoverMillis
-		p.Cluster.PauseLatencyPermille = pauseLatency
+		p.Cluster.PauseLatencyPermille = pauseLatencyPermille
 		p.Cluster.FailedSharePermille, p.Cluster.FailedTier = uint32(1000*failedShare), "none"
 		_, err = cl.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Policy: p})
 		return err
@@ -110,19 +110,19 @@ func (c *Cluster) nodeRecord(ctx context.Context, n *Node) (*metapb.NodeRecord, 
 		return nil, err
 	}
 	for _, m := range all {
-		if m.Record.Address == n.ClientAddr && !isFinal(m.Record) {
+		if m.Record.Address == n.ClientAddr && !hasLeftForGood(m.Record) {
 			return m.Record, nil
 		}
 	}
 	return nil, fmt.Errorf("%s has no record", n.Name)
 }
 
-// isFinal reports whether a node has left for good.
-func isFinal(r *metapb.NodeRecord) bool {
+// hasLeftForGood reports whether a node has left for good.
+func hasLeftForGood(r *metapb.NodeRecord) bool {
 	return r.State == metapb.NodeState_NODE_STATE_LEFT || r.State == metapb.NodeState_NODE_STATE_REPLACED
 }
 
-func active(r *metapb.NodeRecord) bool { return r.State == metapb.NodeState_NODE_STATE_ACTIVE }
+func isActive(r *metapb.NodeRecord) bool { return r.State == metapb.NodeState_NODE_STATE_ACTIVE }
 
 // waitForRecord waits until matches returns true for the record of a node. what describes the awaited state in the
 // error.
@@ -134,7 +134,7 @@ func (c *Cluster) waitForRecord(
 		if err == nil && matches(r) {
 			return r, nil
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return nil, fmt.Errorf("%s: timeout while waiting until it is %s: %v (%w)",
 				n.Name, what, r, errors.Join(err, ctx.Err()))
 		}
@@ -187,7 +187,7 @@ func (c *Cluster) watchOperation(
 				return op, nil
 			}
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return op, fmt.Errorf("operation %d: %s: %w", id, opText(op), errors.Join(err, ctx.Err()))
 		}
 	}
@@ -261,7 +261,7 @@ func (c *Cluster) waitSafeToStop(ctx context.Context, node uint64) error {
 		if err == nil && resp.Safe {
 			return nil
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return fmt.Errorf("n%d does not become safe to stop: %v: %w",
 				node, resp.GetFindings(), errors.Join(err, ctx.Err()))
 		}
@@ -270,7 +270,7 @@ func (c *Cluster) waitSafeToStop(ctx context.Context, node uint64) error {
 
 // rangesOn returns the ranges in the index that have a replica on a node, and at most maxReplicas replicas in total.
 func (c *Cluster) rangesOn(ctx context.Context, node uint64, maxReplicas int) (ids []uint64, err error) {
-	all, err := c.waitCovered(ctx)
+	all, err := c.waitIndexComplete(ctx)
 	for _, r := range all {
 		if len(r.Descriptor_.GetReplicas()) <= maxReplicas &&
 			slices.ContainsFunc(r.Descriptor_.GetReplicas(), func(x *metapb.Replica) bool { return x.NodeId == node }) {
@@ -288,7 +288,7 @@ func (c *Cluster) waitVacated(ctx context.Context, node uint64) error {
 		if err == nil && len(left) == 0 {
 			return nil
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return fmt.Errorf("ranges %v still have replicas on n%d: %w", left, node, errors.Join(err, ctx.Err()))
 		}
 	}
@@ -304,7 +304,8 @@ type OperationCounts struct {
 	Last    string `json:"last"`    // reason of the last refusal
 }
 
-// countOperation counts an operation by its error. For a refusal it returns a description and no error.
+// countOperation counts an operation as done or refused, according to err. A refusal does not fail the run, so it is
+// returned as text for the timeline, with a nil error. what is empty unless the operation was refused.
 func (c *Cluster) countOperation(nemesis string, err error) (what string, failed error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -322,17 +323,17 @@ func (c *Cluster) countOperation(nemesis string, err error) (what string, failed
 		a.Done++
 		return "", nil
 	case errors.As(err, &refused):
-		if c.onlyNemesis() { // otherwise the other nemesis may be the reason
+		if c.isOnlyNemesis() { // otherwise the other nemesis may be the reason
 			a.Refused++
 			a.Last = refused.why
 		}
-		return "nothing: " + refused.Error(), nil
+		return "skipped: " + refused.Error(), nil
 	}
 	return "", err
 }
 
-// violated records a violated guarantee.
-func (c *Cluster) violated(property, format string, args ...any) {
+// recordViolation records a violated guarantee.
+func (c *Cluster) recordViolation(property, format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.violations = append(c.violations, Failure{Checker: property, What: fmt.Sprintf(format, args...)})
@@ -347,8 +348,9 @@ func (c *Cluster) takeViolations() []Failure {
 	return out
 }
 
-// onlyNemesis reports whether only one nemesis is active, so that its guarantees must hold.
-func (c *Cluster) onlyNemesis() bool { return !c.concurrent.Load() }
+// isOnlyNemesis reports whether the calling nemesis is the only active one. Only then may it expect the cluster to stay
+// available.
+func (c *Cluster) isOnlyNemesis() bool { return !c.faultsOverlap.Load() }
 
 // zone returns the locality of a node.
 func zone(i int) string { return fmt.Sprint("z", i%zones+1) }

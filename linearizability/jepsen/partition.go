@@ -16,26 +16,28 @@ func partitionNemeses() []Nemesis {
 		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Namespaces}, Begin: begin}
 	}
 	return []Nemesis{
-		row("isolate-one", "F04", "cuts one node off from all other nodes", cut(isolated(anyNode))),
-		row("isolate-leader", "F04",
-			"cuts the leader of the clients' range off from all other nodes, but not from clients",
+		row("isolate-one", partitionClass, "cuts one node off from all other nodes", cut(isolated(anyNode))),
+		row("isolate-leader", partitionClass,
+			"cuts the leader of the default keyspace off from all other nodes, but not from clients",
 			cut(isolated(leader))),
-		row("halves", "F04", "splits the nodes into a majority and a minority", cut(halves)),
-		row("majorities-ring", "F04", "lets each node reach a different majority", cut(ring)),
-		row("bridge", "F04", "splits the nodes into two halves that only one node connects", cut(bridge)),
-		row("one-pair", "F05", "cuts the link between two nodes", cut(pairOnly)),
-		row("deaf-leader", "F06", "the leader receives nothing from other nodes, but can send",
-			cut(oneWay(leader, true))),
-		row("mute-leader", "F06", "the leader's messages to other nodes are lost, but it receives theirs",
-			cut(oneWay(leader, false))),
-		row("deaf-one", "F06", "one node receives nothing from other nodes, but can send", cut(oneWay(anyNode, true))),
-		row("mute-one", "F06", "one node's messages to other nodes are lost, but it receives theirs",
-			cut(oneWay(anyNode, false))),
-		row("one-way-pair", "F06", "cuts one direction of the link between two nodes", cut(oneWayPair)),
-		row("half-open", "F06",
+		row("halves", partitionClass, "splits the nodes into a majority and a minority", cut(halves)),
+		row("majorities-ring", partitionClass, "lets each node reach a different majority", cut(ring)),
+		row("bridge", partitionClass, "splits the nodes into two halves that only one node connects", cut(bridge)),
+		row("one-pair", cutPairClass, "cuts the link between two nodes", cut(pairOnly)),
+		row("deaf-leader", oneWayClass, "the leader receives nothing from other nodes, but can send",
+			cut(oneWay(leader, inbound))),
+		row("mute-leader", oneWayClass, "the leader's messages to other nodes are lost, but it receives theirs",
+			cut(oneWay(leader, outbound))),
+		row("deaf-one", oneWayClass, "one node receives nothing from other nodes, but can send",
+			cut(oneWay(anyNode, inbound))),
+		row("mute-one", oneWayClass, "one node's messages to other nodes are lost, but it receives theirs",
+			cut(oneWay(anyNode, outbound))),
+		row("one-way-pair", oneWayClass, "cuts one direction of the link between two nodes", cut(oneWayPair)),
+		row("half-open", oneWayClass,
 			"restarts a node while its links are cut: the others keep connections to a dead process", halfOpen),
-		row("clients-off", "F06", "cuts clients off from one node, which other nodes still reach", cut(clientsOff)),
-		row("clients-unanswered", "F06", "one node receives requests, but its responses to clients are lost",
+		row("clients-off", oneWayClass, "cuts clients off from one node, which other nodes still reach",
+			cut(clientsOff)),
+		row("clients-unanswered", oneWayClass, "one node receives requests, but its responses to clients are lost",
 			cut(clientsUnanswered)),
 	}
 }
@@ -65,8 +67,8 @@ func (e edges) each(do func(from, to int) error) (err error) {
 	return err
 }
 
-// between returns both directions of the links between two groups of nodes.
-func between(some, others []int) (out edges) {
+// linksBetween returns both directions of the links between two groups of nodes.
+func linksBetween(some, others []int) (out edges) {
 	for _, a := range some {
 		for _, b := range others {
 			out = append(out, [2]int{a, b}, [2]int{b, a})
@@ -75,8 +77,8 @@ func between(some, others []int) (out edges) {
 	return out
 }
 
-// without returns the numbers below n that are not in excluded.
-func without(n int, excluded []int) (out []int) {
+// nodesExcept returns the indexes in [0, n) that are not in excluded.
+func nodesExcept(n int, excluded []int) (out []int) {
 	for i := range n {
 		if !slices.Contains(excluded, i) {
 			out = append(out, i)
@@ -88,14 +90,14 @@ func without(n int, excluded []int) (out []int) {
 func isolated(choose chooseNodes) drawPartition {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 		chosen, err := choose(ctx, c, r)
-		return between(chosen, without(c.Len(), chosen)), "isolated " + c.names(chosen), err
+		return linksBetween(chosen, nodesExcept(c.Len(), chosen)), "isolated " + c.names(chosen), err
 	}
 }
 
 func halves(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	all := drawNodes(c, r, c.Len())
 	few, many := all[:(c.Len()-1)/2], all[(c.Len()-1)/2:]
-	return between(few, many), c.names(few) + " | " + c.names(many), nil
+	return linksBetween(few, many), c.names(few) + " | " + c.names(many), nil
 }
 
 func ring(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
@@ -111,7 +113,7 @@ func ringEdges(circle []int) (out edges) {
 	for i := range circle {
 		for j := i + 1; j < n; j++ {
 			if d := min(j-i, n-(j-i)); d > reach {
-				out = append(out, between(circle[i:i+1], circle[j:j+1])...)
+				out = append(out, linksBetween(circle[i:i+1], circle[j:j+1])...)
 			}
 		}
 	}
@@ -123,12 +125,12 @@ func bridge(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) 
 	middle, rest := all[0], all[1:]
 	left, right := rest[:len(rest)/2], rest[len(rest)/2:]
 	what := fmt.Sprintf("%s | %s, connected by %s", c.names(left), c.names(right), c.Nodes[middle].Name)
-	return between(left, right), what, nil
+	return linksBetween(left, right), what, nil
 }
 
 func pairOnly(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	two := drawNodes(c, r, 2)
-	return between(two[:1], two[1:]), "cut the link between " + c.names(two), nil
+	return linksBetween(two[:1], two[1:]), "cut the link between " + c.names(two), nil
 }
 
 func oneWayPair(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
@@ -136,6 +138,9 @@ func oneWayPair(_ context.Context, c *Cluster, r *base.Rand) (edges, string, err
 	what := fmt.Sprintf("%s receives nothing from %s", c.Nodes[two[1]].Name, c.Nodes[two[0]].Name)
 	return edges{{two[0], two[1]}}, what, nil
 }
+
+// Values of oneWay's parameter deaf.
+const inbound, outbound = true, false
 
 // oneWay cuts the links from all other nodes to the chosen node if deaf is set, and otherwise the opposite direction.
 func oneWay(choose chooseNodes, deaf bool) drawPartition {
@@ -145,7 +150,7 @@ func oneWay(choose chooseNodes, deaf bool) drawPartition {
 			return nil, "", err
 		}
 		var out edges
-		for _, other := range without(c.Len(), chosen) {
+		for _, other := range nodesExcept(c.Len(), chosen) {
 			e := [2]int{chosen[0], other}
 			if deaf {
 				e = [2]int{other, chosen[0]}
@@ -161,7 +166,7 @@ func oneWay(choose chooseNodes, deaf bool) drawPartition {
 
 func clientsOff(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	chosen := drawNodes(c, r, 1)
-	return between([]int{Clients}, chosen), "clients do not reach " + c.names(chosen), nil
+	return linksBetween([]int{Clients}, chosen), "clients do not reach " + c.names(chosen), nil
 }
 
 func clientsUnanswered(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
@@ -173,7 +178,7 @@ func clientsUnanswered(_ context.Context, c *Cluster, r *base.Rand) (edges, stri
 // clients continue to use connections to the old process until the links are mended or the connections time out.
 func halfOpen(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	chosen := drawNodes(c, r, 1)
-	lost := between(chosen, append(without(c.Len(), chosen), Clients))
+	lost := linksBetween(chosen, append(nodesExcept(c.Len(), chosen), Clients))
 	err := lost.each(c.Cut)
 	if err == nil {
 		err = errors.Join(c.Kill(chosen[0]), c.Nodes[chosen[0]].start())

@@ -7,15 +7,20 @@ import (
 // pauseNemeses pause processes. Their connections stay open, and their timers are late afterwards.
 func pauseNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "pause-one", Class: "F03", About: "pauses a node", Begin: pauseNodes(anyNode)},
+		{Name: "pause-one", Class: pauseClass, About: "pauses a node", Begin: pauseNodes(anyNode)},
 		{
 			Name:  "pause-leader",
-			Class: "F03",
-			About: "pauses the clients' leader during an election",
+			Class: pauseClass,
+			About: "pauses the leader of the default keyspace",
 			Begin: pauseNodes(leader),
 		},
-		{Name: "pause-majority", Class: "F03", About: "pauses a majority of the nodes", Begin: pauseNodes(majority)},
-		{Name: "pause-all", Class: "F03", About: "pauses all nodes", Begin: pauseNodes(everyNode)},
+		{
+			Name:  "pause-majority",
+			Class: pauseClass,
+			About: "pauses a majority of the nodes",
+			Begin: pauseNodes(majority),
+		},
+		{Name: "pause-all", Class: pauseClass, About: "pauses all nodes", Begin: pauseNodes(everyNode)},
 	}
 }
 

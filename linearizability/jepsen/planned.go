@@ -17,14 +17,15 @@ import (
 // joinOne starts the spare node, which joins the cluster. The heal decommissions it.
 func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, error) {
 	n := c.spare
-	if err := c.admit(ctx, n); err != nil {
+	if err := c.startAsNewNode(ctx, n); err != nil {
 		return "", nil, err
 	}
 	heal := func(ctx context.Context) error {
 		what, err := c.decommissionNode(ctx, "join-one", n)
 		for err == nil && what != "" {
-			// A relocation to this node blocks the decommission. Cancel it, as the refusal suggests.
-			if !pause(ctx, nil, pollInterval) {
+			// The cluster has refused. A relocation to this node blocks the decommission. Cancel it, as the refusal
+			// suggests.
+			if !sleep(ctx, pollInterval) {
 				err = fmt.Errorf("%s cannot be decommissioned: %s", n.Name, what)
 				break
 			}
@@ -34,7 +35,7 @@ func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, e
 		}
 		return errors.Join(err, c.removeStore(n))
 	}
-	r, err := c.waitForRecord(ctx, n, "active", active)
+	r, err := c.waitForRecord(ctx, n, "active", isActive)
 	if err != nil {
 		return n.Name + " did not join", heal, err
 	}
@@ -51,7 +52,7 @@ func (c *Cluster) waitForReplica(ctx context.Context, node uint64) int {
 	defer cancel()
 	for {
 		ids, err := c.rangesOn(ctx, node, len(c.Nodes)+1)
-		if err == nil && len(ids) > 0 || !pause(ctx, nil, pollInterval) {
+		if err == nil && len(ids) > 0 || !sleep(ctx, pollInterval) {
 			return len(ids)
 		}
 	}
@@ -82,8 +83,8 @@ func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node)
 	if err != nil {
 		return "", err
 	}
-	n.expectExit(true) // a node exits when it learns that it has left
-	defer c.balanceLoad(ctx, n)()
+	n.expectExit() // a node exits when it learns that it has left
+	defer c.startLoadBalancer(ctx, n)()
 	err = c.runOperation(ctx, &metapb.Operation{
 		Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
 		Nodes: []uint64{r.NodeId},
@@ -97,7 +98,8 @@ func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node)
 	n.retire()
 	holding, err := c.rangesOn(ctx, r.NodeId, len(c.Nodes)+1)
 	if err == nil && len(holding) > 0 {
-		c.violated("decommissioned nodes have no replicas", "n%d was decommissioned, but has replicas of ranges %v",
+		c.recordViolation("decommissioned nodes have no replicas",
+			"n%d was decommissioned, but has replicas of ranges %v",
 			r.NodeId, holding)
 	}
 	return "", errors.Join(err, n.end(syscall.SIGTERM))
@@ -108,10 +110,10 @@ func (c *Cluster) rejoin(ctx context.Context, n *Node) error {
 	if err := c.removeStore(n); err != nil {
 		return err
 	}
-	if err := c.admit(ctx, n); err != nil {
+	if err := c.startAsNewNode(ctx, n); err != nil {
 		return err
 	}
-	_, err := c.waitForRecord(ctx, n, "active", active)
+	_, err := c.waitForRecord(ctx, n, "active", isActive)
 	return err
 }
 
@@ -154,7 +156,7 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, healFu
 	if what, err := c.countOperation("recommission", err); err != nil || what != "" {
 		return what, nil, err
 	}
-	n.expectExit(true)
+	n.expectExit()
 	moved := func(op *metapb.Operation) bool { return op.Total > 0 && op.Left < op.Total }
 	waitCtx, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
@@ -175,7 +177,7 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, healFu
 	n.revokeExpectedExit()
 	heal := func(ctx context.Context) error {
 		_, err := c.waitForRecord(ctx, n, "active", func(r *metapb.NodeRecord) bool {
-			return active(r) && r.NodeId == rec.NodeId
+			return isActive(r) && r.NodeId == rec.NodeId
 		})
 		if e := c.changeNode(ctx, rec.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON); err == nil {
 			err = e
@@ -210,14 +212,14 @@ func (c *Cluster) drain(ctx context.Context, nemesis string, n *Node) (rec *meta
 	if what, err = c.countOperation(nemesis, err); err != nil || what != "" {
 		return nil, what, err
 	}
-	for _, i := range without(len(c.Nodes), []int{n.Index}) { // ask another node
+	for _, i := range nodesExcept(len(c.Nodes), []int{n.Index}) { // ask another node
 		st, err := c.status(ctx, i)
 		if err != nil {
 			continue
 		}
 		for _, r := range st.Ranges {
 			if r.LeaderNode == rec.NodeId {
-				c.violated("drained nodes lead no ranges", "n%d was drained, but leads range %d",
+				c.recordViolation("drained nodes lead no ranges", "n%d was drained, but leads range %d",
 					rec.NodeId, r.Descriptor_.GetRangeId())
 			}
 		}
@@ -232,13 +234,13 @@ func (c *Cluster) restartDrained(ctx context.Context, n *Node, previous *metapb.
 		return err
 	}
 	_, err := c.waitForRecord(ctx, n, "active again", func(r *metapb.NodeRecord) bool {
-		return active(r) && r.NodeId == previous.NodeId && r.Incarnation > previous.Incarnation
+		return isActive(r) && r.NodeId == previous.NodeId && r.Incarnation > previous.Incarnation
 	})
 	return errors.Join(err, c.changeNode(ctx, previous.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON))
 }
 
-// rolling restarts every node, one after the other, each when the cluster reports that it is safe to stop.
-func rolling(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, error) {
+// rollingRestart restarts every node, one after the other, each when the cluster reports that it is safe to stop.
+func rollingRestart(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, error) {
 	start := time.Now()
 	for _, n := range c.Nodes {
 		rec, err := c.nodeRecord(ctx, n)

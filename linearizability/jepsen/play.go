@@ -99,8 +99,9 @@ type Player struct {
 	Env    []string // added to the environment of the processes
 }
 
-// Build builds cmd/jepsen for virtual time into dir. root is the directory of the module, and planted is as for
-// virtual.Build. With cover, processes write the coverage of package node and below to $GOCOVERDIR.
+// Build builds cmd/jepsen for virtual time into dir. root is the directory of the module, and planted maps the paths of
+// files with planted bugs to their text. With cover, processes write the coverage of package node and below to
+// $GOCOVERDIR.
 func Build(ctx context.Context, root, dir string, planted map[string]string, cover bool) (*Player, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
@@ -114,7 +115,8 @@ func Build(ctx context.Context, root, dir string, planted map[string]string, cov
 	return p, virtual.Build(ctx, root, dir, planted, append(args, "./cmd/jepsen")...)
 }
 
-// Play runs a scenario, and replaces dir by its report. A crash is a failure of the scenario, not an error.
+// Play runs a scenario, and writes its report into dir, which it empties first. A crash is a failure of the scenario,
+// not an error.
 func (p *Player) Play(ctx context.Context, s Scenario, dir string) (*Outcome, error) {
 	err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o755), writeJSON(filepath.Join(dir, scenarioFile), s))
 	if err != nil {
@@ -131,7 +133,7 @@ func (p *Player) Play(ctx context.Context, s Scenario, dir string) (*Outcome, er
 	out := &Outcome{}
 	if err != nil {
 		first, _, _ := strings.Cut(crash.String(), "\n")
-		out.Failures = []Failure{{-1, "no crash", fmt.Sprintf("%s (%v): see %s", first, err, crashFile)}}
+		out.Failures = []Failure{{wholeRun, "no crash", fmt.Sprintf("%s (%v): see %s", first, err, crashFile)}}
 		err = os.WriteFile(filepath.Join(dir, crashFile), crash.Bytes(), 0o644)
 	} else if raw, missing := os.ReadFile(filepath.Join(dir, outcomeFile)); missing == nil {
 		err = json.Unmarshal(raw, out)

@@ -20,8 +20,8 @@ import (
 // With PostgreSQL, each Cairn node starts an agent, and the agent starts a server per shard. The agent's directory is a
 // small file system, which a nemesis can fill.
 
-// Servers is the capability of a run with PostgreSQL.
-const Servers Capability = "postgres"
+// PostgresServers is the capability of a run with PostgreSQL.
+const PostgresServers Capability = "postgres"
 
 // Flaw weakens PostgreSQL on purpose, to show that the checkers notice. The zero value means none.
 type Flaw string
@@ -97,7 +97,7 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 			n.args = append(n.args, "--support-duration", adminLease.String())
 		}
 		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
-		err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755), m.mount(0, diskBytes))
+		err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755), m.mount(0 /* flags */, diskBytes))
 		if err != nil {
 			return err
 		}
@@ -129,8 +129,8 @@ func serverAddress(host string, id shard.ID) string {
 	return net.JoinHostPort(host, strconv.Itoa(postgresPort+int(id)))
 }
 
-// postgresLogs returns the agent and the servers of a node. They have only a name and a log, because the harness does
-// not start them.
+// postgresLogs returns the log files of a node's agent and servers. Each is wrapped in a Node that has only a name and
+// a log, because the harness does not start these processes.
 func (n *Node) postgresLogs() []*Node {
 	out := []*Node{{Name: n.Name + "-agent", Log: filepath.Join(n.machine.disk, "agent.log")}}
 	for id := range postgresShards {
@@ -155,9 +155,9 @@ func (c *Cluster) listShards(ctx context.Context) (shards []*clusterpb.ShardStat
 	return shards, err
 }
 
-// standbysStream returns an error unless each shard has a primary that serves, and all other copies have caught up with
-// it.
-func (c *Cluster) standbysStream(ctx context.Context) error {
+// checkStandbysCaughtUp returns an error unless each shard has a primary that serves, and all other copies have caught
+// up with it.
+func (c *Cluster) checkStandbysCaughtUp(ctx context.Context) error {
 	shards, err := c.listShards(ctx)
 	for _, s := range shards {
 		isHealthyPrimary := func(p *clusterpb.CopyStatus) bool {
@@ -172,8 +172,8 @@ func (c *Cluster) standbysStream(ctx context.Context) error {
 	return err
 }
 
-// copiesIdentical returns an error unless all copies of each shard have the same rows.
-func (c *Cluster) copiesIdentical(ctx context.Context) error {
+// checkCopiesIdentical returns an error unless all copies of each shard have the same rows.
+func (c *Cluster) checkCopiesIdentical(ctx context.Context) error {
 	for _, id := range c.group.shards {
 		copies := c.group.routes.Route(id).Copies
 		digests := map[string][]string{}

@@ -65,7 +65,7 @@ func (a *administrator) start(ctx context.Context, r *base.Rand) (stop func()) {
 	for _, id := range a.cluster.group.shards {
 		r := base.NewRand(r.Uint64())
 		wg.Go(func() {
-			for pause(ctx, nil, chorePause) {
+			for sleep(ctx, chorePause) {
 				// Repair the files each time, because a clone or a rewind may have copied badLine.
 				if a.repairFiles(id); !a.paused.Load() {
 					a.work(ctx, id, r)
@@ -119,15 +119,15 @@ func (c *Cluster) copiesOf(id shard.ID) (primary *Node, standbys []*Node) {
 }
 
 // checkLeaders records a violation unless each shard accepts a write within leaderLimit after a fault. With one copy
-// gone, a shard needs both others, and a server with a bad postgresql.conf can neither lead nor follow a new leader.
-// So the time counts from the correction of such a file.
+// gone, a shard needs both others, and a server with a bad postgresql.conf can neither lead nor follow a new leader. If
+// the administrator has broken that file, the time therefore counts from its repair.
 func (a *administrator) checkLeaders(ctx context.Context, fault string) {
 	injected := time.Now()
 	a.failingOver.Store(true)
 	defer a.failingOver.Store(false)
 	ctx, cancel := context.WithTimeout(ctx, choreTime+2*leaderLimit)
 	defer cancel()
-	if !pause(ctx, nil, adminLease+leaseTime) { // until then, a write may succeed at the former primary
+	if !sleep(ctx, adminLease+leaseTime) { // until then, a write may succeed at the former primary
 		return
 	}
 	took := make([]time.Duration, postgresShards)
@@ -139,7 +139,7 @@ func (a *administrator) checkLeaders(ctx context.Context, fault string) {
 			took[id] = min(time.Since(injected), time.Since(a.repaired[id]))
 			a.mu.Unlock()
 			if err != nil || took[id] > leaderLimit {
-				a.cluster.violated("a leader soon after a fault",
+				a.cluster.recordViolation("a leader soon after a fault",
 					"%s; shard %d accepted no write for %.1f s, want at most %s: %v",
 					fault, id, took[id].Seconds(), leaderLimit, err)
 			}
@@ -166,7 +166,7 @@ func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, qu
 		at := time.UnixMicro(e.UnixMicros).Sub(start)
 		isQuiet := slices.ContainsFunc(quiet, func(i interval) bool { return i.from <= at && at < i.to })
 		if isQuiet && e.Message != "planned hand-over" {
-			a.cluster.violated("no failover without a fault", "shard %d at %.1f s: %s",
+			a.cluster.recordViolation("no failover without a fault", "shard %d at %.1f s: %s",
 				e.GetShard(), at.Seconds(), e.Message)
 		}
 	}
@@ -180,7 +180,7 @@ func (a *administrator) finish(rep *Report) {
 	rep.Admin = &a.report
 	for name, errs := range a.failures {
 		if a.report.Chores[name] == 0 && len(errs) >= choreAttempts {
-			rep.fail(-1, "chores have an effect", "%s always failed: %v", name, errors.Join(errs...))
+			rep.fail(wholeRun, "chores have an effect", "%s always failed: %v", name, errors.Join(errs...))
 		}
 	}
 }

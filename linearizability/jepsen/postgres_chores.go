@@ -36,7 +36,8 @@ type choreTarget struct {
 const (
 	// badLine is misspelled on purpose. It is invalid both in postgresql.conf and in pg_hba.conf.
 	badLine = "wrok_mem = 8MB\n"
-	// endAgentSessions makes the agent log in again. It reads no catalog that a chore locks.
+	// endAgentSessions terminates the agent's sessions, so that the agent must log in again. It reads no catalog that a
+	// chore locks.
 	endAgentSessions = `SELECT pg_terminate_backend(pid) FROM pg_stat_get_activity(NULL)
 		WHERE application_name = 'cairn-postgres'`
 	tooManyConnections = "53300"
@@ -83,7 +84,7 @@ func (w choreTarget) repeat(ctx context.Context, statements []string) error {
 		return err
 	}
 	worked := false
-	for i := 0; !conn.IsClosed() && pause(ctx, nil, pollInterval); i++ {
+	for i := 0; !conn.IsClosed() && sleep(ctx, pollInterval); i++ {
 		_, err = conn.Exec(ctx, statements[i%len(statements)])
 		worked = worked || err == nil
 	}

@@ -44,8 +44,8 @@ const (
 const (
 	// attemptTimeout limits a transaction up to its commit. It exceeds the time for which a primary waits for a lease.
 	attemptTimeout = 700 * time.Millisecond
-	// cancelAfter is the time after which a client cancels a commit. It is shorter than a lease, so a primary that is
-	// cut off still serves reads then.
+	// cancelAfter is the time after which a client cancels a commit. It is shorter than a lease, so an isolated primary
+	// still serves reads when the commit is canceled.
 	cancelAfter = 100 * time.Millisecond
 	// staleSessions is the number of sessions that are kept open for doStale. While a server is paused, one session is
 	// lost every attemptTimeout, and some sessions must be left when the server resumes.
@@ -74,7 +74,7 @@ func newSQLClient(hosts []string, flaw Flaw, logger *slog.Logger) (*sqlClient, e
 	c := &sqlClient{hosts: hosts, logger: logger}
 	for id := range shard.ID(postgresShards) {
 		for _, host := range hosts {
-			current, err1 := newPool(serverAddress(host, id), 0, flaw)
+			current, err1 := newPool(serverAddress(host, id), 0 /* minSessions */, flaw)
 			stale, err2 := newPool(serverAddress(host, id), staleSessions, flaw)
 			if err := errors.Join(err1, err2); err != nil {
 				return nil, err
@@ -98,7 +98,7 @@ func newPool(address string, minSessions int32, flaw Flaw) (*pgxpool.Pool, error
 		"default_transaction_isolation": "serializable",
 		"enable_seqscan":                "off", // a scan would conflict with all writes
 		"jit":                           "off", // the high cost estimate of a disabled scan would trigger JIT
-		"log_min_messages":              "log", // errors of statements are in the history
+		"log_min_messages":              "log", // do not log failed statements: the history has them
 	}
 	if flaw == LocalCommit {
 		cfg.ConnConfig.RuntimeParams["synchronous_commit"] = "local"
@@ -131,7 +131,7 @@ func (c *sqlClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result 
 		switch {
 		case err == nil:
 			return result, nil
-		case unknown != nil && len(txn.Conditions) > 0, !pause(ctx, nil, pauseRefused):
+		case unknown != nil && len(txn.Conditions) > 0, !sleep(ctx, pauseRefused):
 			return nil, cmp.Or(unknown, err)
 		}
 	}
@@ -177,7 +177,7 @@ func (c *sqlClient) attempt(ctx context.Context, pool *pgxpool.Pool, txn *kvpb.T
 	switch session := conn.Conn().PgConn(); {
 	case session.IsClosed() && soon.Err() == nil:
 		pool.Reset() // the server has ended the other sessions too
-	case session.TxStatus() != 'I':
+	case session.TxStatus() != 'I': // not idle: a transaction is still open
 		_, _ = conn.Exec(soon, "ROLLBACK") // if it fails, Release closes the session
 	}
 	return result, err

@@ -22,42 +22,44 @@ func postgresNemeses() []Nemesis {
 			Name:  name,
 			Class: class,
 			About: about,
-			Needs: []Capability{Servers},
+			Needs: []Capability{PostgresServers},
 			Begin: awaitingFailover(begin),
 		}
 	}
 	return []Nemesis{
-		row("pg-kill-postmaster", "F01", "kills a primary's postmaster, but not its children",
+		row("pg-kill-postmaster", killClass, "kills a primary's postmaster, but not its children",
 			disturb("killed the postmasters of", leader, killRoles(rolePostmaster))),
-		row("pg-kill-server", "F01", "kills all processes of a primary's server",
+		row("pg-kill-server", killClass, "kills all processes of a primary's server",
 			disturb("killed the servers of", leader, killRoles(roleServer))),
-		row("pg-kill-agent", "F01", "kills a primary's agent",
+		row("pg-kill-agent", killClass, "kills a primary's agent",
 			disturb("killed the agent of", leader, killRoles(roleAgent))),
-		row("pg-kill-node", "F01", "kills a primary's Cairn node",
+		row("pg-kill-node", killClass, "kills a primary's Cairn node",
 			disturb("killed only the node of", leader, func(n *Node) error { return n.endProcess(syscall.SIGKILL) })),
-		row("pg-kill-machine", "F01", "kills a primary's server, agent and node at once",
+		row("pg-kill-machine", killClass, "kills a primary's server, agent and node at once",
 			disturb("killed", leader, killMachine)),
-		row("pg-kill-standby", "F01", "kills a standby's server, agent and node at once",
+		row("pg-kill-standby", killClass, "kills a standby's server, agent and node at once",
 			disturb("killed", standby, killMachine)),
-		row("pg-pause-server", "F03", "pauses all processes of a primary's server",
+		row("pg-pause-server", pauseClass, "pauses all processes of a primary's server",
 			disturb("paused the servers of", leader, pauseRoles(roleServer))),
-		row("pg-pause-agent", "F03", "pauses a primary's agent",
+		row("pg-pause-agent", pauseClass, "pauses a primary's agent",
 			disturb("paused the agent of", leader, pauseRoles(roleAgent))),
-		row("pg-pause-node", "F03", "pauses a primary's Cairn node",
-			disturb("paused only the node of", leader, func(n *Node) error { return n.pauseProcess(true) })),
-		row("pg-pause-machine", "F03", "pauses a primary's server, agent and node", pauseNodes(leader)),
-		row("pg-pause-standby", "F03", "pauses a standby's server, agent and node", pauseNodes(standby)),
-		row("pg-isolate", "F04", "cuts a primary off from all other nodes, but not from clients",
+		row("pg-pause-node", pauseClass, "pauses a primary's Cairn node",
+			disturb("paused only the node of", leader, func(n *Node) error { return n.setProcessPaused(true) })),
+		row("pg-pause-machine", pauseClass, "pauses a primary's server, agent and node", pauseNodes(leader)),
+		row("pg-pause-standby", pauseClass, "pauses a standby's server, agent and node", pauseNodes(standby)),
+		row("pg-isolate", partitionClass, "cuts a primary off from all other nodes, but not from clients",
 			cut(isolated(leader))),
-		row("pg-unplug", "F04", "cuts a primary off from all other nodes and from clients", cut(unplugged)),
-		row("pg-isolate-standby", "F04", "cuts a standby off from all other nodes", cut(isolated(standby))),
-		row("pg-deaf", "F06", "a primary receives nothing from other nodes, but can send", cut(oneWay(leader, true))),
-		row("pg-mute", "F06", "a primary's messages to other nodes are lost, but it receives theirs",
-			cut(oneWay(leader, false))),
-		row("pg-disk-full", "F09", "fills a primary's disk, and writes WAL until the server fails", fillDisk),
-		row("pg-delete-data", "F11", "kills a primary's server and deletes its data directory",
+		row("pg-unplug", partitionClass, "cuts a primary off from all other nodes and from clients", cut(unplugged)),
+		row("pg-isolate-standby", partitionClass, "cuts a standby off from all other nodes", cut(isolated(standby))),
+		row("pg-deaf", oneWayClass, "a primary receives nothing from other nodes, but can send",
+			cut(oneWay(leader, inbound))),
+		row("pg-mute", oneWayClass, "a primary's messages to other nodes are lost, but it receives theirs",
+			cut(oneWay(leader, outbound))),
+		row("pg-disk-full", diskClass, "fills a primary's disk, and writes WAL until the server fails", fillDisk),
+		row("pg-delete-data", membershipClass, "kills a primary's server and deletes its data directory",
 			exclusive(disturb("deleted the data directories of", leader, deleteData))),
-		row("pg-replace-disk", "F11", "restarts a primary's machine without data and without the agent's state",
+		row("pg-replace-disk", membershipClass,
+			"restarts a primary's machine without data and without the agent's state",
 			exclusive(disturb("replaced the disk of", leader, emptyDisk))),
 		row("pg-transfer", rangeClass, "transfers each shard to a standby", transferPrimaries),
 	}
@@ -73,10 +75,10 @@ func awaitingFailover(begin beginFunc) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		what, heal, err := begin(ctx, c, r)
 		switch {
-		case err != nil || !c.onlyNemesis():
+		case err != nil || !c.isOnlyNemesis():
 		case c.admin != nil:
 			c.admin.checkLeaders(ctx, what)
-		case pause(ctx, nil, leaseTime):
+		case sleep(ctx, leaseTime):
 			c.checkFailover(ctx, what, c.group.shards)
 		}
 		return what, heal, err
@@ -112,18 +114,18 @@ func killRoles(roles role) func(*Node) error {
 }
 
 func pauseRoles(roles role) func(*Node) error {
-	return func(n *Node) error { return n.machine.pause(roles, true) }
+	return func(n *Node) error { return n.machine.setPaused(roles, true) }
 }
 
 // killMachine kills all processes of a node. It pauses them first, so that none reacts to the death of another.
-func killMachine(n *Node) error { return errors.Join(n.pause(true), n.end(syscall.SIGKILL)) }
+func killMachine(n *Node) error { return errors.Join(n.setPaused(true), n.end(syscall.SIGKILL)) }
 
 // deleteData kills the servers of a node and deletes their data. It pauses the agent meanwhile, so that the agent does
 // not start a server on a half-deleted directory.
 func deleteData(n *Node) error {
 	m := n.machine
-	return errors.Join(m.pause(roleAgent, true), m.end(roleServer, syscall.SIGKILL),
-		m.remove("*/data"), m.pause(roleAgent, false))
+	return errors.Join(m.setPaused(roleAgent, true), m.end(roleServer, syscall.SIGKILL),
+		m.remove("*/data"), m.setPaused(roleAgent, false))
 }
 
 // emptyDisk deletes the files of a machine's shards. It restarts the machine at once, so that the empty copies take
@@ -132,7 +134,7 @@ func emptyDisk(n *Node) error { return errors.Join(killMachine(n), n.machine.rem
 
 func unplugged(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	chosen, err := leader(ctx, c, r)
-	return between(chosen, append(without(c.Len(), chosen), Clients)), "unplugged " + c.names(chosen), err
+	return linksBetween(chosen, append(nodesExcept(c.Len(), chosen), Clients)), "unplugged " + c.names(chosen), err
 }
 
 // maxSpareSegments exceeds the number of WAL segments that a server has allocated in advance.
@@ -141,10 +143,10 @@ const maxSpareSegments = 16
 // fillDisk fills the disk of a primary. The server notices only when it has used its spare WAL segments, so the nemesis
 // skips to the next segment until a postmaster has exited.
 func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
+	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
 	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return n.machine.free() }
 	before, err := n.machine.pids(rolePostmaster)
-	if err = errors.Join(err, n.machine.fill()); err != nil || !c.onlyNemesis() {
+	if err = errors.Join(err, n.machine.fill()); err != nil || !c.isOnlyNemesis() {
 		return what, heal, err
 	}
 	for range maxSpareSegments {
@@ -160,7 +162,8 @@ func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 	// A server should have failed, unless Cairn has just moved the primaries to other nodes.
 	isPrimaryHere := func(id shard.ID) bool { return c.group.routes.Route(id).Leader.Endpoint == n.endpoint }
 	if slices.ContainsFunc(c.group.shards, isPrimaryHere) {
-		c.violated("nemeses have an effect", "%s, but no server failed within %d WAL segments", what, maxSpareSegments)
+		c.recordViolation("nemeses have an effect", "%s, but no server failed within %d WAL segments",
+			what, maxSpareSegments)
 	}
 	return what, heal, nil
 }
@@ -168,7 +171,7 @@ func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 // transferPrimaries transfers each shard to a random standby, as cairn shard transfer does. Only another nemesis may
 // make that fail.
 func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	ctx, cancel := context.WithTimeout(ctx, zoneTimeout)
+	ctx, cancel := context.WithTimeout(ctx, failoverTimeout)
 	defer cancel()
 	shards, err := c.listShards(ctx)
 	for _, s := range shards {
@@ -191,7 +194,7 @@ func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, h
 			})
 		}))
 	}
-	if err != nil && !c.onlyNemesis() {
+	if err != nil && !c.isOnlyNemesis() {
 		return fmt.Sprint("another fault prevented a transfer: ", err), nil, nil
 	}
 	return fmt.Sprintf("transferred %d shards", len(shards)), nil, err

@@ -94,12 +94,13 @@ func (m *machine) signal(roles role, s syscall.Signal) ([]int, error) {
 	return pids, err
 }
 
-// pause stops or continues the processes with the given roles, including those that they start meanwhile.
-func (m *machine) pause(roles role, stop bool) error {
+// setPaused stops or continues the processes with the given roles, including those that they start meanwhile.
+func (m *machine) setPaused(roles role, stop bool) error {
 	s := syscall.SIGCONT
 	if stop {
 		s = syscall.SIGSTOP
 	}
+	// Signal twice, to reach the children that were forked during the first pass.
 	_, first := m.signal(roles, s)
 	_, second := m.signal(roles, s)
 	return errors.Join(first, second)

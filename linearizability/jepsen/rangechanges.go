@@ -13,11 +13,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// rangeClass is the class of splits, merges and moves.
-const rangeClass = "F12"
-
-// rangeNemeses split, merge and move ranges next to keys in use. On their own they must not disturb clients. With other
-// nemeses, a node may fail at any step of a change.
+// rangeNemeses split, merge and move ranges near the keys that clients use. On their own they must not disturb clients.
+// With other nemeses, a node may fail at any step of a change.
 func rangeNemeses() []Nemesis {
 	return []Nemesis{
 		{
@@ -38,13 +35,14 @@ func rangeNemeses() []Nemesis {
 			Name:  "moves",
 			Class: rangeClass,
 			About: "moves random ranges to random nodes, and transfers leaderships",
-			Begin: moves,
+			Begin: moveRanges,
 		},
 	}
 }
 
 const (
-	// changeWorkers is the number of workers, so that an unresponsive node does not block all changes.
+	// changeWorkers is the number of goroutines that change ranges. With only one, an unresponsive node would block all
+	// changes.
 	changeWorkers = 3
 	// changePause is a worker's pause between changes, in which clients use the result.
 	changePause = 100 * time.Millisecond
@@ -74,7 +72,7 @@ func changeRanges(kinds ...change) beginFunc {
 		for range changeWorkers {
 			r := base.NewRand(r.Uint64())
 			wg.Go(func() {
-				for pause(work, stop, changePause) {
+				for sleepUnlessStopped(work, stop, changePause) {
 					c.changeOnce(work, kinds[r.Int63n(int64(len(kinds)))], r)
 				}
 			})
@@ -90,7 +88,7 @@ func changeRanges(kinds ...change) beginFunc {
 
 // changeOnce makes a change, and counts it.
 func (c *Cluster) changeOnce(ctx context.Context, do change, r *base.Rand) {
-	key := c.splits.splitKey(r)
+	key := c.rangeChanges.splitKey(r)
 	if len(key) == 0 {
 		return
 	}
@@ -107,5 +105,5 @@ func (c *Cluster) changeOnce(ctx context.Context, do change, r *base.Rand) {
 	default:
 		outcome = Changes{Unanswered: 1}
 	}
-	c.splits.add(outcome)
+	c.rangeChanges.add(outcome)
 }

@@ -35,8 +35,8 @@ func defaultKeyspace() keyspace { return keyspace{id: base.KeyspaceDefault} }
 // manyRangesKeyspace is the name of the keyspace with many ranges.
 const manyRangesKeyspace = "ranges"
 
-// splitState draws split keys, and counts changes of ranges. It is safe for concurrent use.
-type splitState struct {
+// rangeChangeState draws split keys, and counts changes of ranges. It is safe for concurrent use.
+type rangeChangeState struct {
 	mu      sync.Mutex
 	drawKey func(*base.Rand) []byte // returns a split key next to a key in use; nil if there is none
 	changes Changes
@@ -59,7 +59,7 @@ func (c *Changes) add(o Changes) {
 }
 
 // reset sets the function that draws split keys, and returns the changes since the previous call.
-func (s *splitState) reset(drawKey func(*base.Rand) []byte) Changes {
+func (s *rangeChangeState) reset(drawKey func(*base.Rand) []byte) Changes {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	previous := s.changes
@@ -67,7 +67,7 @@ func (s *splitState) reset(drawKey func(*base.Rand) []byte) Changes {
 	return previous
 }
 
-func (s *splitState) splitKey(r *base.Rand) []byte {
+func (s *rangeChangeState) splitKey(r *base.Rand) []byte {
 	s.mu.Lock()
 	drawKey := s.drawKey
 	s.mu.Unlock()
@@ -77,7 +77,7 @@ func (s *splitState) splitKey(r *base.Rand) []byte {
 	return drawKey(r)
 }
 
-func (s *splitState) add(c Changes) {
+func (s *rangeChangeState) add(c Changes) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.changes.add(c)
@@ -101,7 +101,7 @@ func (c *Cluster) CreateKeyspace(ctx context.Context, name string) (id base.Keys
 				return id, nil
 			}
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return 0, fmt.Errorf("cannot create keyspace %s: %w", name, err)
 		}
 	}
@@ -131,9 +131,9 @@ func (c *Cluster) callNode(
 	return call(ctx, clusterpb.NewClusterClient(conn))
 }
 
-// waitCovered waits until the ranges in the index cover each keyspace once, and returns them. The index may lag behind
-// for a moment.
-func (c *Cluster) waitCovered(ctx context.Context) ([]*clusterpb.IndexedRange, error) {
+// waitIndexComplete waits until the ranges in the index cover each keyspace once, and returns them. The index may lag
+// behind for a moment.
+func (c *Cluster) waitIndexComplete(ctx context.Context) ([]*clusterpb.IndexedRange, error) {
 	for {
 		var errs []error
 		for i := range c.Nodes { // some nodes may be down
@@ -151,7 +151,7 @@ func (c *Cluster) waitCovered(ctx context.Context) ([]*clusterpb.IndexedRange, e
 			}
 			errs = append(errs, fmt.Errorf("%s: %w", c.Nodes[i].Name, err))
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return nil, errors.Join(errs...)
 		}
 	}

@@ -50,9 +50,12 @@ type Report struct {
 	Logs    []string     `json:"logs"` // files in the report folder
 }
 
+// wholeRun is the stage number of a failure that belongs to no single stage.
+const wholeRun = -1
+
 // Failure is a reason why a run has failed.
 type Failure struct {
-	Stage   int    `json:"stage"` // -1 for the whole run
+	Stage   int    `json:"stage"` // number of the stage, or wholeRun
 	Checker string `json:"checker"`
 	What    string `json:"what"`
 }

@@ -110,7 +110,7 @@ func TestReportPageShowsFailures(t *testing.T) {
 	for range 2 * maxFailures {
 		r.fail(1, "lost writes", "key %q is missing", "a")
 	}
-	r.fail(-1, "logs", "a panic")
+	r.fail(wholeRun, "logs", "a panic")
 	if len(r.Failures) != maxFailures || !r.failed(1) || r.failed(0) {
 		t.Errorf("got %d failures, want %d, all in stage 1", len(r.Failures), maxFailures)
 	}

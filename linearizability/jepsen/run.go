@@ -50,13 +50,13 @@ const maxPasses = 3
 type run struct {
 	Options
 	dialer
-	cluster        *Cluster
-	endpoints      func() []string             // addresses of the nodes
-	waitReplicated func(context.Context) error // waits until each range has its replicas
-	waitCovered    func(context.Context) ([]*clusterpb.IndexedRange, error)
-	manyRanges     keyspace // keyspace with many ranges, if a workload supports it
-	shards         keyspace // shard group of the database, if there is one
-	gauges         *gauges  // nil except in an endurance run
+	cluster           *Cluster
+	endpoints         func() []string             // addresses of the nodes
+	waitReplicated    func(context.Context) error // waits until each range has its replicas
+	waitIndexComplete func(context.Context) ([]*clusterpb.IndexedRange, error)
+	manyRanges        keyspace // keyspace with many ranges, if a workload supports it
+	shards            keyspace // shard group of the database, if there is one
+	gauges            *gauges  // nil except in an endurance run
 
 	report        *Report
 	start         time.Time
@@ -81,20 +81,20 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 		})
 		return newRun(c, o).runStages(ctx, planEndurance(o.Nemeses, o.Length, o.Seed))
 	}
-	stages, skipped := plan(o.Nemeses, o.Length, o.Mix, o.Seed)
+	stages, skipped := planStages(o.Nemeses, o.Length, o.Mix, o.Seed)
 	o.Skipped = slices.Concat(o.Skipped, skipped)
 	return newRun(c, o).runStages(ctx, stages)
 }
 
 func newRun(c *Cluster, o Options) *run {
 	r := &run{
-		Options:        o,
-		dialer:         c.dialer,
-		cluster:        c,
-		endpoints:      func() []string { return endpoints(c) },
-		waitReplicated: c.waitReplicated,
-		waitCovered:    c.waitCovered,
-		start:          time.Now(),
+		Options:           o,
+		dialer:            c.dialer,
+		cluster:           c,
+		endpoints:         func() []string { return endpoints(c) },
+		waitReplicated:    c.waitReplicated,
+		waitIndexComplete: c.waitIndexComplete,
+		start:             time.Now(),
 	}
 	r.meter, r.leaders = newMeter(r.start), newLeaderLog(r.start)
 	r.report = &Report{
@@ -154,7 +154,7 @@ func (r *run) onShards(k linearizability.Kind) bool {
 // number of stages that should have run.
 func (r *run) repeat(ctx context.Context, stages []stage) (ran, due int) {
 	planned, ok := len(stages), 0
-	for ran < len(stages) && r.stage(ctx, stages[ran]) {
+	for ran < len(stages) && r.runStage(ctx, stages[ran]) {
 		ok += int(r.report.Stages[ran].Operations.OK)
 		if ran++; ran == len(stages) && ok < r.MinOK && ran < maxPasses*planned {
 			stages = append(stages, stages[ran%planned])
@@ -180,7 +180,7 @@ func (r *run) finish() {
 		}
 	}
 	if ok := int(rep.Operations.OK); ok < r.MinOK {
-		rep.fail(-1, "throughput", "%d successful operations, want at least %d", ok, r.MinOK)
+		rep.fail(wholeRun, "throughput", "%d successful operations, want at least %d", ok, r.MinOK)
 	}
 	rep.Passed = len(rep.Failures) == 0
 	rep.Seconds = r.now()
@@ -199,7 +199,7 @@ func (r *run) now() float64 { return time.Since(r.start).Seconds() }
 func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	if ran < stages {
 		// Skip checks of the cluster: the processes may have been ended to save diagnostics.
-		r.report.fail(-1, "run", "only %d of %d stages were completed", ran, stages)
+		r.report.fail(wholeRun, "run", "only %d of %d stages were completed", ran, stages)
 	} else {
 		for _, k := range r.savedData {
 			if err := k.checkUnchanged(ctx, r); err != nil {
@@ -217,7 +217,7 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 		r.cluster.admin.finish(r.report)
 	}
 	for _, err := range r.cluster.Findings() {
-		r.report.fail(-1, "processes", "%v", err)
+		r.report.fail(wholeRun, "processes", "%v", err)
 	}
 	for _, n := range r.cluster.processes() {
 		name := n.Name + ".log"
@@ -225,7 +225,7 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 			continue // the process was never started
 		}
 		if err := copyFile(filepath.Join(r.Dir, name), n.Log); err != nil {
-			r.report.fail(-1, "logs", "%v", err)
+			r.report.fail(wholeRun, "logs", "%v", err)
 			continue
 		}
 		r.report.Logs = append(r.report.Logs, name)
@@ -236,9 +236,9 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 func (r *run) checkRanges(ctx context.Context) {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
-	all, err := r.waitCovered(limit)
+	all, err := r.waitIndexComplete(limit)
 	if err != nil {
-		r.report.fail(-1, "ranges cover each keyspace once", "%v", err)
+		r.report.fail(wholeRun, "ranges cover each keyspace once", "%v", err)
 	}
 	r.report.Ranges = len(all)
 	var total Changes
@@ -249,7 +249,7 @@ func (r *run) checkRanges(ctx context.Context) {
 		wantMoves = wantMoves || strings.Contains(s.Name, "moves")
 	}
 	if wantSplits && total.Splits == 0 || wantMoves && total.Moves == 0 {
-		r.report.fail(-1, "ranges", "nemeses changed no ranges: %+v", total)
+		r.report.fail(wholeRun, "ranges", "nemeses changed no ranges: %+v", total)
 	}
 }
 
@@ -260,9 +260,10 @@ func (r *run) checkOperations() {
 	defer r.cluster.mu.Unlock()
 	r.report.NemesisOperations = r.cluster.operations
 	for name, a := range r.report.NemesisOperations {
-		// A drawn scenario may ask for the impossible, such as a decommission of one of three nodes.
+		// Refusals are tolerated in virtual time, where a random scenario may ask for the impossible, such as
+		// decommissioning one of only three nodes.
 		if a.Done == 0 && a.Refused > 0 && r.cluster.machines == nil {
-			r.report.fail(-1, "nemeses have an effect", "all %[2]d operations of %[1]s were refused: %[3]s",
+			r.report.fail(wholeRun, "nemeses have an effect", "all %[2]d operations of %[1]s were refused: %[3]s",
 				name, a.Refused, a.Last)
 		}
 	}

@@ -19,23 +19,23 @@ import (
 // check runs the checkers on the history of a stage. h.Ops[:carried] are operations carried over from earlier stages.
 func (r *run) check(number int, works []*stageWorkload, h *linearizability.History, carried int, rep *StageReport) {
 	start := time.Now()
-	found := violations(works, h)
+	found := findViolations(works, h)
 	for _, v := range found {
 		r.report.fail(number, v.Checker, "%s", describe(v))
 	}
 	rep.Check = time.Since(start).Seconds()
 	var err error
-	if rep.Pictures, err = r.pictures(number, h, found); err != nil {
+	if rep.Pictures, err = r.writePictures(number, h, found); err != nil {
 		r.report.fail(number, "harness", "porcupine visualization: %v", err)
 	}
 	own := h.Ops[carried:] // the carried operations were counted in their own stage
 	rep.Checked = len(own)
-	rep.Operations = count(own)
-	rep.Events = events(own)
+	rep.Operations = countOutcomes(own)
+	rep.Events = countWatchEvents(own)
 }
 
-// events returns the number of events of watches.
-func events(ops []*linearizability.Op) (n int64) {
+// countWatchEvents returns the number of events of watches.
+func countWatchEvents(ops []*linearizability.Op) (n int64) {
 	for _, op := range ops {
 		if r, ok := op.Response.(*followpb.FollowResponse); ok {
 			n += r.Events
@@ -44,9 +44,9 @@ func events(ops []*linearizability.Op) (n int64) {
 	return n
 }
 
-// violations returns the violations found by all workloads, in order and without duplicates. Each checker receives the
-// whole history of its keyspace. Checkers only read, so they run in parallel.
-func violations(works []*stageWorkload, h *linearizability.History) (out []linearizability.Violation) {
+// findViolations returns the violations found by all workloads, in order and without duplicates. Each checker receives
+// the whole history of its keyspace. Checkers only read, so they run in parallel.
+func findViolations(works []*stageWorkload, h *linearizability.History) (out []linearizability.Violation) {
 	type task struct {
 		checker linearizability.Checker
 		history *linearizability.History

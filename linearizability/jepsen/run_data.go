@@ -22,10 +22,10 @@ import (
 // may take effect later and, for example, change a balance.
 func (pool *clientPool) setup(limit context.Context) error {
 	for _, w := range pool.workloads {
-		c := pool.caller(0, w.keyspace)
+		c := pool.newCaller(0 /* node */, w.keyspace)
 		defer c.close()
 		for _, req := range w.workload.Setup() {
-			op, err := c.doWithRetries(limit, req, false)
+			op, err := c.doWithRetries(limit, req, false /* final */)
 			if err != nil {
 				return fmt.Errorf("setup of %s: %w", w.name, err)
 			}
@@ -37,21 +37,21 @@ func (pool *clientPool) setup(limit context.Context) error {
 	return nil
 }
 
-// final executes the final reads of each workload, after the last fault. It spreads them over the nodes.
-func (pool *clientPool) final(limit context.Context) error {
+// runFinalReads executes the final reads of each workload, after the last fault. It spreads them over the nodes.
+func (pool *clientPool) runFinalReads(limit context.Context) error {
 	for n, w := range pool.workloads {
-		c := pool.caller(n, w.keyspace)
+		c := pool.newCaller(n, w.keyspace)
 		defer c.close()
 		// Refresh the workload's view of the cluster first, because the view may list a node that has left.
 		if w.observer {
-			op, err := c.doWithRetries(limit, w.workload.Final()[0], false)
+			op, err := c.doWithRetries(limit, w.workload.Final()[0], false /* final */)
 			if err != nil {
 				return fmt.Errorf("final view of %s: %w", w.name, err)
 			}
 			w.ended(op)
 		}
 		for i, req := range w.workload.Final() {
-			if _, err := c.doWithRetries(limit, req, true); err != nil {
+			if _, err := c.doWithRetries(limit, req, true /* final */); err != nil {
 				return fmt.Errorf("final read of %s: %w", w.name, err)
 			}
 			if i%finalReads == finalReads-1 {
@@ -62,23 +62,23 @@ func (pool *clientPool) final(limit context.Context) error {
 	return nil
 }
 
-// finalReads is the number of consecutive final requests to a node.
+// finalReads is the number of final reads after which the client switches to the next node.
 const finalReads = 20
 
 // waitServes waits until a node serves a linearizable read of a key. The read is part of the history, so that checkers
 // see its revision.
 func (pool *clientPool) waitServes(limit context.Context, node int, ks keyspace, key []byte) error {
-	c := pool.caller(node, ks)
+	c := pool.newCaller(node, ks)
 	defer c.close()
 	for {
 		err := c.connect(limit)
 		if err == nil {
-			if _, err = c.do(limit, &pb.RangeRequest{Key: key}, false); err == nil {
+			if _, err = c.do(limit, &pb.RangeRequest{Key: key}, false /* final */); err == nil {
 				return nil
 			}
 		}
 		c.close()
-		if !pause(limit, nil, pauseNoConnection) {
+		if !sleep(limit, pauseNoConnection) {
 			return err
 		}
 	}
@@ -99,7 +99,7 @@ func (c *caller) doWithRetries(limit context.Context, req proto.Message, final b
 			}
 		}
 		c.nextNode()
-		if !pause(limit, nil, pauseNoConnection) {
+		if !sleep(limit, pauseNoConnection) {
 			return nil, err
 		}
 	}
@@ -115,8 +115,8 @@ type snapshot struct {
 // pageKeys is the number of keys per page.
 const pageKeys = 1000
 
-// read reads the keys below a prefix. With revision 0, it uses the newest revision for all pages.
-func read(ctx context.Context, k *nodeConn, prefix string, revision int64, serializable bool) (*snapshot, error) {
+// readPrefix reads the keys below a prefix. With revision 0, it uses the newest revision for all pages.
+func readPrefix(ctx context.Context, k *nodeConn, prefix string, revision int64, serializable bool) (*snapshot, error) {
 	out := &snapshot{revision: revision, keys: make(map[string]uint64)}
 	req := &pb.RangeRequest{
 		Key:          []byte(prefix),
@@ -184,7 +184,7 @@ func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks key
 		stage:     number,
 		keyspace:  ks,
 		prefix:    stagePrefix(number),
-		mayChange: writtenKeys(pool.recorder.unfinished()),
+		mayChange: writtenKeys(pool.recorder.carriedOver()),
 	}
 	for i, address := range pool.endpoints() {
 		own, err := r.readFrom(limit, address, ks, data.prefix, data.content)
@@ -218,7 +218,7 @@ func (d dialer) readFrom(
 		if err == nil {
 			return got, nil
 		}
-		if !pause(limit, nil, pauseNoConnection) {
+		if !sleep(limit, pauseNoConnection) {
 			return nil, err
 		}
 	}
@@ -236,12 +236,12 @@ func (d dialer) readOnce(
 	}
 	defer k.close()
 	if reference == nil {
-		return read(ctx, k, prefix, 0, false)
+		return readPrefix(ctx, k, prefix, 0 /* revision */, false /* serializable */)
 	}
 	if _, err := k.call(ctx, &pb.RangeRequest{Key: []byte(probeKey)}); err != nil {
 		return nil, err
 	}
-	return read(ctx, k, prefix, reference.revision, true)
+	return readPrefix(ctx, k, prefix, reference.revision, true /* serializable */)
 }
 
 // diff describes the keys that differ between two snapshots, except the ignored keys. It returns "" if none differs.
@@ -277,7 +277,7 @@ func (data stageData) checkUnchanged(ctx context.Context, r *run) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	all := r.endpoints()
-	now, err := r.readFrom(limit, all[data.stage%len(all)], data.keyspace, data.prefix, nil)
+	now, err := r.readFrom(limit, all[data.stage%len(all)], data.keyspace, data.prefix, nil /* reference */)
 	if err != nil {
 		return err
 	}

@@ -26,9 +26,12 @@ const (
 	pictureTime = 10 * time.Second
 )
 
-// pictures writes porcupine's visualization of the operations on one key, and returns the names of the files. It picks
-// a key that is involved in a violation, or else a busy key. There is no picture if all keys have too many operations.
-func (r *run) pictures(number int, h *linearizability.History, found []linearizability.Violation) ([]string, error) {
+// writePictures writes porcupine's visualization of the operations on one key, and returns the names of the files. It
+// picks a key that is involved in a violation, or else a busy key. There is no picture if all keys have too many
+// operations.
+func (r *run) writePictures(
+	number int, h *linearizability.History, found []linearizability.Violation,
+) ([]string, error) {
 	if virtual.Available() { // virtual time stands still during a computation, so the search would never time out
 		return nil, nil
 	}
@@ -88,7 +91,7 @@ func attachesLease(req proto.Message) bool {
 	return false
 }
 
-// busiest returns the key with the most operations that a picture can show.
+// busiest returns the key with the most operations, among the keys that have at most pictureOps.
 func busiest(keys map[string][]*linearizability.Op) (best string) {
 	for key, ops := range keys {
 		n, most := len(ops), len(keys[best])

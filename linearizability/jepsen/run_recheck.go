@@ -41,7 +41,7 @@ func Check(in io.Reader) (*CheckResult, error) {
 	if err != nil {
 		return nil, err
 	}
-	out := &CheckResult{Operations: count(h.Ops)}
+	out := &CheckResult{Operations: countOutcomes(h.Ops)}
 	for _, w := range works {
 		out.Workloads = append(out.Workloads, w.name)
 	}
@@ -49,7 +49,7 @@ func Check(in io.Reader) (*CheckResult, error) {
 		out.Damage = damage.Error()
 	}
 	start := time.Now()
-	for _, v := range violations(works, h) {
+	for _, v := range findViolations(works, h) {
 		if len(out.Violations) < maxFailures {
 			out.Violations = append(out.Violations, Failure{stage, v.Checker, describe(v)})
 		}
@@ -105,13 +105,14 @@ func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int,
 			name:     name,
 			prefix:   prefix,
 			keyspace: keyspaceOf[name],
-			workload: kind.New(prefix, 0),
+			workload: kind.New(prefix, 0 /* size */),
 		})
 	}
 	return works, stage, nil
 }
 
-// observerOf returns the workload that checks requests without a key; "" for other requests.
+// observerOf returns the name of the workload that sends req, if req lists nodes or ranges. These requests have no key
+// from which the workload could be derived. It returns "" for other requests.
 func observerOf(req proto.Message) string {
 	switch req.(type) {
 	case *clusterpb.ListNodesRequest:

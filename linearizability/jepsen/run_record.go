@@ -45,7 +45,7 @@ func newRecorder(path string, clock func() time.Duration, earlier []*linearizabi
 		return nil, fmt.Errorf("history %s: %w", filepath.Base(path), err)
 	}
 	for _, op := range earlier {
-		r.invoke(op.Client, base.KeyspaceID(op.Keyspace), op.Request, false)
+		r.invoke(op.Client, base.KeyspaceID(op.Keyspace), op.Request, false /* final */)
 	}
 	r.clock, r.history.Clock = clock, clock // set after the earlier writes, whose times are unknown
 	return r, nil
@@ -61,8 +61,8 @@ func (r *recorder) invoke(client int, ks base.KeyspaceID, req proto.Message, fin
 	return op
 }
 
-// ended records the outcome of a request.
-func (r *recorder) ended(op *linearizability.Op, o linearizability.Outcome, resp proto.Message, text string) {
+// recordReturn records the outcome of a request.
+func (r *recorder) recordReturn(op *linearizability.Op, o linearizability.Outcome, resp proto.Message, text string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.history.Return(op, o, resp, text)
@@ -106,9 +106,9 @@ func (r *recorder) close() error {
 	return nil
 }
 
-// unfinished returns the writes with an unknown outcome, and the highest compaction of each keyspace, which also
-// affects later stages.
-func (r *recorder) unfinished() []*linearizability.Op {
+// carriedOver returns the operations that affect later stages: the writes with an unknown outcome, and the highest
+// compaction of each keyspace.
+func (r *recorder) carriedOver() []*linearizability.Op {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var out []*linearizability.Op

@@ -18,8 +18,8 @@ type phases struct{ quiet, fault []interval }
 
 type interval struct{ from, to time.Duration }
 
-// stage runs a stage and checks its history. It returns false if the cluster did not recover or ctx has ended.
-func (r *run) stage(ctx context.Context, s stage) bool {
+// runStage runs a stage and checks its history. It returns false if the cluster did not recover or ctx has ended.
+func (r *run) runStage(ctx context.Context, s stage) bool {
 	rep := StageReport{
 		Number:  s.Number,
 		Name:    s.Name,
@@ -45,11 +45,11 @@ func (r *run) stage(ctx context.Context, s stage) bool {
 		workloads: r.workloads(s.Number),
 	}
 	if r.cluster != nil {
-		r.cluster.splits.reset(func(rand *base.Rand) []byte { return pool.drawSplitKey(r.manyRanges.id, rand) })
+		r.cluster.rangeChanges.reset(func(rand *base.Rand) []byte { return pool.drawSplitKey(r.manyRanges.id, rand) })
 	}
 	err = r.drive(ctx, s, pool, &rep)
 	if r.cluster != nil {
-		rep.Changes = r.cluster.splits.reset(nil)
+		rep.Changes = r.cluster.rangeChanges.reset(nil)
 		for _, f := range r.cluster.takeViolations() {
 			r.report.fail(s.Number, f.Checker, "%s", f.What)
 		}
@@ -63,7 +63,7 @@ func (r *run) stage(ctx context.Context, s stage) bool {
 	}
 	rep.To = r.now()
 	carried := len(r.unknownWrites)
-	r.unknownWrites = record.unfinished()
+	r.unknownWrites = record.carriedOver()
 	r.check(s.Number, pool.workloads, &record.history, carried, &rep)
 	r.report.Stages = append(r.report.Stages, rep)
 	r.Logger.Info("stage ended",
@@ -96,7 +96,7 @@ func newStageWorkload(k linearizability.Kind, prefix string, spread keyspace) *s
 		prefix:     prefix,
 		keyspace:   defaultKeyspace(),
 		splitKey:   k.SplitKey,
-		workload:   k.New(prefix, 0),
+		workload:   k.New(prefix, 0 /* size */),
 		observer:   k.ObservesCluster,
 		usesLeases: k.UsesLeases,
 	}
@@ -154,18 +154,18 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 	}()
 	var p phases
 	stopChores := r.startChores(ctx, rand)
-	err := r.withAdmin(ctx, rand, &p, func() error { return r.rounds(ctx, s, pool, rand, rep, &p) })
+	err := r.withAdmin(ctx, rand, &p, func() error { return r.runRounds(ctx, s, pool, rand, rep, &p) })
 	stopChores()
 	close(stop)
 	<-ended
-	r.rates(s, rep, p)
+	r.checkRates(s, rep, p)
 	if r.gauges != nil {
-		r.gauges.noteLatency(r.now(), pool.calls.during(r.start, p.quiet))
+		r.gauges.recordLatency(r.now(), pool.calls.during(r.start, p.quiet))
 	}
 	if err != nil {
 		return err
 	}
-	if err := r.withinRecoveryLimit(ctx, pool.final); err != nil {
+	if err := r.withinRecoveryLimit(ctx, pool.runFinalReads); err != nil {
 		return err
 	}
 	for _, ks := range keyspaces(pool.workloads) {
@@ -176,7 +176,9 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 		r.savedData = append(r.savedData, k)
 	}
 	if c := r.cluster; c != nil && c.sql != nil {
-		return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return eventually(ctx, c.copiesIdentical) })
+		return r.withinRecoveryLimit(ctx, func(ctx context.Context) error {
+			return eventually(ctx, c.checkCopiesIdentical)
+		})
 	}
 	return nil
 }
@@ -202,33 +204,34 @@ func (r *run) withinRecoveryLimit(ctx context.Context, phase func(context.Contex
 	return phase(limit)
 }
 
-// rounds runs the rounds of a stage.
-func (r *run) rounds(
+// runRounds runs the rounds of a stage.
+func (r *run) runRounds(
 	ctx context.Context, s stage, pool *clientPool, rand *base.Rand, rep *StageReport, p *phases,
 ) error {
 	start := time.Now()
 	for _, rd := range s.Rounds {
-		if err := r.quiet(ctx, rd.Quiet, p); err != nil {
+		if err := r.runWithoutFaults(ctx, rd.Quiet, p); err != nil {
 			return err
 		}
-		if err := r.round(ctx, rd, pool, rand, rep, p); err != nil {
+		if err := r.runRound(ctx, rd, pool, rand, rep, p); err != nil {
 			return err
 		}
 	}
-	return r.quiet(ctx, max(s.Rest, s.Length-time.Since(start)), p)
+	return r.runWithoutFaults(ctx, max(s.Rest, s.Length-time.Since(start)), p)
 }
 
-func (r *run) quiet(ctx context.Context, d time.Duration, p *phases) error {
+// runWithoutFaults lets the clients run without faults for d, and records that interval in p.
+func (r *run) runWithoutFaults(ctx context.Context, d time.Duration, p *phases) error {
 	from := time.Since(r.start)
-	if !pause(ctx, nil, d) {
+	if !sleep(ctx, d) {
 		return errInterrupted
 	}
 	p.quiet = append(p.quiet, interval{from, time.Since(r.start)})
 	return nil
 }
 
-// round injects faults, waits, heals them, and waits for the recovery.
-func (r *run) round(
+// runRound injects faults, waits, heals them, and waits for the recovery.
+func (r *run) runRound(
 	ctx context.Context, rd round, pool *clientPool, rand *base.Rand, rep *StageReport, p *phases,
 ) error {
 	out := RoundReport{Begin: r.now()}
@@ -238,8 +241,8 @@ func (r *run) round(
 	var active []Band
 	var failed error
 	if r.cluster != nil {
-		r.cluster.calmSince.Store(0)
-		r.cluster.concurrent.Store(len(rd.Nemeses) > 1 || r.unrecovered)
+		r.cluster.faultFreeSince.Store(0)
+		r.cluster.faultsOverlap.Store(len(rd.Nemeses) > 1 || r.unrecovered)
 		if admin := r.cluster.admin; admin != nil {
 			admin.paused.Store(true)
 			defer admin.paused.Store(false)
@@ -262,12 +265,12 @@ func (r *run) round(
 		}
 	}
 	out.What = strings.Join(what, "; and ")
-	if failed == nil && !pause(ctx, nil, rd.Hold) {
+	if failed == nil && !sleep(ctx, rd.Hold) {
 		failed = errInterrupted
 	}
 	if failed == nil && r.cluster != nil {
-		if r.cluster.checkProblemReported(ctx, rd, out.What); r.cluster.onlyNemesis() {
-			r.cluster.calmSince.Store(time.Now().UnixNano())
+		if r.cluster.checkProblemReported(ctx, rd, out.What); r.cluster.isOnlyNemesis() {
+			r.cluster.faultFreeSince.Store(time.Now().UnixNano())
 		}
 	}
 	out.Heal = r.now()
@@ -282,10 +285,10 @@ func (r *run) round(
 	p.fault = append(p.fault, interval{from, time.Since(r.start)})
 	r.Logger.Info("fault healed", "nemesis", names(rd.Nemeses))
 	if r.unrecovered = rd.SkipRecovery; failed == nil && !rd.SkipRecovery {
-		failed = r.recover(ctx, pool)
+		failed = r.awaitRecovery(ctx, pool)
 	}
 	out.Recovered = r.now()
-	out.Rate = r.meter.between(from, seconds(out.Healed))
+	out.Rate = r.meter.rateBetween(from, seconds(out.Healed))
 	rep.Recovery = max(rep.Recovery, out.Recovery())
 	rep.Rounds = append(rep.Rounds, out)
 	return failed
@@ -305,9 +308,9 @@ func (r *run) runHeal(ctx context.Context, heal func(context.Context) error) err
 	return heal(ctx)
 }
 
-// recover waits until each client has succeeded in an operation that started after the heal, each node serves, and each
-// range has its replicas.
-func (r *run) recover(ctx context.Context, pool *clientPool) error {
+// awaitRecovery waits until each client has succeeded in an operation that started after the heal, each node serves,
+// and each range has its replicas.
+func (r *run) awaitRecovery(ctx context.Context, pool *clientPool) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	select {
@@ -325,7 +328,7 @@ func (r *run) recover(ctx context.Context, pool *clientPool) error {
 				r.Limits.Recovery, i+1, err)
 		}
 	}
-	if err := r.rangesServe(limit, pool); err != nil {
+	if err := r.waitRangesServe(limit, pool); err != nil {
 		return fmt.Errorf("%s after the heal, %w", r.Limits.Recovery, err)
 	}
 	if err := r.waitReplicated(limit); err != nil {
@@ -334,10 +337,10 @@ func (r *run) recover(ctx context.Context, pool *clientPool) error {
 	return nil
 }
 
-// rangesServe waits until ranges cover each keyspace once, and each range of the keyspace with many ranges serves a
+// waitRangesServe waits until ranges cover each keyspace once, and each range of the keyspace with many ranges serves a
 // linearizable read.
-func (r *run) rangesServe(limit context.Context, pool *clientPool) error {
-	all, err := r.waitCovered(limit)
+func (r *run) waitRangesServe(limit context.Context, pool *clientPool) error {
+	all, err := r.waitIndexComplete(limit)
 	if err != nil {
 		return fmt.Errorf("ranges do not cover their keyspaces: %w", err)
 	}
@@ -368,8 +371,8 @@ func (r *run) rangesServe(limit context.Context, pool *clientPool) error {
 	return nil
 }
 
-// rates computes the operation rates of a stage, and compares them with the limits.
-func (r *run) rates(s stage, rep *StageReport, p phases) {
+// checkRates computes the operation rates of a stage, and compares them with the limits.
+func (r *run) checkRates(s stage, rep *StageReport, p phases) {
 	rep.QuietRate, rep.FaultRate = r.rate(p.quiet), r.rate(p.fault)
 	least := r.Limits.QuietRate
 	if len(s.Rounds) == 0 {
@@ -385,7 +388,7 @@ func (r *run) rate(intervals []interval) float64 {
 	var ok, length float64
 	for _, s := range intervals {
 		d := (s.to - s.from).Seconds()
-		ok += r.meter.between(s.from, s.to) * d
+		ok += r.meter.rateBetween(s.from, s.to) * d
 		length += d
 	}
 	if length == 0 {
@@ -396,8 +399,8 @@ func (r *run) rate(intervals []interval) float64 {
 
 func seconds(v float64) time.Duration { return time.Duration(v * float64(time.Second)) }
 
-// count counts operations by outcome.
-func count(ops []*linearizability.Op) (c Counts) {
+// countOutcomes counts operations by outcome.
+func countOutcomes(ops []*linearizability.Op) (c Counts) {
 	for _, op := range ops {
 		c.count(op.Outcome)
 	}

@@ -27,11 +27,11 @@ func newFakeRun(t *testing.T, fakes []*fakeNode) (*run, *counting) {
 			Logger:    slog.New(slog.DiscardHandler),
 			Limits:    Limits{Rate: 50, QuietRate: 20, Recovery: 10 * time.Second},
 		},
-		endpoints:      endpointsOf(fakes),
-		waitReplicated: func(context.Context) error { return nil },
-		waitCovered:    func(context.Context) ([]*clusterpb.IndexedRange, error) { return nil, nil },
-		start:          time.Now(),
-		report:         &Report{},
+		endpoints:         endpointsOf(fakes),
+		waitReplicated:    func(context.Context) error { return nil },
+		waitIndexComplete: func(context.Context) ([]*clusterpb.IndexedRange, error) { return nil, nil },
+		start:             time.Now(),
+		report:            &Report{},
 	}
 	r.meter, r.leaders = newMeter(r.start), newLeaderLog(r.start)
 	return r, w
@@ -66,7 +66,7 @@ func TestStagePassesIfOneNodeIsSilent(t *testing.T) {
 	s := stage{Number: 0, Name: "mute", Class: "F06", Rest: 300 * time.Millisecond, Rounds: []round{{
 		Quiet: 300 * time.Millisecond, Nemeses: []Nemesis{silence(fakes[:1], nil, true)}, Hold: 300 * time.Millisecond,
 	}}}
-	if !r.stage(t.Context(), s) {
+	if !r.runStage(t.Context(), s) {
 		t.Fatalf("stage failed: %v", r.report.Failures)
 	}
 	rep := r.report.Stages[0]
@@ -144,7 +144,7 @@ func TestStageReportsFailures(t *testing.T) {
 			fakes := newFakes(t, 3)
 			r, _ := newFakeRun(t, fakes)
 			n := c.mend(r, fakes)
-			r.stage(t.Context(), stage{Name: n.Name, Rest: 50 * time.Millisecond, Rounds: []round{{
+			r.runStage(t.Context(), stage{Name: n.Name, Rest: 50 * time.Millisecond, Rounds: []round{{
 				Quiet: 50 * time.Millisecond, Nemeses: []Nemesis{n}, Hold: 50 * time.Millisecond,
 			}}})
 			for _, f := range r.report.Failures {
@@ -168,7 +168,7 @@ func TestInterruptedStageHealsFaults(t *testing.T) {
 		cancel()
 		return begin(ctx, c, rand)
 	}
-	if r.stage(ctx, stage{Name: "mute", Rounds: []round{{Nemeses: []Nemesis{n}, Hold: time.Hour}}}) {
+	if r.runStage(ctx, stage{Name: "mute", Rounds: []round{{Nemeses: []Nemesis{n}, Hold: time.Hour}}}) {
 		t.Error("stage returned true after an interruption")
 	}
 	if fakes[0].behavior.Load() != behaveNormally || len(r.report.Failures) == 0 {

@@ -50,10 +50,10 @@ func TestRun(t *testing.T) {
 	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		what, heal, err := change(ctx, c, r)
 		// On a busy machine, none may succeed once the leader is dead.
-		for split := false; !split && pause(ctx, nil, changePause); {
-			c.splits.mu.Lock()
-			split = c.splits.changes.Splits > 0
-			c.splits.mu.Unlock()
+		for split := false; !split && sleep(ctx, changePause); {
+			c.rangeChanges.mu.Lock()
+			split = c.rangeChanges.changes.Splits > 0
+			c.rangeChanges.mu.Unlock()
 		}
 		return what, heal, err
 	}

@@ -21,7 +21,7 @@ import (
 
 // Scenario describes a run in virtual time. Its JSON encoding is the format of scenario files.
 type Scenario struct {
-	// Seed decides all that the other fields leave open: the targets of faults, the requests, and the schedule.
+	// Seed determines everything else: the targets of faults, the requests, and the order in which goroutines run.
 	Seed            uint64   `json:"seed"`
 	Nodes           int      `json:"nodes"`
 	Secure          bool     `json:"secure,omitempty"`
@@ -41,8 +41,8 @@ type Scenario struct {
 type Round struct {
 	Nemeses    []string `json:"nemeses"`
 	HoldMillis int64    `json:"hold_ms"`
-	// Hurried starts the next round before the cluster has recovered.
-	Hurried bool `json:"hurried,omitempty"`
+	// SkipRecovery starts the next round before the cluster has recovered.
+	SkipRecovery bool `json:"hurried,omitempty"`
 }
 
 // The harness has a web server. It discards the traces of nodes, and answers the checks of rollouts.
@@ -51,8 +51,12 @@ const (
 	healthyPath, unhealthyPath = "/healthy", "/ill"
 )
 
-// Draw returns the scenario of a seed. If nodes is 0, it draws their number, too. Each scenario uses only some of the
-// nemeses, workloads and chores, so that no feature always hides another (Groce et al., Swarm Testing, 2012).
+// RandomSize, as the number of nodes, lets Draw choose that number.
+const RandomSize = 0
+
+// Draw generates the random scenario for a seed, with the given number of nodes. Each scenario uses only some of the
+// nemeses, workloads and chores, because a feature that is always on could mask the bugs of another feature (Groce et
+// al., Swarm Testing, 2012).
 func Draw(seed uint64, nodes int) Scenario {
 	r := base.NewRand(seed)
 	s := Scenario{
@@ -133,7 +137,7 @@ func (s *Scenario) drawFlags(r *base.Rand) {
 var tolerantWorkloads = []string{"register", "spread", "set", "bank", "placement", "liveness"}
 
 func (s *Scenario) drawChores(r *base.Rand, all []Chore, n int64) (names []string) {
-	missing := s.missing()
+	missing := s.missingCapabilities()
 	all = slices.DeleteFunc(all, func(c Chore) bool {
 		return slices.ContainsFunc(c.Needs, func(need Capability) bool { return missing[need] != "" })
 	})
@@ -143,11 +147,11 @@ func (s *Scenario) drawChores(r *base.Rand, all []Chore, n int64) (names []strin
 	return names
 }
 
-// needsHealth reports whether a nemesis relies on a cluster that works when it begins.
-func needsHealth(n Nemesis) bool { return n.Class == "F11" || n.Class == rangeClass }
+// needsHealth reports whether a nemesis must begin in a healthy cluster.
+func needsHealth(n Nemesis) bool { return n.Class == membershipClass || n.Class == rangeClass }
 
 func (s *Scenario) drawRounds(r *base.Rand) {
-	all, _ := runnable(AllNemeses(), s.missing())
+	all, _ := runnable(AllNemeses(), s.missingCapabilities())
 	faults := sample(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(4))
 	changes := slices.DeleteFunc(slices.Clone(all), func(n Nemesis) bool { return !needsHealth(n) })
 	changes = sample(r, changes, 1+r.Int63n(2))
@@ -159,7 +163,7 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 	faults = append(faults, sample(r, ofAgents, 2)...) // favor these too, because few scenarios can run them
 	rounds := 4 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
-		round := Round{HoldMillis: 100 << r.Int63n(7), Hurried: i < rounds-1 && oneIn(r, 4)}
+		round := Round{HoldMillis: 100 << r.Int63n(7), SkipRecovery: i < rounds-1 && oneIn(r, 4)}
 		if round.HoldMillis += r.Int63n(round.HoldMillis); oneIn(r, 10) {
 			round.HoldMillis = lastingFault.Milliseconds() + r.Int63n(20_000)
 		}
@@ -170,14 +174,14 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 		for _, n := range sample(r, faults, count) {
 			round.Nemeses = append(round.Nemeses, n.Name)
 		}
-		s.Rounds, recovered = append(s.Rounds, round), !round.Hurried
+		s.Rounds, recovered = append(s.Rounds, round), !round.SkipRecovery
 	}
 }
 
-// missing returns the capabilities that the cluster of a scenario lacks.
-func (s *Scenario) missing() map[Capability]string {
+// missingCapabilities returns the capabilities that the cluster of a scenario lacks.
+func (s *Scenario) missingCapabilities() map[Capability]string {
 	const why = "not in this scenario"
-	missing := map[Capability]string{Servers: why}
+	missing := map[Capability]string{PostgresServers: why}
 	for capability, has := range map[Capability]bool{
 		Secure:     s.Secure,
 		NoDatabase: s.Database == "",
@@ -207,7 +211,7 @@ func lookUpByName[T any](
 		}
 		_, needs := describe(all[i])
 		for _, need := range needs {
-			if s.missing()[need] != "" {
+			if s.missingCapabilities()[need] != "" {
 				return nil, fmt.Errorf("%s needs the capability %s, which this scenario lacks", name, need)
 			}
 		}
@@ -237,7 +241,7 @@ func (s *Scenario) config() (cfg Config, err error) {
 		}
 	}
 	if s.Secure && len(s.FirstChores) > 0 {
-		return cfg, errors.New("a secure cluster cannot have first chores, because clients have no certificate yet")
+		return cfg, errors.New("a secure cluster cannot have first_chores, because clients have no certificate yet")
 	}
 	if cfg.formation.Nemeses, err = lookUpByName(s, AllNemeses(), s.Formation.Nemeses, describeNemesis); err == nil {
 		cfg.firstChores, err = lookUpByName(s, AllChores(), s.FirstChores, describeChore)
@@ -271,7 +275,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 			return o, only, cmp.Or(err, fmt.Errorf("round %d has no nemesis", i+1))
 		}
 		next := round{Nemeses: nemeses, Hold: time.Duration(rd.HoldMillis) * time.Millisecond, Quiet: time.Second}
-		if next.SkipRecovery = rd.Hurried && i < len(s.Rounds)-1; i > 0 && s.Rounds[i-1].Hurried {
+		if next.SkipRecovery = rd.SkipRecovery && i < len(s.Rounds)-1; i > 0 && s.Rounds[i-1].SkipRecovery {
 			next.Quiet = next.Hold / 16
 			only.Rounds[i-1].SkipRecovery = !slices.ContainsFunc(nemeses, needsHealth)
 		}
@@ -309,9 +313,9 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	cfg.World, cfg.Logger = w, logger
 	c, err := Start(ctx, cfg)
 	if err != nil {
-		return &Report{Failures: []Failure{{-1, "the cluster starts", err.Error()}}}, nil
+		return &Report{Failures: []Failure{{wholeRun, "the cluster starts", err.Error()}}}, nil
 	}
-	o.Dir, o.Logger, o.Limits.Recovery = ".", logger, c.stretch(virtualRecovery)
+	o.Dir, o.Logger, o.Limits.Recovery = ".", logger, c.scaleTimeout(virtualRecovery)
 	return newRun(c, o).runStages(ctx, []stage{only})
 }
 

@@ -41,9 +41,9 @@ const (
 	maxRound = 12 * time.Second
 )
 
-// plan draws the stages of a run. Without mix, each nemesis has a stage, in random order, and the remaining stages have
-// pairs. With mix, all stages have pairs. plan also returns the nemeses that do not fit into length.
-func plan(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stages []stage, skipped []Skip) {
+// planStages draws the stages of a run. Without mix, each nemesis has a stage, in random order, and the remaining
+// stages have pairs. With mix, all stages have pairs. planStages also returns the nemeses that do not fit into length.
+func planStages(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stages []stage, skipped []Skip) {
 	r := base.NewRand(seed)
 	shares := time.Duration(len(nemeses) + 2) // one stage per nemesis, one without faults, and one with a pair
 	if len(nemeses) == 0 {
@@ -61,7 +61,7 @@ func plan(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stage
 				})
 				continue
 			}
-			stages = append(stages, draw(r, []Nemesis{n}, stageLength))
+			stages = append(stages, drawStage(r, []Nemesis{n}, stageLength))
 			left -= stageLength
 		}
 	}
@@ -70,7 +70,7 @@ func plan(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stage
 			stages = append(stages, stage{Name: nemesisNone, Rest: stageLength, Length: stageLength})
 			continue
 		}
-		stages = append(stages, draw(r, pair(r, nemeses), stageLength))
+		stages = append(stages, drawStage(r, drawPair(r, nemeses), stageLength))
 	}
 	for i := range stages {
 		stages[i].Number = i
@@ -78,8 +78,8 @@ func plan(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stage
 	return stages, skipped
 }
 
-// draw returns a stage in which the given nemeses are active together.
-func draw(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
+// drawStage returns a stage in which the given nemeses are active together.
+func drawStage(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
 	s := stage{Name: names(nemeses), Class: classes(nemeses), Length: length}
 	rest := length / quietShare
 	count := max(1, int((length-rest)/maxRound))
@@ -95,8 +95,8 @@ func draw(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
 	return s
 }
 
-// pair returns two random nemeses of different classes, or a single nemesis if all have the same class.
-func pair(r *base.Rand, nemeses []Nemesis) []Nemesis {
+// drawPair returns two random nemeses of different classes, or a single nemesis if all have the same class.
+func drawPair(r *base.Rand, nemeses []Nemesis) []Nemesis {
 	order := shuffled(r, nemeses)
 	for _, other := range order[1:] {
 		if other.Class != order[0].Class {
@@ -137,9 +137,9 @@ type Skip struct {
 	Why     string `json:"why"`
 }
 
-// choose returns the nemeses whose name, class or needed capability is in asked. "all" selects every nemesis, and
+// matchNemeses returns the nemeses whose name, class or needed capability is in asked. "all" selects every nemesis, and
 // "none" selects nothing. For an unknown name, the error lists the valid names.
-func choose(all []Nemesis, asked []string) ([]Nemesis, error) {
+func matchNemeses(all []Nemesis, asked []string) ([]Nemesis, error) {
 	var out []Nemesis
 	var unknown []string
 	for _, a := range asked {

@@ -19,7 +19,7 @@ func someNemeses(n int) []Nemesis {
 // The first stage has no faults, each nemesis has its own stage, and rounds are not longer than their stage.
 func TestPlan(t *testing.T) {
 	all := someNemeses(8)
-	stages, skipped := plan(all, 10*time.Minute, false, 7)
+	stages, skipped := planStages(all, 10*time.Minute, false, 7)
 	if len(skipped) != 0 {
 		t.Errorf("got skipped nemeses %v, want none", skipped)
 	}
@@ -56,8 +56,8 @@ func TestPlan(t *testing.T) {
 		t.Errorf("got %d stages with one nemesis, %d pairs, total length %s", len(alone), pairs, sum)
 	}
 
-	again, _ := plan(all, 10*time.Minute, false, 7)
-	other, _ := plan(all, 10*time.Minute, false, 8)
+	again, _ := planStages(all, 10*time.Minute, false, 7)
+	other, _ := planStages(all, 10*time.Minute, false, 8)
 	if planShape(again) != planShape(stages) || planShape(other) == planShape(stages) {
 		t.Error("plans do not depend on the seed alone")
 	}
@@ -78,24 +78,24 @@ func planShape(stages []stage) string {
 // Nemeses that do not fit are skipped, with the reason. With mix, all stages have pairs if possible.
 func TestPlanTooShort(t *testing.T) {
 	all := someNemeses(30)
-	stages, skipped := plan(all, time.Minute, false, 1)
+	stages, skipped := planStages(all, time.Minute, false, 1)
 	if len(stages)-1+len(skipped) != len(all) || len(skipped) == 0 {
 		t.Errorf("got %d stages and %d skipped of %d nemeses", len(stages), len(skipped), len(all))
 	}
 	if !strings.Contains(skipped[0].Why, "no time") {
 		t.Errorf("got %v, want the reason \"no time\"", skipped[0])
 	}
-	stages, skipped = plan(all, time.Minute, true, 1)
+	stages, skipped = planStages(all, time.Minute, true, 1)
 	if len(stages) != 6 || len(skipped) != 0 || !strings.Contains(stages[1].Name, "+") {
 		t.Errorf("mix: got %d stages, the second one %s, skipped %v", len(stages), stages[1].Name, skipped)
 	}
-	if stages, _ := plan(all[:1], time.Minute, true, 1); len(stages) < 2 || stages[1].Name != "n0" {
+	if stages, _ := planStages(all[:1], time.Minute, true, 1); len(stages) < 2 || stages[1].Name != "n0" {
 		t.Errorf("mix of one nemesis: got %s", planShape(stages))
 	}
-	if stages, _ := plan(nil, 30*time.Second, false, 1); len(stages) != 1 || stages[0].Rest != 30*time.Second {
+	if stages, _ := planStages(nil, 30*time.Second, false, 1); len(stages) != 1 || stages[0].Rest != 30*time.Second {
 		t.Errorf("without nemeses: got %s", planShape(stages))
 	}
-	if stages, _ := plan(nil, 3*time.Minute, false, 1); len(stages) != 3 || stages[2].Name != "none" {
+	if stages, _ := planStages(nil, 3*time.Minute, false, 1); len(stages) != 3 || stages[2].Name != "none" {
 		t.Errorf("without nemeses: got %s", planShape(stages))
 	}
 }
@@ -111,12 +111,13 @@ func TestChoose(t *testing.T) {
 		{[]string{"n1", "F01"}, "n1+n0"},
 		{[]string{"none"}, ""},
 	} {
-		got, err := choose(all, c.asked)
+		got, err := matchNemeses(all, c.asked)
 		if err != nil || names(got) != c.want {
 			t.Errorf("choose(%v) = %s, %v, want %s", c.asked, names(got), err, c.want)
 		}
 	}
-	if _, err := choose(all, []string{"n0", "nothing"}); err == nil || !strings.Contains(err.Error(), "nothing") ||
+	if _, err := matchNemeses(all, []string{"n0", "nothing"}); err == nil ||
+		!strings.Contains(err.Error(), "nothing") ||
 		!strings.Contains(err.Error(), "F02") {
 		t.Errorf("unknown nemesis: got %v, want an error with the valid names", err)
 	}

@@ -24,9 +24,9 @@ type Search struct {
 	Workers int
 	// Twice plays each scenario a second time with a different GOGC, and fails the scenario if the two hashes differ.
 	Twice bool
-	// Played is called after each scenario, by one goroutine at a time. If it returns false, no further
+	// OnResult is called after each scenario, by one goroutine at a time. If it returns false, no further
 	// scenario starts.
-	Played func(s Scenario, out *Outcome, sum *Summary) bool
+	OnResult func(s Scenario, out *Outcome, sum *Summary) bool
 }
 
 // Summary adds up the outcomes of a search.
@@ -37,7 +37,7 @@ type Summary struct {
 	reached      map[string]bool // log messages
 }
 
-// Run plays scenarios until there are no more, or Played ends the search. After an error, the summary is incomplete.
+// Run plays scenarios until there are no more, or OnResult ends the search. After an error, the summary is incomplete.
 func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
 	sum, more := &Summary{reached: make(map[string]bool)}, true
 	var mu sync.Mutex
@@ -59,7 +59,7 @@ func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summar
 				}
 				mu.Lock()
 				sum.add(scenario, out)
-				more = s.Played(scenario, out, sum) && more
+				more = s.OnResult(scenario, out, sum) && more
 				mu.Unlock()
 			}
 			return nil
@@ -80,7 +80,7 @@ func (s *Search) play(ctx context.Context, scenario Scenario) (*Outcome, error) 
 		second, err = other.Play(ctx, scenario, filepath.Join(dir, "second"))
 		if err == nil && second.Hash != out.Hash {
 			what := fmt.Sprintf("hashes %s and %s: compare %s with second/%[3]s", out.Hash, second.Hash, logFile)
-			out.Failures = append(out.Failures, Failure{-1, "runs are reproducible", what})
+			out.Failures = append(out.Failures, Failure{wholeRun, "runs are reproducible", what})
 		}
 	}
 	if err == nil && len(out.Failures) == 0 {
@@ -124,8 +124,8 @@ func (sum *Summary) Unreached(root string) (unreached []string, all int, err err
 	return unreached, all, err
 }
 
-// shrinkSeeds is the number of seeds with which Shrink tries a smaller scenario. Any change gives a run another
-// schedule, so a bug may need several tries to show again.
+// shrinkSeeds is the number of seeds with which Shrink tries a smaller scenario. Any change to a scenario alters the
+// order in which goroutines run, so a bug may need several tries to show again.
 const shrinkSeeds = 3
 
 // Shrink searches for the smallest scenario in which the named checker still fails, and calls found for each smaller

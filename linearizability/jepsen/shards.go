@@ -135,7 +135,7 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
 	for _, n := range c.Nodes {
-		if _, err := c.waitForRecord(ctx, n, "active", active); err != nil {
+		if _, err := c.waitForRecord(ctx, n, "active", isActive); err != nil {
 			return err
 		}
 	}
@@ -143,17 +143,17 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	if cfg.Database == Postgres {
 		g.shards = shardIDs(postgresShards)
 	}
-	if g.cairn, err = c.newClient(ctx, "", dialTimeout); err != nil {
+	if g.cairn, err = c.newClient(ctx, "" /* keyspace */, dialTimeout); err != nil {
 		return err
 	}
 	if c.machines != nil && rand.IntN(2) == 0 {
-		if err := c.rehearseGroup(ctx, g.cairn, base.NewRand(rand.Uint64())); err != nil {
+		if err := c.createAndDropGroup(ctx, g.cairn, base.NewRand(rand.Uint64())); err != nil {
 			return errors.Join(err, g.cairn.Close())
 		}
 	}
 	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
 	if err == nil {
-		g.routes, err = g.cairn.ShardMap(ctx, groupName, "")
+		g.routes, err = g.cairn.ShardMap(ctx, groupName, "" /* cache */)
 	}
 	if err != nil {
 		return errors.Join(err, g.cairn.Close())
@@ -182,8 +182,8 @@ func shardIDs(n shard.ID) (ids []shard.ID) {
 	return ids
 }
 
-// busiest returns the node among candidates that leads the most shards.
-func (c *Cluster) busiest(candidates []int) int {
+// leaderOfMostShards returns the node among candidates that leads the most shards.
+func (c *Cluster) leaderOfMostShards(candidates []int) int {
 	leads := map[string]int{}
 	for _, id := range c.group.shards {
 		leads[c.group.routes.Route(id).Leader.Endpoint]++
@@ -193,8 +193,8 @@ func (c *Cluster) busiest(candidates []int) int {
 	})
 }
 
-// copiesComplete returns an error if a shard has no leader, or a copy that has not caught up.
-func copiesComplete(st *clusterpb.StatusResponse) error {
+// checkCopiesComplete returns an error if a shard has no leader, or a copy that has not caught up.
+func checkCopiesComplete(st *clusterpb.StatusResponse) error {
 	for _, r := range st.Ranges {
 		behind := slices.ContainsFunc(r.Replicas, func(x *clusterpb.ReplicaEntry) bool {
 			return x.Copying || !x.Reachable

@@ -202,7 +202,7 @@ func (g *shardGroup) probe(ctx context.Context, id shard.ID) error {
 func (g *shardGroup) waitServing(ctx context.Context, ids []shard.ID) error {
 	for _, id := range ids {
 		for err := g.probe(ctx, id); err != nil; err = g.probe(ctx, id) {
-			if !pause(ctx, nil, pauseRefused) {
+			if !sleep(ctx, pauseRefused) {
 				return fmt.Errorf("a shard accepts no writes: %w", err)
 			}
 		}

@@ -23,53 +23,55 @@ import (
 func shardNemeses() []Nemesis {
 	shards, agents := []Capability{Shards}, []Capability{Agents}
 	return []Nemesis{
-		{Name: "kill-agent", Class: "F01", About: "kills a database while its node lives", Needs: agents,
+		{Name: "kill-agent", Class: killClass, About: "kills a database while its node lives", Needs: agents,
 			Begin: disturbOneProcess("killed the agent of", func(n *Node) error {
 				return n.agent.end(syscall.SIGKILL)
 			})},
 		{
 			Name:  "restart-agent",
-			Class: "F01",
+			Class: killClass,
 			About: "kills a database and restarts it at once, within its lease",
 			Needs: agents,
 			Begin: disturbOneProcess("restarted the agent of", func(n *Node) error {
 				return errors.Join(n.agent.end(syscall.SIGKILL), n.agent.start())
 			}),
 		},
-		{Name: "stop-agent", Class: "F01", About: "stops a database gracefully while its node lives", Needs: agents,
+		{Name: "stop-agent", Class: killClass, About: "stops a database gracefully while its node lives", Needs: agents,
 			Begin: disturbOneProcess("stopped the agent of", func(n *Node) error { return n.agent.stop() })},
-		{Name: "pause-agent", Class: "F03", About: "pauses a database while its node runs", Needs: agents,
-			Begin: disturbOneProcess("paused the agent of", func(n *Node) error { return n.agent.pause(true) })},
-		{Name: "kill-node-only", Class: "F01", About: "kills a node while its database lives", Needs: agents,
+		{Name: "pause-agent", Class: pauseClass, About: "pauses a database while its node runs", Needs: agents,
+			Begin: disturbOneProcess("paused the agent of", func(n *Node) error { return n.agent.setPaused(true) })},
+		{Name: "kill-node-only", Class: killClass, About: "kills a node while its database lives", Needs: agents,
 			Begin: disturbOneProcess("killed only the node of", func(n *Node) error {
 				return n.endProcess(syscall.SIGKILL)
 			})},
-		{Name: "pause-node-only", Class: "F03", About: "pauses a node while its database runs", Needs: agents,
-			Begin: disturbOneProcess("paused only the node of", func(n *Node) error { return n.pauseProcess(true) })},
+		{Name: "pause-node-only", Class: pauseClass, About: "pauses a node while its database runs", Needs: agents,
+			Begin: disturbOneProcess("paused only the node of", func(n *Node) error {
+				return n.setProcessPaused(true)
+			})},
 		{
 			Name:  "old-agent-state",
-			Class: "F11",
+			Class: membershipClass,
 			About: "restarts a database on a backup of its data",
 			Needs: shards,
 			Begin: exclusive(restoreDatabase),
 		},
 		{
 			Name:  "replace-database-disk",
-			Class: "F11",
+			Class: membershipClass,
 			About: "restarts a database without its data; its node keeps its store",
 			Needs: shards,
 			Begin: exclusive(replaceDisk),
 		},
 		{
 			Name:  "break-copy",
-			Class: "F11",
-			About: "kills the source or the target of a copy halfway; the move must still complete",
+			Class: membershipClass,
+			About: "kills the sender or receiver while a shard's data is transferred; the move must still complete",
 			Needs: shards,
 			Begin: exclusive(breakCopy),
 		},
 		{
 			Name:  "lose-index",
-			Class: "F11",
+			Class: membershipClass,
 			About: "kills a majority of the index range for a minute: shards with a majority must serve",
 			Needs: shards,
 			Begin: exclusive(loseIndex),
@@ -82,21 +84,21 @@ func shardNemeses() []Nemesis {
 func disturbOneProcess(verb string, do func(*Node) error) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		hasNoAgent := func(i int) bool { return c.Nodes[i].agent == nil }
-		n := c.Nodes[c.busiest(slices.DeleteFunc(drawNodes(c, r, c.Len()), hasNoAgent))]
+		n := c.Nodes[c.leaderOfMostShards(slices.DeleteFunc(drawNodes(c, r, c.Len()), hasNoAgent))]
 		what, err := verb+" "+n.Name, do(n)
-		if err == nil && c.onlyNemesis() {
+		if err == nil && c.isOnlyNemesis() {
 			c.checkFailover(ctx, what, c.group.shards)
 		}
-		return what, func(context.Context) error { return errors.Join(n.pause(false), n.start()) }, err
+		return what, func(context.Context) error { return errors.Join(n.setPaused(false), n.start()) }, err
 	}
 }
 
 // checkFailover records a violation unless the shards serve soon.
 func (c *Cluster) checkFailover(ctx context.Context, after string, ids []shard.ID) {
-	soon, cancel := c.withTimeout(ctx, zoneTimeout)
+	soon, cancel := c.withTimeout(ctx, failoverTimeout)
 	defer cancel()
 	if err := c.group.waitServing(soon, ids); err != nil {
-		c.violated("shards with a majority serve", "%s; %s later %v", after, zoneTimeout, err)
+		c.recordViolation("shards with a majority serve", "%s; %s later %v", after, failoverTimeout, err)
 	}
 }
 
@@ -110,8 +112,8 @@ const (
 )
 
 // checkFencing writes to some shards in the background, and reads from random copies after each write. A former leader
-// that still serves would return an older state, which the workloads send too few requests to notice. wait blocks until
-// the check has ended.
+// that still serves would return stale data. The workloads send too few requests to catch that. wait blocks until the
+// check has ended.
 func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) {
 	ctx, cancel := c.withTimeout(ctx, fencingTime)
 	var all sync.WaitGroup
@@ -119,7 +121,7 @@ func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) 
 		r := base.NewRand(r.Uint64())
 		all.Go(func() {
 			// The pauses grow, because a former leader is most likely to serve just after the fault.
-			for turn := int64(1); pause(ctx, nil, time.Duration(r.Int63n(turn*int64(c.stretch(fencingStep))))); turn++ {
+			for turn := int64(1); sleep(ctx, time.Duration(r.Int63n(turn*int64(c.scaleTimeout(fencingStep))))); turn++ {
 				// Use a short timeout, because a write at a former leader blocks until that copy stops leading.
 				soon, cancel := c.withTimeout(ctx, 2*fencingStep)
 				written, err := c.group.kv.Do(soon, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
@@ -127,7 +129,8 @@ func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) 
 				for i := 0; i < 2 && err == nil; i++ {
 					read, failure := c.group.kv.doStale(ctx, id, &kvpb.Txn{ReadFrom: []byte("a"), ReadTo: []byte("b")})
 					if failure == nil && read.Offset < written.Offset {
-						c.violated("only one copy serves", "shard %d: a read returns offset %d after a write at %d",
+						c.recordViolation("only one copy serves",
+							"shard %d: a read returns offset %d after a write at %d",
 							id, read.Offset, written.Offset)
 					}
 				}
@@ -144,8 +147,8 @@ func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) 
 // and otherwise first waits until all ranges and shards are fully replicated.
 func exclusive(begin beginFunc) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		if !c.onlyNemesis() {
-			return "nothing: another fault is active", nil, nil
+		if !c.isOnlyNemesis() {
+			return "skipped: another fault is active", nil, nil
 		}
 		if err := c.waitReplicated(ctx); err != nil {
 			return "", nil, err
@@ -157,7 +160,7 @@ func exclusive(begin beginFunc) beginFunc {
 // replaceDisk deletes the data of a database. It restarts the database at once, so that the empty copies take part in
 // the choice of the next leaders.
 func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
+	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
 	err := errors.Join(n.database().end(syscall.SIGKILL), os.RemoveAll(n.databaseDir()), n.start())
 	return "deleted the data of " + n.database().Name, nil, err
 }
@@ -166,7 +169,7 @@ func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 // restart, each shard has to accept a write: a restore is safe only if all other voters have the writes that the backup
 // lacks (see docs/how-to/agents.md).
 func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
+	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
 	db, dir := n.database(), n.databaseDir()
 	backup := dir + ".backup"
 	err := errors.Join(db.end(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.start(),
@@ -178,21 +181,21 @@ func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, hea
 	return "restored a backup of the data of " + db.Name, nil, err
 }
 
-// Ballast is filler data. It makes copying a shard take long enough for the harness to interrupt the copy.
+// Ballast is filler data. It makes copying a shard take long enough for the harness to interrupt the transfer.
 const ballastItems, ballastBytes = 32, 512 << 10
 
-// breakCopy moves a copy of a large shard, and kills one of the two databases when the target logs that it has received
-// a part.
+// breakCopy moves a copy of a large shard, and kills one of the two databases when the target logs that it has started
+// to receive data.
 func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	const id = 0
-	unload := &kvpb.Txn{}
+	deleteBallast := &kvpb.Txn{}
 	for i := range ballastItems {
 		item := &kvpb.Item{Key: fmt.Append(nil, "ballast/", i), Value: make([]byte, ballastBytes)}
 		_, _ = rand.Read(item.Value) // never fails
 		if _, err := c.group.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{item}}); err != nil {
 			return "", nil, err
 		}
-		unload.Deletes = append(unload.Deletes, item.Key)
+		deleteBallast.Deletes = append(deleteBallast.Deletes, item.Key)
 	}
 	move, source, target, err := c.planMove(ctx)
 	if what, err := c.countOperation("break-copy", err); err != nil || what != "" {
@@ -215,13 +218,13 @@ func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 		moved()
 	}()
 	for logged(started) == starts {
-		if pause(moving, nil, time.Millisecond) {
+		if sleep(moving, time.Millisecond) {
 			continue
 		}
-		if _, err := c.group.kv.Do(ctx, id, unload); err != nil {
+		if _, err := c.group.kv.Do(ctx, id, deleteBallast); err != nil {
 			return "", nil, fmt.Errorf("%s started no copy: %w", target.Name, err)
 		}
-		return "nothing: the allocator had just moved a copy to " + target.Name, nil, nil
+		return "skipped: the allocator had just moved a copy to " + target.Name, nil, nil
 	}
 	victim := []*Node{source, target}[r.Int63n(2)].database()
 	heal := func(ctx context.Context) error {
@@ -232,21 +235,22 @@ func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 		if err != nil || got.State != metapb.OperationState_OPERATION_STATE_DONE {
 			return errors.Join(err, fmt.Errorf("the move did not complete: %s", opText(got)))
 		}
-		result, err := c.group.kv.Do(ctx, id, unload)
+		result, err := c.group.kv.Do(ctx, id, deleteBallast)
 		if err == nil && result.Deleted != ballastItems {
-			c.violated("acknowledged writes survive", "the new copy has %d of %d items", result.Deleted, ballastItems)
+			c.recordViolation("acknowledged writes survive", "the new copy has %d of %d items",
+				result.Deleted, ballastItems)
 		}
 		return err
 	}
 	if err = victim.end(syscall.SIGKILL); logged(completed) > completions {
-		c.violated("nemeses have an effect", "the copy was complete before %s was killed", victim.Name)
+		c.recordViolation("nemeses have an effect", "the copy was complete before %s was killed", victim.Name)
 	}
 	return fmt.Sprintf("killed %s during a copy from %s to %s", victim.Name, source.Name, target.Name), heal, err
 }
 
 // planMove returns an operation that replaces a follower of shard 0 by a new copy, which then leads.
 func (c *Cluster) planMove(ctx context.Context) (move *metapb.Operation, source, target *Node, err error) {
-	st, err := c.status(ctx, 0)
+	st, err := c.status(ctx, 0 /* node */)
 	if err != nil {
 		return nil, nil, nil, err
 	}

@@ -22,7 +22,7 @@ const indexOutage = time.Minute
 // then accept every write. Halfway through the outage, loseIndex kills and restarts one more node. With seven nodes or
 // more, some shard has to fail over from that node too.
 func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	st, err := c.status(ctx, 0)
+	st, err := c.status(ctx, 0 /* node */)
 	if err != nil {
 		return "", nil, err
 	}
@@ -80,9 +80,9 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 // checkServing records a violation unless the shards serve soon, and then accept every write for half of indexOutage.
 func (c *Cluster) checkServing(ctx context.Context, after string, ids []shard.ID) {
 	c.checkFailover(ctx, after, ids)
-	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && pause(ctx, nil, c.probePause()); i++ {
+	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && sleep(ctx, c.probePause()); i++ {
 		if err := c.group.probe(ctx, ids[i%len(ids)]); err != nil {
-			c.violated("shards outlive the index", "%s; %s later a write failed: %v",
+			c.recordViolation("shards outlive the index", "%s; %s later a write failed: %v",
 				after, time.Since(start).Round(time.Second), err)
 			return
 		}

@@ -19,7 +19,7 @@ import (
 
 // problems returns the problems that cairn status reports at a node.
 func (c *Cluster) problems(ctx context.Context, n *Node) (causes []string, err error) {
-	out, err := c.operateAt(ctx, n, "status -o json")
+	out, err := c.runCLIAt(ctx, n, "status -o json")
 	if err != nil {
 		return nil, err
 	}
@@ -42,7 +42,7 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 			return err
 		}
 		causes = slices.DeleteFunc(causes, func(cause string) bool {
-			// This problem refers to the last minutes, which had faults.
+			// Ignore this problem: it describes the last few minutes, during which faults were injected.
 			if strings.Contains(cause, "has lost its leaders") {
 				return true
 			}
@@ -52,7 +52,7 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 			return c.clockFaults.Load() && strings.Contains(cause, "the clock of")
 		})
 		if len(causes) > 0 {
-			pause(ctx, nil, time.Second) // poll less often, because each poll starts a process
+			sleep(ctx, time.Second) // poll less often, because each poll starts a process
 			return fmt.Errorf("%s reports: %s", n.Name, strings.Join(causes, "; "))
 		}
 	}
@@ -62,18 +62,19 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 // detectFalseFailures records a violation if a node is declared failed although its process started after the last
 // fault and has served since.
 func (c *Cluster) detectFalseFailures() {
-	// For each machine, these hold the value of calmSince at the start of its process. served is 0 until the process
-	// serves.
+	// For each machine, these hold the value of faultFreeSince at the start of its process. served is 0 until the
+	// process serves.
 	started, served := make(map[*virtual.Machine]int64), make(map[*virtual.Machine]int64)
 	c.config.World.Observe(func(e virtual.Event) bool {
-		switch calm, m := c.calmSince.Load(), e.Machine; stepName(e) {
+		switch calm, m := c.faultFreeSince.Load(), e.Machine; stepName(e) {
 		case "node started":
 			started[m], served[m] = calm, 0
 		case "node is serving":
 			served[m] = started[m]
 		case "node stopped serving":
 			if calm != 0 && served[m] == calm && strings.Contains(e.Output, "declared failed") {
-				go c.violated("no failure without a fault", "%s: %s", m.Name, e.Output) // an observer must not lock
+				// An observer must not lock.
+				go c.recordViolation("no failure without a fault", "%s: %s", m.Name, e.Output)
 			}
 		}
 		return true
@@ -83,9 +84,9 @@ func (c *Cluster) detectFalseFailures() {
 // lastingFault is the time after which every node must report a fault that stops a node or a link.
 const lastingFault = 15 * time.Second
 
-// stopsNodeOrLink reports whether an operator has to know about the fault of a nemesis.
+// stopsNodeOrLink reports whether a nemesis stops a node or a link, which cairn status must then report.
 func (c *Cluster) stopsNodeOrLink(n Nemesis) bool {
-	if strings.Contains(n.Name, "disk-stall") { // a node without a replica writes nothing, so it cannot notice
+	if strings.Contains(n.Name, "disk-stall") { // in a larger cluster, the node may have no replica to write
 		return c.Len() <= base.MaxVoters
 	}
 	verb, _, _ := strings.Cut(n.Name, "-")
@@ -94,12 +95,13 @@ func (c *Cluster) stopsNodeOrLink(n Nemesis) bool {
 
 // checkProblemReported checks, before the heal of a lasting fault, that each node that answers reports a problem.
 func (c *Cluster) checkProblemReported(ctx context.Context, rd round, what string) {
-	if !c.onlyNemesis() || rd.Hold < c.stretch(lastingFault) || !c.stopsNodeOrLink(rd.Nemeses[0]) {
+	if !c.isOnlyNemesis() || rd.Hold < c.scaleTimeout(lastingFault) || !c.stopsNodeOrLink(rd.Nemeses[0]) {
 		return
 	}
 	for _, n := range c.Nodes {
 		if causes, err := c.problems(ctx, n); err == nil && len(causes) == 0 {
-			c.violated("cairn status reports lasting problems", "%s; %s later, %s reports none", what, rd.Hold, n.Name)
+			c.recordViolation("cairn status reports lasting problems", "%s; %s later, %s reports none",
+				what, rd.Hold, n.Name)
 		}
 	}
 }
@@ -117,9 +119,9 @@ func (c *Cluster) awaitQuiet(ctx context.Context) error {
 	defer cancel()
 	before, err := c.activity(ctx)
 	for changed := []string(nil); err == nil; {
-		if !pause(ctx, nil, quietWindow) {
+		if !sleep(ctx, quietWindow) {
 			return fmt.Errorf("after %s without clients and faults, these still change: %q",
-				c.stretch(quietTimeout), changed)
+				c.scaleTimeout(quietTimeout), changed)
 		}
 		var after map[string]uint64
 		after, err = c.activity(context.WithoutCancel(ctx))
@@ -134,7 +136,7 @@ func (c *Cluster) awaitQuiet(ctx context.Context) error {
 
 // activity returns counters that stand still while the cluster is idle.
 func (c *Cluster) activity(ctx context.Context) (map[string]uint64, error) {
-	st, err := c.status(ctx, 0)
+	st, err := c.status(ctx, 0 /* node */)
 	counters := make(map[string]uint64)
 	for _, r := range st.GetRanges() {
 		counters[fmt.Sprint("generation of r", r.Descriptor_.GetRangeId())] = r.Descriptor_.GetGeneration()

@@ -14,18 +14,18 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// copyNemeses run nodes on a stale copy of a store, or on the store of another node.
-func copyNemeses() []Nemesis {
+// storeCopyNemeses run nodes on a stale copy of a store, or on the store of another node.
+func storeCopyNemeses() []Nemesis {
 	return []Nemesis{
 		{
 			Name:  "restore-copy",
-			Class: "F11",
+			Class: membershipClass,
 			About: "replaces a node's store with a stale copy, which must be rejected; a new node takes its place",
 			Begin: restoreCopy,
 		},
 		{
 			Name:  "swap-addresses",
-			Class: "F11",
+			Class: membershipClass,
 			About: "stops two nodes and starts each at the address of the other",
 			Begin: swapAddresses,
 		},
@@ -40,12 +40,12 @@ const (
 )
 
 // restoreCopy copies the store of a stopped node. The node then acknowledges writes while another replica of the
-// clients' range is down. Finally the store is replaced by the copy. Together with the replica that was down, the node
-// would form a majority without those writes, so it must refuse to run. The heal replaces the node as described in
+// default keyspace is down. Finally the store is replaced by the copy. Together with the replica that was down, the
+// node would form a majority without those writes, so it must refuse to run. The heal replaces the node as described in
 // docs/how-to/troubleshoot/store-lost.md.
 func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	if !c.onlyNemesis() {
-		return "nothing: another fault may stop the nodes that would detect the copy", nil, nil
+	if !c.isOnlyNemesis() {
+		return "skipped: another fault may stop the nodes that would detect the copy", nil, nil
 	}
 	if err := c.waitReplicated(ctx); err != nil {
 		return "", nil, err
@@ -59,17 +59,17 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFun
 	if err != nil {
 		return "", nil, err
 	}
-	client, err := c.newClient(ctx, "", statusTimeout)
+	client, err := c.newClient(ctx, "" /* keyspace */, statusTimeout)
 	if err != nil {
 		return "", nil, err
 	}
 	value := fmt.Appendf(nil, "after start %d of n%d", rec.Incarnation, rec.NodeId)
 	heal := func(ctx context.Context) error {
 		defer func() { _ = client.Close() }() // no call is in progress
-		err := errors.Join(c.Lose(two[0]), c.Restart(ctx, down), c.admit(ctx, n))
+		err := errors.Join(c.DestroyStore(two[0]), c.Restart(ctx, down), c.startAsNewNode(ctx, n))
 		if err == nil {
 			_, err = c.waitForRecord(ctx, n, "a new node", func(now *metapb.NodeRecord) bool {
-				return active(now) && now.NodeId != rec.NodeId
+				return isActive(now) && now.NodeId != rec.NodeId
 			})
 		}
 		if err == nil {
@@ -83,7 +83,7 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFun
 	}
 	if err == nil {
 		_, err = c.waitForRecord(ctx, n, "active again", func(now *metapb.NodeRecord) bool {
-			return active(now) && now.Incarnation > rec.Incarnation
+			return isActive(now) && now.Incarnation > rec.Incarnation
 		})
 	}
 	if err == nil {
@@ -99,7 +99,7 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFun
 		return "", heal, err
 	}
 	if err := n.waitRefused(ctx, " copy of the store"); err != nil {
-		c.violated("stale store copies are rejected", "%v", err)
+		c.recordViolation("stale store copies are rejected", "%v", err)
 	}
 	return "restored a stale copy of the store of " + n.Name + " while " + c.Nodes[down].Name + " was down", heal, nil
 }
@@ -120,7 +120,7 @@ func (n *Node) copyStore() (restore func() error, err error) {
 // waitRefused waits for the exit of a process that must refuse to run. It returns an error if the process keeps
 // running, or if the end of its log lacks the given reason.
 func (n *Node) waitRefused(ctx context.Context, reason string) error {
-	n.expectExit(true)
+	n.expectExit()
 	n.mu.Lock()
 	done := n.done
 	n.mu.Unlock()
@@ -142,7 +142,7 @@ func writeMarker(ctx context.Context, client *goclient.Client, value []byte) err
 	for {
 		_, err := client.Put(ctx, markerKey, value)
 		var ambiguous *goclient.Ambiguous
-		if err == nil || !errors.As(err, &ambiguous) || !pause(ctx, nil, pollInterval) {
+		if err == nil || !errors.As(err, &ambiguous) || !sleep(ctx, pollInterval) {
 			return err
 		}
 	}
@@ -152,7 +152,7 @@ func writeMarker(ctx context.Context, client *goclient.Client, value []byte) err
 func (c *Cluster) checkMarker(ctx context.Context, client *goclient.Client, value []byte) error {
 	kv, _, err := client.Get(ctx, markerKey)
 	if err == nil && string(kv.Value) != string(value) {
-		c.violated("acknowledged writes survive", "key %s: value %q was acknowledged, but a read returns %q",
+		c.recordViolation("acknowledged writes survive", "key %s: value %q was acknowledged, but a read returns %q",
 			markerKey, value, kv.Value)
 	}
 	return err
@@ -161,8 +161,8 @@ func (c *Cluster) checkMarker(ctx context.Context, client *goclient.Client, valu
 // swapAddresses exchanges the stores of two nodes. Each store is then at the address of the other, as with restarted
 // containers.
 func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	if !c.onlyNemesis() {
-		return "nothing: another fault may start a node while its store is moved", nil, nil
+	if !c.isOnlyNemesis() {
+		return "skipped: another fault may start a node while its store is moved", nil, nil
 	}
 	two := drawNodes(c, r, 2)
 	a, b := c.Nodes[two[0]], c.Nodes[two[1]]
@@ -178,7 +178,7 @@ func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, healF
 		awaitNodeAt := func(n *Node, previous *metapb.NodeRecord) error {
 			_, err := c.waitForRecord(ctx, n,
 				fmt.Sprintf("node n%d", previous.NodeId), func(now *metapb.NodeRecord) bool {
-					return active(now) && now.NodeId == previous.NodeId && now.Incarnation > previous.Incarnation
+					return isActive(now) && now.NodeId == previous.NodeId && now.Incarnation > previous.Incarnation
 				})
 			return err
 		}

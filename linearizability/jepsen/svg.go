@@ -59,7 +59,7 @@ type svgMark struct{ X, Y, Width, Height float64 }
 func (r *Report) timeline() ([]byte, error) {
 	end := max(r.Seconds, 1)
 	x := func(at float64) float64 {
-		return round1(svgLeft + (svgRight-svgLeft)*min(1, max(0, at/end)))
+		return roundToTenth(svgLeft + (svgRight-svgLeft)*min(1, max(0, at/end)))
 	}
 	p := timelineData{
 		Width: svgWidth, Height: svgBottom + 40 + svgLane*float64(r.Nodes) + 10, Left: svgLeft, Right: svgRight,
@@ -67,7 +67,7 @@ func (r *Report) timeline() ([]byte, error) {
 	}
 	for _, b := range r.Bands {
 		title := fmt.Sprintf("%s, %.1f s to %.1f s: %s", b.Name, b.From, b.To, b.What)
-		p.Bands = append(p.Bands, svgBand{x(b.From), max(1, round1(x(b.To)-x(b.From))), title})
+		p.Bands = append(p.Bands, svgBand{x(b.From), max(1, roundToTenth(x(b.To)-x(b.From))), title})
 	}
 	for _, s := range r.Stages {
 		p.Stages = append(p.Stages, svgLine{x(s.From), s.Name})
@@ -78,7 +78,7 @@ func (r *Report) timeline() ([]byte, error) {
 	}
 	topRate, topP99 = roundUp(topRate), roundUp(topP99)
 	p.RateTop, p.P99Top = fmt.Sprintf("%g/s", topRate), fmt.Sprintf("%g ms", topP99)
-	y := func(share float64) float64 { return round1(svgBottom - (svgBottom-svgTop)*share) }
+	y := func(share float64) float64 { return roundToTenth(svgBottom - (svgBottom-svgTop)*share) }
 	var rate, p99 strings.Builder
 	for _, point := range r.Points {
 		fmt.Fprintf(&rate, "%g,%g ", x(point.At), y(point.Rate/topRate))
@@ -89,7 +89,7 @@ func (r *Report) timeline() ([]byte, error) {
 	for step, at := tickStep(end), 0.0; at <= end; at += step {
 		p.Ticks = append(p.Ticks, svgLine{x(at), fmt.Sprintf("%g s", at)})
 	}
-	p.lanes(r, x, end)
+	p.addLanes(r, x, end)
 	t, err := template.New("timeline").Parse(svgTemplate)
 	if err != nil {
 		return nil, err
@@ -99,7 +99,7 @@ func (r *Report) timeline() ([]byte, error) {
 	return out.Bytes(), err
 }
 
-func (p *timelineData) lanes(r *Report, x func(float64) float64, end float64) {
+func (p *timelineData) addLanes(r *Report, x func(float64) float64, end float64) {
 	top := svgBottom + 34
 	for i := range r.Nodes {
 		y := top + svgLane*float64(i)
@@ -114,7 +114,7 @@ func (p *timelineData) lanes(r *Report, x func(float64) float64, end float64) {
 			until = r.Leaders[i+1].At
 		}
 		y := top + svgLane*float64(m.Node)
-		p.Marks = append(p.Marks, svgMark{x(m.At), y + 2, max(1, round1(x(until)-x(m.At))), svgLane - 4})
+		p.Marks = append(p.Marks, svgMark{x(m.At), y + 2, max(1, roundToTenth(x(until)-x(m.At))), svgLane - 4})
 	}
 }
 
@@ -131,4 +131,4 @@ func roundUp(v float64) float64 {
 
 func tickStep(end float64) float64 { return roundUp(end / svgTicks) }
 
-func round1(v float64) float64 { return math.Round(v*10) / 10 }
+func roundToTenth(v float64) float64 { return math.Round(v*10) / 10 }

@@ -64,8 +64,8 @@ func (c *Counts) count(o linearizability.Outcome) {
 
 func newMeter(start time.Time) *meter { return &meter{start: start} }
 
-// note counts an operation that ended at a given time.
-func (m *meter) note(at time.Time, took time.Duration, o linearizability.Outcome) {
+// record counts an operation that ended at a given time.
+func (m *meter) record(at time.Time, took time.Duration, o linearizability.Outcome) {
 	i := int(at.Sub(m.start) / bucketWidth)
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -91,9 +91,9 @@ func latencyOf(step int) time.Duration {
 	return time.Duration(float64(minLatency) * math.Exp2(float64(step)/latencyFactor))
 }
 
-// between returns the rate of successful operations in [from, to). Buckets at the edges count in proportion to their
-// overlap.
-func (m *meter) between(from, to time.Duration) (rate float64) {
+// rateBetween returns the rate of successful operations in [from, to). Buckets at the edges count in proportion to
+// their overlap.
+func (m *meter) rateBetween(from, to time.Duration) (rate float64) {
 	if to <= from {
 		return 0
 	}

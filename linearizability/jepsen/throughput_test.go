@@ -16,10 +16,10 @@ func TestMeter(t *testing.T) {
 		if i%50 == 0 {
 			took = 80 * time.Millisecond
 		}
-		m.note(start.Add(time.Duration(i)*2*time.Millisecond), took, linearizability.OK)
+		m.record(start.Add(time.Duration(i)*2*time.Millisecond), took, linearizability.OK)
 	}
-	m.note(start.Add(time.Second), time.Second, linearizability.Failed)
-	m.note(start.Add(time.Second), time.Second, linearizability.Unknown)
+	m.record(start.Add(time.Second), time.Second, linearizability.Failed)
+	m.record(start.Add(time.Second), time.Second, linearizability.Unknown)
 
 	for _, c := range []struct {
 		from, to time.Duration
@@ -31,7 +31,7 @@ func TestMeter(t *testing.T) {
 		{3 * time.Second, 4 * time.Second, 0},
 		{time.Second, time.Second, 0},
 	} {
-		if got := m.between(c.from, c.to); math.Abs(got-c.want) > 1 {
+		if got := m.rateBetween(c.from, c.to); math.Abs(got-c.want) > 1 {
 			t.Errorf("between %s and %s: got %.1f per second, want %.1f", c.from, c.to, got, c.want)
 		}
 	}

@@ -37,7 +37,7 @@ func (m *leaderLog) watch(ctx context.Context, findLeader func(context.Context) 
 		if err != nil {
 			node = -1
 		}
-		m.note(time.Now(), node)
+		m.record(time.Now(), node)
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -46,8 +46,8 @@ func (m *leaderLog) watch(ctx context.Context, findLeader func(context.Context) 
 	}
 }
 
-// note records the leader if it has changed.
-func (m *leaderLog) note(at time.Time, node int) {
+// record records the leader if it has changed.
+func (m *leaderLog) record(at time.Time, node int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if n := len(m.marks); n == 0 || m.marks[n-1].Node != node {

@@ -30,7 +30,7 @@ func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, e
 			return err
 		}
 		_, err := c.waitForRecord(ctx, n, "active again", func(r *metapb.NodeRecord) bool {
-			return active(r) && r.NodeId == rec.NodeId && r.Incarnation > rec.Incarnation
+			return isActive(r) && r.NodeId == rec.NodeId && r.Incarnation > rec.Incarnation
 		})
 		return err
 	}
@@ -42,19 +42,19 @@ func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, e
 	if err == nil {
 		err = c.waitVacated(wait, rec.NodeId)
 	}
-	if err != nil && !c.onlyNemesis() {
+	if err != nil && !c.isOnlyNemesis() {
 		return fmt.Sprintf("killed %s; other nemeses prevented its replacement: %v", n.Name, err), heal, nil
 	}
 	what, err := c.countOperation("fail-one", err)
 	return "killed " + n.Name + " until it was replaced" + what, heal, err
 }
 
-// zoneTimeout limits the outage for clients when a zone is lost. Support from the lost nodes must expire before an
-// election.
-const zoneTimeout = 15 * time.Second
+// failoverTimeout limits the outage for clients when a zone or a shard's leader is lost. Support from the lost nodes
+// must expire before an election.
+const failoverTimeout = 15 * time.Second
 
 // loseZone picks a zone, waits until every range has a majority outside of it, and kills all nodes of the zone. It
-// prefers the zone with the leader of the application client's range. Service must return within zoneTimeout.
+// prefers the zone with the leader of the application client's range. Service must return within failoverTimeout.
 func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	app, err := c.newAppClient(ctx)
 	if err != nil {
@@ -71,7 +71,7 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 		}
 	}
 	wait, cancel := c.withTimeout(ctx, operationTimeout)
-	err = c.waitSpread(wait, lost)
+	err = c.waitMajorityOutside(wait, lost)
 	cancel()
 	if what, err := c.countOperation("lose-zone", err); err != nil || what != "" {
 		app.end()
@@ -92,19 +92,19 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 		}
 	}
 	killed := time.Now()
-	soon, cancel := c.withTimeout(ctx, zoneTimeout)
+	soon, cancel := c.withTimeout(ctx, failoverTimeout)
 	defer cancel()
-	if err := app.waitForAll(soon, killed); err != nil && c.onlyNemesis() {
-		c.violated("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v",
-			zoneTimeout, z, err, app.errors)
+	if err := app.waitForAll(soon, killed); err != nil && c.isOnlyNemesis() {
+		c.recordViolation("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v",
+			failoverTimeout, z, err, app.errors)
 	}
 	c.logger.Info("service recovered from the loss of a zone",
 		"zone", z, "recovery", time.Since(killed).Round(time.Millisecond))
 	return fmt.Sprintf("killed zone %s: %s", z, c.names(lost)), heal, nil
 }
 
-// waitSpread waits until each range has a majority of its voters outside of the given nodes.
-func (c *Cluster) waitSpread(ctx context.Context, nodes []int) error {
+// waitMajorityOutside waits until each range has a majority of its voters outside of the given nodes.
+func (c *Cluster) waitMajorityOutside(ctx context.Context, nodes []int) error {
 	for {
 		all, err := c.nodeRecords(ctx)
 		if err != nil {
@@ -113,12 +113,12 @@ func (c *Cluster) waitSpread(ctx context.Context, nodes []int) error {
 		var ids []uint64
 		for _, m := range all {
 			for _, i := range nodes {
-				if m.Record.Address == c.Nodes[i].ClientAddr && !isFinal(m.Record) {
+				if m.Record.Address == c.Nodes[i].ClientAddr && !hasLeftForGood(m.Record) {
 					ids = append(ids, m.Record.NodeId)
 				}
 			}
 		}
-		ranges, err := c.waitCovered(ctx)
+		ranges, err := c.waitIndexComplete(ctx)
 		if err != nil {
 			return err
 		}
@@ -138,7 +138,7 @@ func (c *Cluster) waitSpread(ctx context.Context, nodes []int) error {
 		if len(crowded) == 0 {
 			return nil
 		}
-		if !pause(ctx, nil, pollInterval) {
+		if !sleep(ctx, pollInterval) {
 			return fmt.Errorf("ranges %v have half of their voters or more on %s: %w",
 				crowded, c.names(nodes), ctx.Err())
 		}

@@ -248,8 +248,8 @@ func (x *streams) close() {
 	}
 }
 
-// follow executes a FollowRequest at the caller's node.
-func (c *caller) follow(ctx context.Context, req *followpb.FollowRequest) (*followpb.FollowResponse, error) {
+// runWatch executes a FollowRequest at the caller's node.
+func (c *caller) runWatch(ctx context.Context, req *followpb.FollowRequest) (*followpb.FollowResponse, error) {
 	var (
 		s   *watchStream
 		err error
@@ -283,7 +283,7 @@ func (pool *clientPool) recordWatch(
 	req *followpb.FollowRequest,
 	log *linearizability.WatchRecorder,
 ) error {
-	limit := time.NewTimer(pool.stretch(requestTimeout))
+	limit := time.NewTimer(pool.scaleTimeout(requestTimeout))
 	if req.ForMicros > 0 {
 		limit.Reset(micros(req.ForMicros))
 	}
@@ -313,7 +313,7 @@ func (pool *clientPool) recordWatch(
 				return nil
 			}
 			if req.PauseMicros > 0 {
-				pause(ctx, nil, micros(req.PauseMicros))
+				sleep(ctx, micros(req.PauseMicros))
 			}
 		case <-progressTicks:
 			s.requestProgress()

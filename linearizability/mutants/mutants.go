@@ -5,7 +5,7 @@
 //
 //	The effect of the bug.
 //
-//	Reproduces: the bug of this or another system that it stands for
+//	Reproduces: the real bug, in Cairn or another system, that the patch imitates
 //	Test: arguments of go test that find it, such as ./meta/apply -run ^TestStories$
 //
 // followed by a unified diff. Test is optional and may be repeated. A mutant without a Test line must be found by the

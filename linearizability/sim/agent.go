@@ -114,7 +114,7 @@ func (db *database) sync(f func()) {
 // send sends a replication message.
 func (db *database) send(to *node, arrive func(*database)) {
 	if db.node.replicationCuts+to.replicationCuts == 0 {
-		db.node.world.net.send(db.node.index, to.index, classBulk, 64, func() {
+		db.node.world.net.send(db.node.index, to.index, classBulk, messageBytes, func() {
 			to.database.do(func() { arrive(to.database) })
 		})
 	}

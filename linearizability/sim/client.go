@@ -26,8 +26,8 @@ type client struct {
 // clientTimeout is the timeout of a request, at the client and at the node.
 const clientTimeout = 4 * time.Second
 
-// next schedules the client's next request.
-func (c *client) next() {
+// scheduleNext schedules the client's next request.
+func (c *client) scheduleNext() {
 	w := c.world
 	w.queue.put(c.nextRequestTime(), func() {
 		if w.clientsStopped || w.opsLeft <= 0 {
@@ -36,16 +36,16 @@ func (c *client) next() {
 		}
 		req := c.rangeInfo.workload.Next(c.number, c.rand)
 		if req == nil {
-			c.next()
+			c.scheduleNext()
 			return
 		}
 		w.opsLeft--
-		c.do(req, false, func(op *linearizability.Op) {
+		c.do(req, false /* final */, func(op *linearizability.Op) {
 			c.rangeInfo.workload.Ended(op)
 			if op.Outcome != linearizability.OK {
 				c.nodeIndex = w.servingNode(int(c.rand.Int63n(int64(len(w.nodes)))))
 			}
-			c.next()
+			c.scheduleNext()
 		})
 	})
 }
@@ -68,12 +68,13 @@ func (c *client) nextRequestTime() time.Duration {
 	return w.now + exponential(c.rand, w.plan.Think/50) + time.Microsecond
 }
 
-// do executes a request, and calls done once with the completed operation.
+// do executes a request, and calls done once with the completed operation. final marks the requests that follow the
+// last fault.
 func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op)) {
 	w := c.world
 	op := c.rangeInfo.history.Invoke(c.number, uint64(c.rangeInfo.keyspace), req)
 	op.Final = final
-	w.note(noteInvoke, uint64(c.number), uint64(op.Invoked))
+	w.hashEvent(noteInvoke, uint64(c.number), uint64(op.Invoked))
 	if w.tracing() {
 		w.tracef("client %d of %s to node %d: %v", c.number, c.rangeInfo.id, c.nodeIndex+1, req)
 	}
@@ -84,7 +85,7 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 		}
 		ended = true
 		c.rangeInfo.history.Return(op, outcome, m, text)
-		w.note(noteReturn, uint64(c.number), uint64(op.Invoked), uint64(outcome))
+		w.hashEvent(noteReturn, uint64(c.number), uint64(op.Invoked), uint64(outcome))
 		if w.tracing() {
 			w.tracef("client %d of %s: %s %s %v", c.number, c.rangeInfo.id, outcome, text, m)
 		}
@@ -118,11 +119,11 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 // send sends a request to the client's node. answer may be called several times.
 func (c *client) send(op *linearizability.Op, answer func(proto.Message, error)) {
 	w, to := c.world, c.nodeIndex
-	me := w.net.clients()
+	me := w.net.clientEndpoint()
 	reply := func(m proto.Message, err error) {
-		w.net.send(to, me, classControl, 64, func() { answer(m, err) })
+		w.net.send(to, me, classControl, messageBytes, func() { answer(m, err) })
 	}
-	w.net.send(me, to, classControl, 64, func() {
+	w.net.send(me, to, classControl, messageBytes, func() {
 		p := w.nodes[to].process
 		if p == nil {
 			reply(nil, errRefused)

@@ -35,6 +35,7 @@ func (c *clock) read(now time.Duration) base.Instant {
 	if c.bound > 0 {
 		drift = max(min(drift, time.Duration(c.bound)), -time.Duration(c.bound))
 	}
+	// This is d * (1 + drift/1e6), computed in two parts to avoid an overflow.
 	return c.local.Add(d + d/1_000_000*drift + d%1_000_000*drift/1_000_000)
 }
 

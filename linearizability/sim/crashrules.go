@@ -56,8 +56,8 @@ func (r *rules) checkRestart(p *process) {
 	}
 }
 
-// checkReplicaImage checks that the log begins at or before the applied index, ends at or after it, has no gap, and has
-// terms that never decrease or exceed the term of the HardState; and that the state matches its applied index.
+// checkReplicaImage checks one replica in a crash image. Its log must be valid, with truncated <= applied <= last
+// index. Its data must equal that of other replicas at the same applied index.
 func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, tails *store.Tails, id base.RangeID) error {
 	if _, err := eng.Get(keys.RaftReplicaID(id)); errors.Is(err, engine.ErrNotFound) {
 		if _, err := eng.Get(keys.RangeDescriptor(id)); !errors.Is(err, engine.ErrNotFound) {
@@ -85,20 +85,22 @@ func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, tails *store.Tails, 
 			last.truncated, last.index, v.AppliedIndex)
 	}
 	if _, ok := r.checksums[rangeIndex{id, v.AppliedIndex}]; ok {
-		r.compare(n, eng, id)
+		r.compareChecksum(n, eng, id)
 	}
 	return nil
 }
 
-type logEnd struct{ truncated, index, commit uint64 }
+// logBounds holds the truncated index, the last index and the commit index of a log.
+type logBounds struct{ truncated, index, commit uint64 }
 
-func checkLog(eng *engine.Mem, tails *store.Tails, id base.RangeID) (logEnd, error) {
+// checkLog checks that a log has no gap, and that its terms never decrease or exceed the term of the HardState.
+func checkLog(eng *engine.Mem, tails *store.Tails, id base.RangeID) (logBounds, error) {
 	raw, err := eng.Get(keys.RaftTruncated(id))
 	if err != nil || len(raw) < 16 {
-		return logEnd{}, fmt.Errorf("invalid truncated state %x: %w", raw, err)
+		return logBounds{}, fmt.Errorf("invalid truncated state %x: %w", raw, err)
 	}
-	end := logEnd{truncated: be64(raw), index: be64(raw)}
-	term := be64(raw[8:])
+	end := logBounds{truncated: decodeUint64(raw), index: decodeUint64(raw)}
+	term := decodeUint64(raw[8:])
 	hard := &raftpb.HardState{}
 	switch raw, err = eng.Get(keys.RaftHardState(id)); {
 	case errors.Is(err, engine.ErrNotFound) && end.truncated == apply.InitialIndex:

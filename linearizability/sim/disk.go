@@ -16,7 +16,7 @@ import (
 type disk interface {
 	open() (engine.Engine, error)
 	// crash closes the engine. It keeps all synced data, and drops up to lose percent of the unsynced batches, newest
-	// first. 0 means that only the process was killed.
+	// first. With lose == 0, only the process was killed.
 	crash(r *base.Rand, lose int64) error
 	// image returns the data that would remain after a crash now, or nil if the disk does not support this.
 	image(r *base.Rand, lose int64) *engine.Mem
@@ -32,8 +32,8 @@ type mapDisk struct {
 
 type loggedEntry struct{ term, segment uint64 }
 
-// inSegments returns the term of the latest entry at an index in the synced log segments, or 0.
-func (d *mapDisk) inSegments(at rangeIndex) (term uint64) {
+// termInSegments returns the term of the latest entry at an index in the synced log segments, or 0.
+func (d *mapDisk) termInSegments(at rangeIndex) (term uint64) {
 	if d.logged == nil {
 		d.logged = make(map[rangeIndex]loggedEntry)
 	}
@@ -152,7 +152,7 @@ func (d faultySegments) OpenWritable(n uint64) (engine.File, error) {
 
 // Rename implements engine.SegmentDir.
 func (d faultySegments) Rename(from, to uint64) error {
-	if from != 0 {
+	if from != 0 { // a new file starts with the number 0
 		d.engine.count("log segments recycled")
 	}
 	return d.SegmentDir.Rename(from, to)
@@ -197,7 +197,7 @@ type faultyBatch struct {
 func (b *faultyBatch) Set(key, value []byte) error {
 	if id, ok := keys.DecodeRaftReplicaID(key); ok && b.applies {
 		b.splits, b.newRange = true, id
-		b.engine.onReplicaCreated(id, be64(value))
+		b.engine.onReplicaCreated(id, decodeUint64(value))
 	}
 	b.merges = b.merges || b.applies && keys.IsRaftTombstone(key)
 	if b.splits && bytes.Equal(key, keys.RaftHardState(b.newRange)) {

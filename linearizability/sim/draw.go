@@ -7,15 +7,15 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Only restricts the plans that Draw returns.
-type Only struct {
+// Filter restricts the plans that Draw returns.
+type Filter struct {
 	Classes []string // fault classes to draw from, such as F01; empty means all
 	Shards  bool     // every plan has shards
 	Txns    bool     // every plan has transactions over several ranges
 }
 
 // Draw generates the random plan for a seed. The same arguments always give the same plan.
-func Draw(seed uint64, only Only) *Plan {
+func Draw(seed uint64, only Filter) *Plan {
 	r := base.NewRand(mix(seed))
 	p := &Plan{
 		Version: PlanVersion,
@@ -60,8 +60,8 @@ func Draw(seed uint64, only Only) *Plan {
 	// Each kind of fault joins the pool with a probability of quarters/4.
 	quarters := 1 + r.Int63n(4)
 	// The kinds at the end of the table have their own draw functions, which are called below.
-	specialKinds := len(splitKinds) + len(mergeKinds) + len(placeKinds) + len(targetedKinds) +
-		len(copyKinds) + len(shardKinds) + len(txnKinds)
+	specialKinds := len(splitKinds) + len(mergeKinds) + len(placementKinds) + len(targetedKinds) +
+		len(staleStoreKinds) + len(shardKinds) + len(txnKinds)
 	for i := range kinds[:len(kinds)-specialKinds] {
 		if only.allows(kinds[i].Class) && r.Int63n(4) < quarters {
 			pool = append(pool, &kinds[i])
@@ -92,7 +92,7 @@ func Draw(seed uint64, only Only) *Plan {
 	drawPlacement(r, p, only)
 	drawLocks(r, p, only)
 	drawTargeted(r, p, only)
-	drawCopies(r, p, only)
+	drawStaleStores(r, p, only)
 	drawShards(r, p, only)
 	drawTxns(p, only)
 	drawSegmentsAndUpgrade(p)
@@ -111,7 +111,8 @@ func drawSegmentsAndUpgrade(p *Plan) {
 	}
 }
 
-// clusterVersion returns the finalized version that the node knows of.
+// clusterVersion returns the finalized cluster version as the node knows it. The nodes learn of the new version one by
+// one, starting at Plan.FinalizeAt.
 func (n *node) clusterVersion() base.Version {
 	if plan := n.world.plan; plan.FailoverAfter == 0 ||
 		n.world.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.index) {
@@ -120,8 +121,8 @@ func (n *node) clusterVersion() base.Version {
 	return base.VersionFailoverAfter
 }
 
-// drawLocks replaces some workloads by locks.
-func drawLocks(r *base.Rand, p *Plan, only Only) {
+// drawLocks replaces some workloads by workloads that take locks.
+func drawLocks(r *base.Rand, p *Plan, only Filter) {
 	for i, name := range p.Workload {
 		lockWorkload, splittable := "lock", name == spreadWorkload || name == snapshotWorkload
 		if splittable {
@@ -133,14 +134,14 @@ func drawLocks(r *base.Rand, p *Plan, only Only) {
 		p.Workload[i] = lockWorkload
 		for range 4 { // so that the locks are soon in several ranges
 			f := Fault{Kind: "split", At: between(r, p.Length/20, p.Length/3)}
-			if drawSplit(r, p, &f); splittable && only.allows("W12") {
+			if drawSplit(r, p, &f); splittable && only.allows(splitMergeClass) {
 				p.Faults = append(p.Faults, f)
 			}
 		}
 	}
 }
 
-func (o Only) allows(class string) bool {
+func (o Filter) allows(class string) bool {
 	for _, c := range o.Classes {
 		if c == class {
 			return true

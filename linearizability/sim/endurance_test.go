@@ -69,7 +69,7 @@ func TestEndurance(t *testing.T) {
 		w.now = time.Duration(len(sizes)) * 24 * time.Hour
 		w.await("wake up", recoverLimit, w.converged)
 	}
-	w.recover()
+	w.checkRecovery()
 	w.check()
 	for _, v := range w.result.Violations {
 		t.Fatalf("day %d: %s: %s", len(sizes), v.Checker, v.What)
@@ -89,7 +89,7 @@ func (w *world) workDay(day int, r *base.Rand) {
 	for _, rg := range w.ranges {
 		for _, c := range rg.clients {
 			c.ended = false
-			c.next()
+			c.scheduleNext()
 		}
 		if day == 0 {
 			w.addClients(rg)
@@ -128,8 +128,8 @@ func (w *world) workDay(day int, r *base.Rand) {
 func (w *world) sizes() map[string]float64 {
 	sizes := make(map[string]float64)
 	index := &pb.RangeResponse{}
-	if l := w.leader(w.meta); l == nil ||
-		l.process.store.Read(w.meta.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, index) != nil {
+	if l := w.leader(w.indexRange); l == nil ||
+		l.process.store.Read(w.indexRange.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, index) != nil {
 		w.violate("index", "cannot read the index")
 	}
 	sizes["index entries"] = float64(index.Count)

@@ -1,5 +1,26 @@
 package sim
 
+// A fault class is a group of related faults. docs/contributing/testing.md describes the classes.
+const (
+	killClass       = "F01"
+	powerLossClass  = "F02"
+	pauseClass      = "F03"
+	partitionClass  = "F04"
+	cutPairClass    = "F05"
+	oneWayClass     = "F06"
+	flakyLinkClass  = "F07"
+	clockClass      = "F08"
+	diskClass       = "F09"
+	staleStoreClass = "F10"
+	membershipClass = "F11"
+	rangeClass      = "F12"
+	applyStallClass = "F13"
+	crashPointClass = "F16"
+	shardClass      = "F17"
+	placementClass  = "W9"
+	splitMergeClass = "W12"
+)
+
 // FaultInfo describes a kind of fault.
 type FaultInfo struct {
 	Kind         FaultKind

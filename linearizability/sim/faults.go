@@ -13,7 +13,7 @@ import (
 // fired is false if the fault had no effect.
 type kind struct {
 	Kind  FaultKind
-	Class string // id of a group of related faults, such as F01, by which Only selects them
+	Class string // the fault class, such as killClass
 	About string
 	draw  func(r *base.Rand, p *Plan, f *Fault)
 	begin func(in *injector, f *Fault) (end func(), fired bool)
@@ -42,7 +42,13 @@ func drawTarget(r *base.Rand, p *Plan, f *Fault) {
 	}
 }
 
-// crash kills up to n nodes. If lose is set, each loses up to Amount percent of its unsynced data.
+// Arguments of crash.
+const (
+	loseUnsynced, keepUnsynced = true, false
+	allNodes                   = 9 // more nodes than Draw ever puts into a plan
+)
+
+// crash returns a fault that kills up to n nodes. If lose is set, each loses up to Amount percent of its unsynced data.
 func crash(lose bool, n int) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
 		first := in.node(f)
@@ -61,7 +67,7 @@ func crash(lose bool, n int) func(in *injector, f *Fault) (func(), bool) {
 				v.crash(f.Amount)
 				v.killDatabase()
 			} else {
-				v.crash(0)
+				v.kill()
 			}
 		}
 		return func() {
@@ -153,7 +159,7 @@ func (in *injector) partitionLinks(f *Fault) (edges []edge, ok bool) {
 	return edges, len(edges) > 0
 }
 
-func (in *injector) linksOf(i int, f func(*link)) {
+func (in *injector) forEachLink(i int, f func(*link)) {
 	for k := range in.world.net.links {
 		if k != i {
 			f(&in.world.net.links[i][k])
@@ -170,8 +176,8 @@ func linkFault(set func(l *link, f *Fault, sign int)) func(in *injector, f *Faul
 		if n == nil {
 			return nil, false
 		}
-		in.linksOf(n.index, func(l *link) { set(l, f, 1) })
-		return func() { in.linksOf(n.index, func(l *link) { set(l, f, -1) }) }, true
+		in.forEachLink(n.index, func(l *link) { set(l, f, 1) })
+		return func() { in.forEachLink(n.index, func(l *link) { set(l, f, -1) }) }, true
 	}
 }
 
@@ -185,6 +191,7 @@ func nodeFault(f func(in *injector, n *node, f *Fault) func()) func(in *injector
 	}
 }
 
+// crashPoints are the named places at which the fault crash-at can crash a process: see process.reachPoint.
 var crashPoints = []string{
 	"before append", "after append", "before sync", "after sync", "before send",
 	"before apply", "after apply", "before ingest", "after ingest",
@@ -192,34 +199,36 @@ var crashPoints = []string{
 
 // kinds lists all kinds of faults. Draw depends on their order.
 var kinds = append([]kind{
-	{"kill", "F01", "kill a process", func(r *base.Rand, p *Plan, f *Fault) {
+	{"kill", killClass, "kill a process", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = between(r, 100*time.Millisecond, 5*time.Second)
-	}, crash(false, 1)},
-	{"kill-minority", "F01", "kill the largest possible minority", func(r *base.Rand, p *Plan, f *Fault) {
+	}, crash(keepUnsynced, 1)},
+	{"kill-minority", killClass, "kill the largest possible minority", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = between(r, 100*time.Millisecond, 4*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) { return crash(false, (len(in.world.nodes)-1)/2)(in, f) }},
-	{"kill-all", "F01", "kill all processes", func(r *base.Rand, p *Plan, f *Fault) {
+	}, func(in *injector, f *Fault) (func(), bool) {
+		return crash(keepUnsynced, (len(in.world.nodes)-1)/2)(in, f)
+	}},
+	{"kill-all", killClass, "kill all processes", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For = between(r, 100*time.Millisecond, 2*time.Second)
-	}, crash(false, 9)},
-	{"kill-unsynced", "F02", "power failure of a machine: unsynced data is lost",
+	}, crash(keepUnsynced, allNodes)},
+	{"kill-unsynced", powerLossClass, "power failure of a machine: unsynced data is lost",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawTarget(r, p, f)
 			f.For, f.Amount = between(r, 100*time.Millisecond, 5*time.Second), r.Int63n(101)
-		}, crash(true, 1)},
-	{"kill-all-unsynced", "F02", "power failure of all machines", func(r *base.Rand, p *Plan, f *Fault) {
+		}, crash(loseUnsynced, 1)},
+	{"kill-all-unsynced", powerLossClass, "power failure of all machines", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For, f.Amount = between(r, 100*time.Millisecond, 2*time.Second), r.Int63n(101)
-	}, crash(true, 9)},
-	{"pause", "F03", "pause a process (SIGSTOP)", func(r *base.Rand, p *Plan, f *Fault) {
+	}, crash(loseUnsynced, allNodes)},
+	{"pause", pauseClass, "pause a process (SIGSTOP)", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 12*time.Second)
 	}, pauseSome(1)},
-	{"pause-majority", "F03", "pause a majority of the processes", func(r *base.Rand, p *Plan, f *Fault) {
+	{"pause-majority", pauseClass, "pause a majority of the processes", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 4*time.Second)
 	}, func(in *injector, f *Fault) (func(), bool) { return pauseSome(len(in.world.nodes)/2+1)(in, f) }},
-	{"partition", "F04", "network partition: isolated node, halves, ring or bridge",
+	{"partition", partitionClass, "network partition: isolated node, halves, ring or bridge",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawTarget(r, p, f)
 			f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), r.Int63n(4)
@@ -230,7 +239,7 @@ var kinds = append([]kind{
 			}
 			return in.cutEdges(edges, allClasses...), true
 		}},
-	{"cut-pair", "F05", "cut the link between two nodes", func(r *base.Rand, p *Plan, f *Fault) {
+	{"cut-pair", cutPairClass, "cut the link between two nodes", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Peers = between(r, 500*time.Millisecond, 12*time.Second), []int{int(r.Int63n(int64(p.Nodes)))}
 	}, func(in *injector, f *Fault) (func(), bool) {
@@ -240,7 +249,7 @@ var kinds = append([]kind{
 		}
 		return in.cutEdges(bothWays(n.index, f.Peers[0]), allClasses...), true
 	}},
-	{"delay", "F07", "delay the frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
+	{"delay", flakyLinkClass, "delay the frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), 10+r.Int63n(490)
 	}, linkFault(func(l *link, f *Fault, sign int) {
@@ -248,38 +257,39 @@ var kinds = append([]kind{
 		l.delay += d / 2
 		l.jitter += d / 2
 	})},
-	{"loss", "F07", "drop some frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
+	{"loss", flakyLinkClass, "drop some frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), 10_000+r.Int63n(290_000)
 	}, linkFault(func(l *link, f *Fault, sign int) { l.loss += int(f.Amount) * sign })},
-	{"double", "F07", "duplicate and reorder some frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
+	{"double", flakyLinkClass, "duplicate and reorder some frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), 10_000+r.Int63n(290_000)
 	}, linkFault(func(l *link, f *Fault, sign int) {
 		l.duplicate += int(f.Amount) * sign
 		l.reorder += int(f.Amount) * sign
 	})},
-	{"hold", "F07", "hold back all frames of a node, and deliver them at once", func(r *base.Rand, p *Plan, f *Fault) {
-		drawTarget(r, p, f)
-		f.For = between(r, 200*time.Millisecond, 6*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		n := in.node(f)
-		if n == nil {
-			return nil, false
-		}
-		os := in.others(n.index)
-		for _, o := range os {
-			in.world.net.hold(n.index, o)
-			in.world.net.hold(o, n.index)
-		}
-		return func() {
-			for _, o := range os {
-				in.world.net.release(n.index, o)
-				in.world.net.release(o, n.index)
+	{"hold", flakyLinkClass, "hold back all frames of a node, and deliver them at once",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawTarget(r, p, f)
+			f.For = between(r, 200*time.Millisecond, 6*time.Second)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			n := in.node(f)
+			if n == nil {
+				return nil, false
 			}
-		}, true
-	}},
-	{"flap", "F07", "isolate a node repeatedly", func(r *base.Rand, p *Plan, f *Fault) {
+			os := in.others(n.index)
+			for _, o := range os {
+				in.world.net.hold(n.index, o)
+				in.world.net.hold(o, n.index)
+			}
+			return func() {
+				for _, o := range os {
+					in.world.net.release(n.index, o)
+					in.world.net.release(o, n.index)
+				}
+			}, true
+		}},
+	{"flap", flakyLinkClass, "isolate a node repeatedly", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 2*time.Second, 10*time.Second), 100+r.Int63n(2000)
 	}, func(in *injector, f *Fault) (func(), bool) {
@@ -310,7 +320,7 @@ var kinds = append([]kind{
 			}
 		}, true
 	}},
-	{"clock-step", "F08", "wall clock jump", func(r *base.Rand, p *Plan, f *Fault) {
+	{"clock-step", clockClass, "wall clock jump", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.Amount = int64(between(r, 10*time.Millisecond, 10*time.Minute) / time.Millisecond)
 		if r.Int63n(2) == 0 {
@@ -325,21 +335,21 @@ var kinds = append([]kind{
 		})
 		return nil
 	})},
-	{"clock-drift", "F08", "clock drift within the limits for leases", func(r *base.Rand, p *Plan, f *Fault) {
+	{"clock-drift", clockClass, "clock drift within the limits for leases", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 2*time.Second, 20*time.Second), r.Int63n(100_000)-50_000
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
 		n.clock.change(in.world.now, func(c *clock) { c.drift += int(f.Amount) })
 		return func() { n.clock.change(in.world.now, func(c *clock) { c.drift -= int(f.Amount) }) }
 	})},
-	{"clock-freeze", "F08", "stop a wall clock", func(r *base.Rand, p *Plan, f *Fault) {
+	{"clock-freeze", clockClass, "stop a wall clock", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 8*time.Second)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
 		n.wall.change(in.world.now, func(c *clock) { c.frozen++ })
 		return func() { n.wall.change(in.world.now, func(c *clock) { c.frozen-- }) }
 	})},
-	{"clock-strobe", "F08", "wall clock jumps back and forth", func(r *base.Rand, p *Plan, f *Fault) {
+	{"clock-strobe", clockClass, "wall clock jumps back and forth", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 2*time.Second, 8*time.Second), 50+r.Int63n(2000)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
@@ -357,7 +367,7 @@ var kinds = append([]kind{
 		step()
 		return func() { over = true }
 	})},
-	{"sync-stall", "F09", "block the syncs of a disk", func(r *base.Rand, p *Plan, f *Fault) {
+	{"sync-stall", diskClass, "block the syncs of a disk", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = []time.Duration{time.Second, 4 * time.Second, 25 * time.Second, 0}[r.Int63n(4)]
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
@@ -369,7 +379,7 @@ var kinds = append([]kind{
 			}
 		}
 	})},
-	{"sync-slow", "F09", "slow down the syncs of a disk up to 100 times", func(r *base.Rand, p *Plan, f *Fault) {
+	{"sync-slow", diskClass, "slow down the syncs of a disk up to 100 times", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, time.Second, 15*time.Second), 2+r.Int63n(100)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
@@ -379,7 +389,7 @@ var kinds = append([]kind{
 			n.slow.factors = slices.Delete(n.slow.factors, i, i+1)
 		}
 	})},
-	{"disk-error", "F09", "I/O errors of a disk, which stop the process", func(r *base.Rand, p *Plan, f *Fault) {
+	{"disk-error", diskClass, "I/O errors of a disk, which stop the process", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = between(r, 100*time.Millisecond, 4*time.Second)
 	}, func(in *injector, f *Fault) (func(), bool) {
@@ -395,7 +405,7 @@ var kinds = append([]kind{
 			restart(n)
 		}, true
 	}},
-	{"move", "F11", "move a range to other nodes", func(r *base.Rand, p *Plan, f *Fault) {
+	{"move", membershipClass, "move a range to other nodes", func(r *base.Rand, p *Plan, f *Fault) {
 		f.Range = int(r.Int63n(int64(p.Ranges + 1)))
 		perm := make([]int, p.Nodes)
 		for i := range perm {
@@ -412,7 +422,7 @@ var kinds = append([]kind{
 		in.world.relocate(in.world.ranges[f.Range%len(in.world.ranges)], on...)
 		return nil, true
 	}},
-	{"churn", "F12", "move ranges continuously", func(r *base.Rand, p *Plan, f *Fault) {
+	{"churn", rangeClass, "move ranges continuously", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For, f.Amount = between(r, 5*time.Second, 20*time.Second), 300+r.Int63n(3000)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		if len(in.world.nodes) == 3 {
@@ -424,13 +434,13 @@ var kinds = append([]kind{
 			if over {
 				return
 			}
-			in.scatter(in.world.ranges[in.rand.Int63n(int64(len(in.world.ranges)))])
+			in.moveToRandomNodes(in.world.ranges[in.rand.Int63n(int64(len(in.world.ranges)))])
 			in.world.queue.put(in.world.now+time.Duration(f.Amount)*time.Millisecond, again)
 		}
 		again()
 		return func() { over = true }, true
 	}},
-	{"transfer", "F12", "transfer the leadership of a range", func(r *base.Rand, p *Plan, f *Fault) {
+	{"transfer", rangeClass, "transfer the leadership of a range", func(r *base.Rand, p *Plan, f *Fault) {
 		f.Range, f.Node = int(r.Int63n(int64(p.Ranges+1))), int(r.Int63n(int64(p.Nodes)))
 	}, func(in *injector, f *Fault) (func(), bool) {
 		r := in.world.ranges[f.Range%len(in.world.ranges)]
@@ -446,13 +456,13 @@ var kinds = append([]kind{
 		l.process.do(func() { l.process.store.Transfer(r.id, base.ReplicaID(to.ReplicaId)) })
 		return nil, true
 	}},
-	{"snapshot-cut", "F12", "break snapshot streams", func(r *base.Rand, p *Plan, f *Fault) {
+	{"snapshot-cut", rangeClass, "break snapshot streams", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For = between(r, 500*time.Millisecond, 6*time.Second)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		in.world.snapshotCuts++
 		return func() { in.world.snapshotCuts-- }, true
 	}},
-	{"apply-stall", "F13", "block the applies of a node", func(r *base.Rand, p *Plan, f *Fault) {
+	{"apply-stall", applyStallClass, "block the applies of a node", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 8*time.Second)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
@@ -464,12 +474,12 @@ var kinds = append([]kind{
 			}
 		}
 	})},
-	{"crash-ingest", "F16", "crash nodes before or after they ingest a snapshot",
+	{"crash-ingest", crashPointClass, "crash nodes before or after they ingest a snapshot",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			f.Range = int(r.Int63n(int64(p.Ranges + 1)))
 			f.For, f.Amount = between(r, 3*time.Second, 12*time.Second), r.Int63n(1000)
 		}, armIngest},
-	{"crash-at", "F16", "crash a node at a crash point", func(r *base.Rand, p *Plan, f *Fault) {
+	{"crash-at", crashPointClass, "crash a node at a crash point", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 4*time.Second), r.Int63n(int64(len(crashPoints))*1000)
 	}, func(in *injector, f *Fault) (func(), bool) {
@@ -478,6 +488,7 @@ var kinds = append([]kind{
 			return nil, false
 		}
 		p := n.process
+		// Amount is a random number, from which all three parameters of the crash are derived.
 		p.crashPoint = crashPoints[int(f.Amount)%len(crashPoints)]
 		p.crashCountdown = 1 + f.Amount/int64(len(crashPoints))%20
 		p.crashLoss = f.Amount / 10 % 101
@@ -486,11 +497,11 @@ var kinds = append([]kind{
 			restart(n)
 		}, true
 	}},
-}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placeKinds,
-	targetedKinds, copyKinds, shardKinds, txnKinds)...)
+}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placementKinds,
+	targetedKinds, staleStoreKinds, shardKinds, txnKinds)...)
 
-// scatter moves a range to three random nodes.
-func (in *injector) scatter(r *rangeInfo) {
+// moveToRandomNodes moves a range to three random nodes.
+func (in *injector) moveToRandomNodes(r *rangeInfo) {
 	on := map[int]bool{}
 	for len(on) < 3 {
 		on[int(in.rand.Int63n(int64(len(in.world.nodes))))] = true
@@ -511,7 +522,7 @@ func armIngest(in *injector, f *Fault) (func(), bool) {
 	if f.Amount%2 == 1 {
 		point = "after ingest"
 	}
-	in.scatter(in.world.ranges[f.Range%len(in.world.ranges)])
+	in.moveToRandomNodes(in.world.ranges[f.Range%len(in.world.ranges)])
 	armed := false
 	for _, n := range in.world.nodes {
 		if p := n.process; p != nil && p.crashPoint == "" {

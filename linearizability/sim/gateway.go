@@ -326,7 +326,7 @@ func (g *gateway) forward(c *call, to base.NodeID, id base.RangeID, done func(pr
 		q.do(func() {
 			q.heardFrom(n.index)
 			q.gateway.serveRemote(id, c, timeout, func(m proto.Message, err error) {
-				w.net.send(target.index, n.index, classControl, 64, func() {
+				w.net.send(target.index, n.index, classControl, messageBytes, func() {
 					p.do(func() {
 						if g.remoteCalls[rid] != c {
 							return

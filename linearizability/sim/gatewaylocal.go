@@ -66,7 +66,7 @@ func (g *gateway) readUnderLease(
 	id base.RangeID, c *call, deadline base.Instant, lease store.Lease, done func(proto.Message, error),
 ) {
 	p := g.process
-	check := p.node.world.rules.checkFreshRead(p, id)
+	check := p.node.world.rules.beginReadCheck(p, id)
 	p.later(p.node.descheduledFor(), func() {
 		check()
 		m, err := g.read(id, c.req)
@@ -86,7 +86,7 @@ func (g *gateway) readUnderLease(
 // sometimes longer than a lease.
 func (n *node) descheduledFor() time.Duration {
 	// Long delays end with the faults, because the final requests must not time out.
-	if longDelay := chance(n.rand, 20_000); longDelay && !n.world.clientsStopped {
+	if longDelay := chance(n.rand, 20_000 /* perMillion */); longDelay && !n.world.clientsStopped {
 		return exponential(n.rand, 400*time.Millisecond)
 	}
 	return exponential(n.rand, 20*time.Microsecond)
@@ -95,7 +95,7 @@ func (n *node) descheduledFor() time.Duration {
 // readAtIndex serves a read after waiting for a read index.
 func (g *gateway) readAtIndex(id base.RangeID, c *call, deadline base.Instant, done func(proto.Message, error)) {
 	p := g.process
-	check := p.node.world.rules.checkFreshRead(p, id)
+	check := p.node.world.rules.beginReadCheck(p, id)
 	p.store.ReadIndex(id, deadline, func(_ proto.Message, err error) {
 		p.callbacks = append(p.callbacks, func() {
 			if err != nil {

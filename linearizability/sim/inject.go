@@ -46,7 +46,7 @@ func (in *injector) begin(f *Fault) {
 		return
 	}
 	w.result.Fired[f.Kind]++
-	w.note(noteFault, uint64(f.At), uint64(len(w.result.Fired)))
+	w.hashEvent(noteFault, uint64(f.At), uint64(len(w.result.Fired)))
 	w.tracef("FAULT %s node %d peers %v range %d amount %d for %s", f.Kind, f.Node+1, f.Peers, f.Range, f.Amount, f.For)
 	if end == nil {
 		return
@@ -95,7 +95,7 @@ func (in *injector) node(f *Fault) *node {
 // restart starts a node unless it is running.
 func restart(n *node) {
 	if n.process != nil && n.process.stopping {
-		n.crash(0) // it is about to end anyway
+		n.kill() // the process is about to end anyway
 	}
 	if n.process == nil {
 		n.start()
@@ -109,9 +109,9 @@ func (n *node) resume() {
 	if n.pauses--; n.pauses > 0 {
 		return
 	}
-	frozen := n.deferredEvents
+	deferred := n.deferredEvents
 	n.deferredEvents = nil
-	for _, f := range frozen {
+	for _, f := range deferred {
 		f()
 	}
 }

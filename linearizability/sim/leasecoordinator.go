@@ -94,7 +94,7 @@ func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Messa
 	return m, err
 }
 
-// Each implements lease.Executor. A coroutine makes one step at a time.
+// Each implements lease.Executor. The calls are sequential, because a coroutine can wait for only one step at a time.
 func (*leaseExecutor) Each(n int, do func(i int)) {
 	for i := range n {
 		do(i)

@@ -10,7 +10,7 @@ import (
 func TestLeaseCoroutinesEndWithTheirProcess(t *testing.T) {
 	ignored := goleak.IgnoreCurrent()
 	for seed := uint64(1); seed <= 40; seed++ {
-		r := Run(Draw(seed, Only{}), nil)
+		r := Run(Draw(seed, Filter{}), nil)
 		goleak.VerifyNone(t, ignored)
 		if n := r.Seen["lease operations interrupted by a crash"]; n > 0 {
 			t.Logf("seed %d: %d interrupted", seed, n)

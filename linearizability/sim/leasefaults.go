@@ -10,22 +10,23 @@ import (
 // leaseKinds are faults that target leader leases. Other faults rarely hit the fraction of a second in which an old
 // lease is still valid.
 var leaseKinds = []kind{
-	{"bounce", "F01", "restart processes before their support promises expire", func(r *base.Rand, p *Plan, f *Fault) {
-		drawTarget(r, p, f)
-		f.For, f.Amount = between(r, time.Millisecond, 150*time.Millisecond), 1+r.Int63n(int64(p.Nodes))
-	}, bounce},
-	{"bounce-cut", "F06", "isolate a leader while its followers restart", func(r *base.Rand, p *Plan, f *Fault) {
+	{"bounce", killClass, "restart processes before their support promises expire",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawTarget(r, p, f)
+			f.For, f.Amount = between(r, time.Millisecond, 150*time.Millisecond), 1+r.Int63n(int64(p.Nodes))
+		}, bounce},
+	{"bounce-cut", oneWayClass, "isolate a leader while its followers restart", func(r *base.Rand, p *Plan, f *Fault) {
 		f.Node, f.Range = Leader, int(r.Int63n(int64(p.Ranges+1)))
 		f.For, f.Amount = between(r, 500*time.Millisecond, 3*time.Second), 1+r.Int63n(80)
 	}, bounceCut},
-	{"transfer-deaf", "F12", "transfer leadership, and cut the links to the old leader",
+	{"transfer-deaf", rangeClass, "transfer leadership, and cut the links to the old leader",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			f.Range, f.Node = int(r.Int63n(int64(p.Ranges+1))), int(r.Int63n(int64(p.Nodes)))
 			f.For, f.Amount = between(r, 500*time.Millisecond, 3*time.Second), r.Int63n(10)
 		}, transferAndCut},
 }
 
-// bounce kills Amount nodes, followers first, and restarts them after a moment.
+// bounce kills Amount nodes, with the fault's target last in line, and restarts them after a moment.
 func bounce(in *injector, f *Fault) (func(), bool) {
 	first := in.node(f)
 	if first == nil {
@@ -39,7 +40,7 @@ func bounce(in *injector, f *Fault) (func(), bool) {
 		}
 	}
 	for _, v := range victims {
-		v.crash(0)
+		v.kill()
 	}
 	return func() {
 		for _, v := range victims {
@@ -67,7 +68,7 @@ func bounceCut(in *injector, f *Fault) (func(), bool) {
 	}
 	mend := in.cutEdges(edges, allClasses...)
 	for _, v := range victims {
-		v.crash(0)
+		v.kill()
 	}
 	in.world.queue.put(in.world.now+time.Duration(f.Amount)*time.Millisecond, func() {
 		for _, v := range victims {

@@ -18,7 +18,7 @@ import (
 
 // Client leases: the product's lessor expires leases, and its coordinator handles leases with keys in several ranges.
 
-// leaseServer steps the lessor of a process.
+// leaseServer runs the lessor of a process, one step at a time.
 type leaseServer struct {
 	process    *process
 	lessor     *lease.Lessor
@@ -35,7 +35,7 @@ func newLeaseServer(p *process) *leaseServer {
 		HibernateAfter: p.node.world.plan.HibernateAfter,
 		End: func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error)) {
 			p.callbacks = append(p.callbacks, func() {
-				p.gateway.coordinateLease(ks, nil, nil, func(lc lease.Coordinator) func() {
+				p.gateway.coordinateLease(ks, nil /* call */, nil /* write */, func(lc lease.Coordinator) func() {
 					_, err := lc.End(ending)
 					return func() { done(err) }
 				})
@@ -105,7 +105,7 @@ func (g *gateway) queryLeases(
 	g.begin(&call{keyspace: ks, key: key, req: q, deadline: g.now().Add(base.RequestTimeout), done: done})
 }
 
-// answerLeaseQuery answers a query for a range led here.
+// answerLeaseQuery answers a query for a range that this node leads.
 func (g *gateway) answerLeaseQuery(id base.RangeID, q *rangepb.QueryLeasesRequest) (proto.Message, error) {
 	if st, ok := g.process.store.State(id); !ok || st.LeaderNode != g.process.node.id {
 		return nil, &base.NotLeader{Range: id, HintNode: st.LeaderNode, HintReplica: st.Leader}
@@ -138,7 +138,7 @@ func (g *gateway) serveLeaseRequest(c *call) bool {
 		g.end(c, m, err)
 	}
 	coordinate := func(do func(lease.Coordinator) (proto.Message, error)) {
-		g.coordinateLease(c.keyspace, c, nil, func(lc lease.Coordinator) func() {
+		g.coordinateLease(c.keyspace, c, nil /* write */, func(lc lease.Coordinator) func() {
 			m, err := do(lc)
 			return func() { end(m, err) }
 		})
@@ -210,7 +210,7 @@ func (g *gateway) keepAlive(c *call, id int64, done func(ttl int64, err error)) 
 	})
 }
 
-// EndLease implements lease.Cluster. The stepped lessor does not call it.
+// EndLease implements lease.Cluster. The lessor never calls it, because newLeaseServer sets lease.Config.End.
 func (l *leaseServer) EndLease(context.Context, base.KeyspaceID, *kvpb.LeaseRevokeResponse) (int64, error) {
 	return 0, errors.ErrUnsupported
 }

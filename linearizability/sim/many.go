@@ -12,13 +12,13 @@ import (
 	"time"
 )
 
-// Many runs many seeds in worker processes.
-type Many struct {
+// Batch runs many seeds in worker processes.
+type Batch struct {
 	First, Seeds uint64        // the first seed, and the number of seeds
 	For          time.Duration // no seed starts after this time; 0 means no limit
 	Workers      int
-	Only         Only
-	// Command returns the command of a worker process, which must call Work.
+	Only         Filter
+	// Command returns the command of a worker process, which must call RunWorker.
 	Command func() *exec.Cmd
 	// Limit is the time limit for a seed. After it, the worker is killed, and the seed counts as failed.
 	Limit time.Duration
@@ -50,8 +50,8 @@ type Summary struct {
 	Failures            []Outcome
 }
 
-// Work runs a worker: it reads a seed from each line of in, runs it, and writes an Outcome in JSON to out.
-func Work(in io.Reader, out io.Writer, only Only) error {
+// RunWorker runs a worker: it reads a seed from each line of in, runs it, and writes an Outcome in JSON to out.
+func RunWorker(in io.Reader, out io.Writer, only Filter) error {
 	lines := bufio.NewScanner(in)
 	enc := json.NewEncoder(out)
 	for lines.Scan() {
@@ -66,7 +66,7 @@ func Work(in io.Reader, out io.Writer, only Only) error {
 	return lines.Err()
 }
 
-func outcomeOfSeed(seed uint64, only Only) Outcome {
+func outcomeOfSeed(seed uint64, only Filter) Outcome {
 	r := RunSafely(Draw(seed, only))
 	o := Outcome{
 		Seed:      seed,
@@ -85,7 +85,7 @@ func outcomeOfSeed(seed uint64, only Only) Outcome {
 }
 
 // Run runs the seeds. Failed seeds are part of the summary. The error is not nil if workers could not be started.
-func (m *Many) Run(ctx context.Context) (*Summary, error) {
+func (m *Batch) Run(ctx context.Context) (*Summary, error) {
 	began := time.Now()
 	seeds := make(chan uint64)
 	sum := &Summary{From: m.First, Fired: map[FaultKind]int{}, Seen: map[string]int{}}
@@ -136,7 +136,7 @@ func (m *Many) Run(ctx context.Context) (*Summary, error) {
 
 // worker is a worker process.
 type worker struct {
-	config *Many
+	config *Batch
 	cmd    *exec.Cmd
 	stdin  io.WriteCloser
 	stdout *json.Decoder
@@ -269,7 +269,7 @@ func (s *Summary) UnreachedSituations() (out []string) {
 }
 
 // UnfiredFaults returns the kinds of faults that never had an effect.
-func (s *Summary) UnfiredFaults(only Only) (out []FaultKind) {
+func (s *Summary) UnfiredFaults(only Filter) (out []FaultKind) {
 	for i := range kinds {
 		if only.allows(kinds[i].Class) && s.Fired[kinds[i].Kind] == 0 {
 			out = append(out, kinds[i].Kind)

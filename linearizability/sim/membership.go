@@ -83,7 +83,7 @@ func (s *systemTable) applyEvent(id base.NodeID, e liveness.Event, reason string
 	return err
 }
 
-// compareAndSet stores after if the current record is before.
+// compareAndSet replaces the record `before` by `after`, unless the stored record has changed meanwhile.
 func (s *systemTable) compareAndSet(before, after *metapb.NodeRecord) {
 	id := base.NodeID(after.NodeId)
 	if s.record(id) != before || before == after {
@@ -129,7 +129,7 @@ type membership struct {
 
 func newMembership(p *process) *membership { return &membership{process: p} }
 
-// tick sends heartbeats and, on the leader, steps the health table.
+// tick sends a heartbeat, and schedules the next one.
 func (m *membership) tick() {
 	m.heartbeat()
 	m.process.later(liveness.HeartbeatInterval, m.tick)
@@ -179,10 +179,11 @@ func (m *membership) indexLeader() base.NodeID {
 	if m.leaderHint != 0 {
 		return m.leaderHint
 	}
-	if st, ok := m.process.store.State(w.meta.id); ok && st.LeaderNode != 0 && m.process.store.View(w.meta.id) != nil {
+	if st, ok := m.process.store.State(w.indexRange.id); ok && st.LeaderNode != 0 &&
+		m.process.store.View(w.indexRange.id) != nil {
 		return st.LeaderNode
 	}
-	d := m.process.gateway.cache.Find(w.meta.keyspace, nil)
+	d := m.process.gateway.cache.Find(w.indexRange.keyspace, nil)
 	if d == nil {
 		return base.NodeID(m.seq%uint64(len(w.nodes)) + 1)
 	}
@@ -193,10 +194,10 @@ func (m *membership) indexLeader() base.NodeID {
 func (m *membership) onHeartbeat(h *metapb.HeartbeatRequest) (any, error) {
 	p, w := m.process, m.process.node.world
 	if m.table == nil {
-		if st, ok := p.store.State(w.meta.id); ok && st.LeaderNode != 0 && st.LeaderNode != p.node.id {
-			return nil, &base.NotLeader{Range: w.meta.id, HintNode: st.LeaderNode}
+		if st, ok := p.store.State(w.indexRange.id); ok && st.LeaderNode != 0 && st.LeaderNode != p.node.id {
+			return nil, &base.NotLeader{Range: w.indexRange.id, HintNode: st.LeaderNode}
 		}
-		return nil, &base.NotLeader{Range: w.meta.id}
+		return nil, &base.NotLeader{Range: w.indexRange.id}
 	}
 	m.table.Heartbeat(p.store.Now(), h)
 	return &metapb.HeartbeatResponse{
@@ -227,7 +228,7 @@ func (m *membership) onHeartbeatResponse(a *metapb.HeartbeatResponse) {
 	}
 	p.rpc(m.indexLeader(), base.HeartbeatTimeout, func(q *process) (any, error) {
 		if q.membership.table == nil {
-			return nil, &base.NotLeader{Range: w.meta.id}
+			return nil, &base.NotLeader{Range: w.indexRange.id}
 		}
 		return w.system.announce(p.node)
 	}, func(a any, err error) {
@@ -259,7 +260,8 @@ func (m *membership) serves() bool {
 	return m.process.node.world.system.record(m.process.node.id) != nil && !m.fenced && !m.removed
 }
 
-// checkServes checks that a node which knows that it is fenced does not serve clients before it has rejoined.
+// checkServes wraps the callback of a client's request. The wrapper records a violation if the request succeeds
+// although the node knew, when the request arrived, that it was fenced.
 func (s *systemTable) checkServes(n *node, done func(proto.Message, error)) func(proto.Message, error) {
 	fenced := s.fenced[n.id]
 	return func(m proto.Message, err error) {
@@ -276,7 +278,7 @@ var errFenced = errors.New("node is fenced")
 // stepHealth steps the health table on the leader.
 func (m *membership) stepHealth() {
 	p, w := m.process, m.process.node.world
-	st, ok := p.driver.Status(w.meta.id)
+	st, ok := p.driver.Status(w.indexRange.id)
 	if !ok || st.Role != raftgroup.Leader {
 		m.table = nil
 		return
@@ -287,7 +289,7 @@ func (m *membership) stepHealth() {
 	now := p.store.Now()
 	m.table.SetRecords(now, w.system.records)
 	for _, t := range m.table.Step(now, int64(w.now/time.Microsecond), liveness.PolicyOf(w.system.policy[0])) {
-		if w.leader(w.meta) == p.node { // a deposed leader could not commit it
+		if w.leader(w.indexRange) == p.node { // a deposed leader could not commit it
 			w.system.compareAndSet(t.Before, t.After)
 		}
 	}
@@ -316,7 +318,7 @@ func (p *process) rpc(
 		p.later(0, func() { end(handle(p)) })
 		return
 	}
-	w.net.send(n.index, target.index, classControl, 128, func() {
+	w.net.send(n.index, target.index, classControl, 128 /* size */, func() {
 		q := target.process
 		if q == nil {
 			return
@@ -327,7 +329,7 @@ func (p *process) rpc(
 			if q.crashed {
 				return
 			}
-			w.net.send(target.index, n.index, classControl, 128, func() { p.do(func() { end(a, err) }) })
+			w.net.send(target.index, n.index, classControl, 128 /* size */, func() { p.do(func() { end(a, err) }) })
 		})
 	})
 }

@@ -23,10 +23,10 @@ import (
 // goroutines of node/ranges.
 
 var mergeKinds = []kind{
-	{"merge", "W12", "merge two adjacent ranges", drawMerge, func(in *injector, f *Fault) (func(), bool) {
+	{"merge", splitMergeClass, "merge two adjacent ranges", drawMerge, func(in *injector, f *Fault) (func(), bool) {
 		return nil, in.merge(f)
 	}},
-	{"crash-merge", "F16", "crash nodes before or after they apply a merge, or after they confirm it",
+	{"crash-merge", crashPointClass, "crash nodes before or after they apply a merge, or after they confirm it",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawMerge(r, p, f)
 			f.For = between(r, time.Second, 8*time.Second)
@@ -34,16 +34,17 @@ var mergeKinds = []kind{
 			disarm := in.armCrashes([]string{"before merge", "after merge", "after confirm"}[f.Amount%3], f.Amount)
 			return disarm, in.merge(f)
 		}},
-	{"merge-behind", "W12", "merge ranges while a node falls behind", func(r *base.Rand, p *Plan, f *Fault) {
+	{"merge-behind", splitMergeClass, "merge ranges while a node falls behind", func(r *base.Rand, p *Plan, f *Fault) {
 		drawMerge(r, p, f)
 		f.Node, f.For = int(r.Int63n(int64(p.Nodes))), between(r, 500*time.Millisecond, 10*time.Second)
 	}, mergeBehind},
-	{"merge-apart", "W12", "merge ranges with different leaders, and block the applies of the right range's leader",
+	{"merge-apart", splitMergeClass,
+		"merge ranges with different leaders, and block the applies of the right range's leader",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawMerge(r, p, f)
 			f.For = between(r, 500*time.Millisecond, 6*time.Second)
 		}, mergeApart},
-	{"merge-and-cut", "W12", "merge two ranges, and split them again at the same key",
+	{"merge-and-cut", splitMergeClass, "merge two ranges, and split them again at the same key",
 		drawMerge, func(in *injector, f *Fault) (func(), bool) {
 			in.world.onSubsumed = append(in.world.onSubsumed, func(left *rangeInfo, at []byte) bool {
 				return in.splitAgain(left, at)
@@ -52,16 +53,18 @@ var mergeKinds = []kind{
 		}},
 }
 
+// drawMerge chooses a pair of ranges, and fills Amount with random bits. Each fault derives its further choices from
+// different bits, as in f.Amount>>30%2.
 func drawMerge(r *base.Rand, _ *Plan, f *Fault) {
 	f.Range, f.Amount = int(r.Int63n(16)), r.Int63n(1<<40)
 }
 
 // drawMerges adds merges to a plan that has splits.
-func drawMerges(r *base.Rand, p *Plan, only Only) {
+func drawMerges(r *base.Rand, p *Plan, only Filter) {
 	splits := slices.ContainsFunc(p.Faults, func(f Fault) bool {
 		return slices.ContainsFunc(splitKinds, func(k kind) bool { return k.Kind == f.Kind })
 	})
-	if !splits || !only.allows("W12") || r.Int63n(4) == 0 {
+	if !splits || !only.allows(splitMergeClass) || r.Int63n(4) == 0 {
 		return
 	}
 	for range 1 + r.Int63n(8) {
@@ -127,7 +130,7 @@ func mergeBehind(in *injector, f *Fault) (func(), bool) {
 	})
 	if f.Amount>>31%2 == 0 && len(in.world.nodes) > 3 {
 		in.world.onSubsumed = append(in.world.onSubsumed, func(left *rangeInfo, _ []byte) bool {
-			in.scatter(left)
+			in.moveToRandomNodes(left)
 			return true
 		})
 	}
@@ -165,7 +168,7 @@ func mergeApart(in *injector, f *Fault) (func(), bool) {
 			}
 			return false
 		}
-		in.mergePair(left, right, 0)
+		in.mergePair(left, right, 0 /* retries */)
 		in.world.queue.put(in.world.now+time.Duration(f.Amount>>10%40)*time.Millisecond, func() {
 			if !ended {
 				stalled = r
@@ -173,7 +176,7 @@ func mergeApart(in *injector, f *Fault) (func(), bool) {
 			}
 		})
 		return true
-	}, 50)
+	}, 50 /* retries */)
 	return func() {
 		ended = true
 		if stalled != nil {
@@ -225,7 +228,7 @@ func (in *injector) mergePair(left, right *rangeInfo, retries int) {
 func (w *world) adjacentRanges() (out [][2]*rangeInfo) {
 	for _, l := range w.ranges {
 		for _, r := range w.ranges {
-			if l.keyspace.Splits() && l != w.meta && desc.Adjacent(w.newestDescriptor(l), w.newestDescriptor(r)) {
+			if l.keyspace.Splits() && l != w.indexRange && desc.Adjacent(w.newestDescriptor(l), w.newestDescriptor(r)) {
 				out = append(out, [2]*rangeInfo{l, r})
 			}
 		}
@@ -262,7 +265,7 @@ func (w *world) recordSubsumed(id base.RangeID, by *metapb.RangeDescriptor, at [
 	callbacks := w.onSubsumed
 	w.onSubsumed = nil
 	for _, f := range callbacks {
-		w.retry(func() bool { return f(left, at) }, 20)
+		w.retry(func() bool { return f(left, at) }, 20 /* retries */)
 	}
 }
 
@@ -358,14 +361,14 @@ func (m *rangeController) confirm(c *merge.Confirm, done func(int)) {
 	p.later(ranges.MergeConfirmTime, end)
 	for _, id := range c.Nodes {
 		target := w.node(id)
-		w.net.send(p.node.index, target.index, classControl, 32, func() {
+		w.net.send(p.node.index, target.index, classControl, 32 /* size */, func() {
 			q := target.process
 			if q == nil {
 				return
 			}
 			q.do(func() {
 				q.confirm(c, q.store.Now().Add(ranges.MergeConfirmTime), func() {
-					w.net.send(target.index, p.node.index, classControl, 32, func() {
+					w.net.send(target.index, p.node.index, classControl, 32 /* size */, func() {
 						p.do(func() {
 							if confirmed++; confirmed == c.Need {
 								end()

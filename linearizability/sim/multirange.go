@@ -169,7 +169,7 @@ func (g *gateway) releaseBarrier(a *multirange.Request) {
 		p.store.UnblockWrites(id, a.ID)
 		return
 	}
-	w.net.send(p.node.index, target.index, classControl, 64, func() {
+	w.net.send(p.node.index, target.index, classControl, messageBytes, func() {
 		if q := target.process; q != nil {
 			q.do(func() { q.store.UnblockWrites(id, a.ID) })
 		}

@@ -39,6 +39,9 @@ type link struct {
 	last      [numClasses]time.Duration // arrival time of the latest frame: the next one arrives later
 }
 
+// messageBytes is the nominal size of a request or response that the simulator does not encode.
+const messageBytes = 64
+
 // holdLimit is the maximum number of frames that a link holds back, like the buffers of a connection.
 const holdLimit = 4096
 
@@ -50,8 +53,8 @@ func newNetwork(w *world, plan NetworkPlan, endpoints int) *network {
 	return n
 }
 
-// clients returns the endpoint of all clients.
-func (n *network) clients() int { return len(n.links) - 1 }
+// clientEndpoint returns the endpoint of all clients.
+func (n *network) clientEndpoint() int { return len(n.links) - 1 }
 
 // exponential draws from an exponential distribution, limited to ten times the mean.
 func exponential(r *base.Rand, mean time.Duration) time.Duration {
@@ -106,13 +109,13 @@ func (n *network) deliver(l *link, c class, arrive func()) {
 	})
 }
 
-// open reports whether a link carries frames of a class.
-func (n *network) open(from, to int, c class) bool { return n.links[from][to].cuts[c] == 0 }
+// isOpen reports whether a link carries frames of a class.
+func (n *network) isOpen(from, to int, c class) bool { return n.links[from][to].cuts[c] == 0 }
 
 // connected reports whether a node can exchange frames of a class with at least one other node.
 func (n *network) connected(node, nodes int, c class) bool {
 	for o := range nodes {
-		if o != node && n.open(node, o, c) && n.open(o, node, c) {
+		if o != node && n.isOpen(node, o, c) && n.isOpen(o, node, c) {
 			return true
 		}
 	}

@@ -82,7 +82,8 @@ type process struct {
 
 	loaded                  bool // the first pass has loaded the replicas
 	stepQueued, applyQueued bool // a pass of the loop, or an apply, is already queued
-	// This pass applies everything pending, because it installs a snapshot or destroys a replica.
+	// appliesAll is set if the current pass applies all pending entries, because it installs a snapshot or destroys a
+	// replica.
 	appliesAll     bool
 	timer          uint64        // number of the loop's current timer; earlier timers do nothing
 	supportTimer   uint64        // like timer, for store-level support
@@ -164,17 +165,17 @@ func (n *node) start() {
 	}
 	n.process = p
 	w.count("process starts")
-	w.note(noteStart, uint64(n.id), uint64(n.incarnation))
+	w.hashEvent(noteStart, uint64(n.id), uint64(n.incarnation))
 	w.tracef("%s starts, incarnation %d", n.id, n.incarnation)
 	p.startShards()
 	p.sendKeepalives()
-	p.support()
+	p.stepSupport()
 	p.ranges.tick()
 	if w.system != nil {
 		p.membership.tick()
 		p.placement.tick()
 	}
-	p.expire()
+	p.expireRequests()
 	p.probeReads()
 	p.afterEvent()
 }
@@ -195,7 +196,7 @@ func (p *process) do(f func()) {
 // wake runs an empty event, so that the process schedules the work that a fault has held up.
 func (p *process) wake() { p.do(func() {}) }
 
-// later calls do after a delay in true time, like a runtime timer.
+// later runs f as an event of the process after a delay in true time, like a runtime timer.
 func (p *process) later(d time.Duration, f func()) {
 	p.node.world.queue.put(p.node.world.now+d, func() { p.do(f) })
 }
@@ -217,11 +218,11 @@ func (p *process) afterEvent() {
 	}
 	if !p.stepQueued && p.driver.Due(p.store.Now()) {
 		p.stepQueued = true
-		p.later(passDelay, p.pass)
+		p.later(passDelay, p.runPass)
 	}
 	if !p.supportQueued && p.driver.SupportDue() {
 		p.supportQueued = true
-		p.later(passDelay, p.support)
+		p.later(passDelay, p.stepSupport)
 	}
 	p.syncs = append(p.syncs, p.driver.Syncs()...)
 	p.sync()
@@ -240,13 +241,13 @@ func (p *process) afterEvent() {
 	p.agent.lendIfDue()
 	n.world.rules.checkLeases(p)
 	for _, m := range p.driver.Sends() {
-		// A snapshot has the state at the time of packing.
+		// Delay the packing, so that a snapshot may contain later state than Raft asked for.
 		p.later(exponential(n.rand, packDelay), func() { p.sendSnapshot(m) })
 	}
 }
 
-// pass runs a pass of the store's loop.
-func (p *process) pass() {
+// runPass runs a pass of the store's loop.
+func (p *process) runPass() {
 	p.stepQueued = false
 	n := p.node
 	p.store.SetClusterVersion(n.clusterVersion())
@@ -254,7 +255,7 @@ func (p *process) pass() {
 	if err != nil {
 		return // the store has called OnFatal
 	}
-	n.world.note(notePass, uint64(n.id), uint64(wake))
+	n.world.hashEvent(notePass, uint64(n.id), uint64(wake))
 	n.world.rules.checkLogEnds(p)
 	if p.appliesAll {
 		p.appliesAll = false
@@ -274,6 +275,8 @@ func (p *process) pass() {
 	p.startTimer(timer, wait, wake)
 }
 
+// startTimer wakes the process when its clock reaches wake. The event itself does nothing: afterEvent then queues the
+// pass that is due.
 func (p *process) startTimer(timer uint64, wait time.Duration, wake base.Instant) {
 	p.later(min(wait, time.Hour), func() {
 		if p.timer != timer || p.stepQueued {
@@ -285,8 +288,8 @@ func (p *process) startTimer(timer uint64, wait time.Duration, wake base.Instant
 	})
 }
 
-// support steps the store-level support between nodes.
-func (p *process) support() {
+// stepSupport steps the store-level support between nodes.
+func (p *process) stepSupport() {
 	p.supportQueued = false
 	next := p.driver.Support()
 	p.supportTimer++
@@ -304,7 +307,7 @@ func (p *process) supportAt(timer uint64, at base.Instant) {
 		case p.store.Now() < at:
 			p.supportAt(timer, at)
 		default:
-			p.support()
+			p.stepSupport()
 		}
 	})
 }
@@ -317,7 +320,7 @@ func (p *process) inspectEffects(eff *raftgroup.Effects) {
 	}
 	for i := range eff.Appends {
 		a := &eff.Appends[i]
-		w.note(noteAppend, uint64(n.id), uint64(a.Range), uint64(len(a.Entries)), a.OldLast,
+		w.hashEvent(noteAppend, uint64(n.id), uint64(a.Range), uint64(len(a.Entries)), a.OldLast,
 			a.HardState.GetTerm(), a.HardState.GetVote(), a.HardState.GetCommit())
 		if w.tracing() {
 			w.tracef("%s %s", n.id, describeAppend(a))
@@ -397,7 +400,7 @@ func (p *process) completeSync() {
 			return
 		}
 	}
-	n.world.note(noteSync, uint64(n.id))
+	n.world.hashEvent(noteSync, uint64(n.id))
 	p.reachPoint("after sync")
 }
 
@@ -425,7 +428,7 @@ func (p *process) reachPoint(name string) {
 func (n *node) die(why string) {
 	w, p := n.world, n.process
 	n.process, n.deferredEvents, n.diedAt = nil, nil, w.now
-	w.note(noteEnd, uint64(n.id))
+	w.hashEvent(noteEnd, uint64(n.id))
 	w.tracef("%s ends: %s", n.id, why)
 	if !w.plan.Agents {
 		n.killDatabase()
@@ -436,6 +439,9 @@ func (n *node) die(why string) {
 	p.gateway.resetClients()
 	w.resetConnections(n.index, n.incarnation)
 }
+
+// kill ends the process like SIGKILL: the disk keeps its unsynced data.
+func (n *node) kill() { n.crash(0 /* lose */) }
 
 // crash kills the process, and drops up to lose percent of the unsynced data.
 func (n *node) crash(lose int64) {
@@ -467,7 +473,7 @@ func (p *process) fatal(err error) {
 	p.stopping = true
 	w.queue.put(w.now, func() {
 		if p.node.process == p {
-			p.node.crash(0)
+			p.node.kill()
 		}
 	})
 }
@@ -481,7 +487,7 @@ func (p *process) OnReplicaChanged(c raftgroup.StateChange) {
 	if c.Woken {
 		w.count("replicas woken")
 	}
-	w.note(noteRole, uint64(p.node.id), uint64(c.Range), uint64(c.Role), c.Term, uint64(c.Leader))
+	w.hashEvent(noteRole, uint64(p.node.id), uint64(c.Range), uint64(c.Role), c.Term, uint64(c.Leader))
 	w.tracef("%s %s is %s at term %d, leader %d: %s", p.node.id, c.Range, roleName(c), c.Term, c.Leader, c.Reason)
 	if c.Role != raftgroup.Leader {
 		p.placement.onLeadershipLost(c.Range)
@@ -507,12 +513,12 @@ func roleName(c raftgroup.StateChange) string {
 	}
 }
 
-// expire ends requests at their deadline, like the store's own goroutine.
-func (p *process) expire() {
+// expireRequests ends requests at their deadline, like the store's own goroutine.
+func (p *process) expireRequests() {
 	p.later(store.ExpireInterval, func() {
 		p.driver.Expire()
 		p.driver.Compact()
-		p.expire()
+		p.expireRequests()
 	})
 }
 
@@ -520,10 +526,10 @@ func (p *process) expire() {
 func (p *process) probeReads() {
 	p.later(probeInterval, func() {
 		if p.node.world.clientsStopped {
-			return // ranges must become quiescent
+			return // further reads would keep the ranges from quiescing
 		}
 		for _, id := range p.store.Ranges() {
-			check := p.node.world.rules.checkFreshRead(p, id)
+			check := p.node.world.rules.beginReadCheck(p, id)
 			p.store.ReadIndex(id, p.store.Now().Add(probeInterval), func(_ proto.Message, err error) {
 				if err == nil {
 					p.callbacks = append(p.callbacks, check)

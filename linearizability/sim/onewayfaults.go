@@ -9,7 +9,7 @@ import (
 // oneWayKinds are partial failures of links. They cut only one direction, one class of frames or the links to clients,
 // or they leave connections half-open.
 var oneWayKinds = []kind{
-	{"one-way", "F06", "cut all links of a node in one direction", func(r *base.Rand, p *Plan, f *Fault) {
+	{"one-way", oneWayClass, "cut all links of a node in one direction", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), r.Int63n(2)
 	}, func(in *injector, f *Fault) (func(), bool) {
@@ -27,23 +27,24 @@ var oneWayKinds = []kind{
 		}
 		return in.cutEdges(edges, allClasses...), true
 	}},
-	{"one-way-pair", "F06", "cut one direction of the link between two nodes", func(r *base.Rand, p *Plan, f *Fault) {
-		drawTarget(r, p, f)
-		f.For = between(r, 500*time.Millisecond, 12*time.Second)
-		f.Peers, f.Amount = []int{int(r.Int63n(int64(p.Nodes)))}, r.Int63n(2)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		n := in.node(f)
-		if n == nil || n.index == f.Peers[0] {
-			return nil, false
-		}
-		return in.cutEdges(bothWays(n.index, f.Peers[0])[f.Amount:][:1], allClasses...), true
-	}},
-	{"half-open", "F06", "restart a process while the other nodes keep their connections to the old one",
+	{"one-way-pair", oneWayClass, "cut one direction of the link between two nodes",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawTarget(r, p, f)
+			f.For = between(r, 500*time.Millisecond, 12*time.Second)
+			f.Peers, f.Amount = []int{int(r.Int63n(int64(p.Nodes)))}, r.Int63n(2)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			n := in.node(f)
+			if n == nil || n.index == f.Peers[0] {
+				return nil, false
+			}
+			return in.cutEdges(bothWays(n.index, f.Peers[0])[f.Amount:][:1], allClasses...), true
+		}},
+	{"half-open", oneWayClass, "restart a process while the other nodes keep their connections to the old one",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawTarget(r, p, f)
 			f.For = between(r, 200*time.Millisecond, 5*time.Second)
 		}, halfOpen},
-	{"cut-class", "F06", "drop all frames of one class of a node", func(r *base.Rand, p *Plan, f *Fault) {
+	{"cut-class", oneWayClass, "drop all frames of one class of a node", func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(int64(numClasses))
 	}, func(in *injector, f *Fault) (func(), bool) {
@@ -53,7 +54,7 @@ var oneWayKinds = []kind{
 		}
 		return in.cutEdges(in.linksTo(n.index), class(f.Amount)), true
 	}},
-	{"cut-clients", "F06", "cut the links between clients and a node, in one or both directions",
+	{"cut-clients", oneWayClass, "cut the links between clients and a node, in one or both directions",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawTarget(r, p, f)
 			f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(3)
@@ -62,7 +63,7 @@ var oneWayKinds = []kind{
 			if n == nil {
 				return nil, false
 			}
-			e := bothWays(n.index, in.world.net.clients())
+			e := bothWays(n.index, in.world.net.clientEndpoint())
 			if f.Amount < 2 {
 				e = e[f.Amount : f.Amount+1]
 			}
@@ -87,7 +88,7 @@ func halfOpen(in *injector, f *Fault) (func(), bool) {
 	}
 	dead := n.incarnation
 	mend := in.cutEdges(in.linksTo(n.index), allClasses...)
-	n.crash(0)
+	n.kill()
 	restart(n)
 	return func() {
 		mend()

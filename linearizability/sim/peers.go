@@ -39,25 +39,28 @@ func (p *process) sendKeepalives() {
 		if i == n.index {
 			continue
 		}
-		w.net.send(n.index, i, classControl, 0, func() {
+		w.net.send(n.index, i, classControl, 0 /* size */, func() {
 			if q := o.process; q != nil {
 				q.do(func() { q.heardFrom(n.index) })
 			}
 		})
 		if !p.peers.down[i] && w.now-p.peers.lastFrame[i] > keepaliveTimeout {
-			p.onPeerDown(i, 0)
+			p.onPeerDown(i, anyIncarnation)
 		}
 	}
 	p.later(keepaliveInterval, p.sendKeepalives)
 }
 
+// anyIncarnation matches all processes of a node.
+const anyIncarnation base.Incarnation = 0
+
 // onPeerDown handles the loss of the connection to node i. A reset may arrive after that node has restarted, so
-// incarnation identifies the process whose connection ended. 0 means any process.
+// incarnation identifies the process whose connection ended.
 func (p *process) onPeerDown(i int, incarnation base.Incarnation) {
 	p.node.world.count("connections lost")
 	p.node.world.tracef("%s loses the connection to node %d (incarnation %d), last frame at %s",
 		p.node.id, i+1, incarnation, p.peers.lastFrame[i])
-	if incarnation == 0 || p.node.world.nodes[i].incarnation == incarnation {
+	if incarnation == anyIncarnation || p.node.world.nodes[i].incarnation == incarnation {
 		p.peers.down[i] = true
 		p.store.Unreachable(base.NodeID(i + 1))
 		p.store.OnRefused(base.NodeID(i + 1)) // even if the peer is alive: a firewall may refuse connections too
@@ -72,6 +75,6 @@ func (w *world) resetConnections(i int, incarnation base.Incarnation) {
 			continue
 		}
 		p := o.process
-		w.net.send(i, o.index, classControl, 0, func() { p.do(func() { p.onPeerDown(i, incarnation) }) })
+		w.net.send(i, o.index, classControl, 0 /* size */, func() { p.do(func() { p.onPeerDown(i, incarnation) }) })
 	}
 }

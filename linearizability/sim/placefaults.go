@@ -11,24 +11,26 @@ import (
 
 // Membership changes and operator requests, in runs with schedulers.
 
-var placeKinds = []kind{
-	{"dead", "F11", "stop a node until its replicas are replaced",
-		drawMember(8*time.Second, 20*time.Second), crash(false, 1)},
-	{"relocate", "W9", "relocate a range to given nodes", func(r *base.Rand, p *Plan, f *Fault) {
+var placementKinds = []kind{
+	{"dead", membershipClass, "stop a node until its replicas are replaced",
+		drawTargetAndDuration(8*time.Second, 20*time.Second), crash(keepUnsynced, 1)},
+	{"relocate", placementClass, "relocate a range to given nodes", func(r *base.Rand, p *Plan, f *Fault) {
 		f.Range = int(r.Int63n(16))
 	}, func(in *injector, f *Fault) (func(), bool) {
 		before := len(in.world.system.ops)
-		in.scatter(in.world.ranges[f.Range%len(in.world.ranges)])
+		in.moveToRandomNodes(in.world.ranges[f.Range%len(in.world.ranges)])
 		return nil, len(in.world.system.ops) > before
 	}},
-	{"drain", "W9", "drain a node", drawMember(2*time.Second, 10*time.Second),
-		memberFault(liveness.Drain, liveness.Uncordon, 2)},
-	{"cordon", "W9", "cordon a node", drawMember(2*time.Second, 10*time.Second),
-		memberFault(liveness.Cordon, liveness.Uncordon, 2)},
-	{"decommission", "W9", "decommission a node", drawMember(0, 0), memberFault(liveness.Leave, 0, 4)},
-	{"recommission", "W9", "cancel the decommissioning of a node", drawMember(time.Second, 6*time.Second),
-		memberFault(liveness.Leave, liveness.Recommission, 4)},
-	{"node-in", "W9", "add a node", drawMember(0, 0), func(in *injector, _ *Fault) (func(), bool) {
+	{"drain", placementClass, "drain a node", drawTargetAndDuration(2*time.Second, 10*time.Second),
+		memberFault(liveness.Drain, liveness.Uncordon, 2 /* minActive */)},
+	{"cordon", placementClass, "cordon a node", drawTargetAndDuration(2*time.Second, 10*time.Second),
+		memberFault(liveness.Cordon, liveness.Uncordon, 2 /* minActive */)},
+	{"decommission", placementClass, "decommission a node", drawTarget,
+		memberFault(liveness.Leave, noUndo, 4 /* minActive */)},
+	{"recommission", placementClass, "cancel the decommissioning of a node",
+		drawTargetAndDuration(time.Second, 6*time.Second),
+		memberFault(liveness.Leave, liveness.Recommission, 4 /* minActive */)},
+	{"node-in", placementClass, "add a node", drawTarget, func(in *injector, _ *Fault) (func(), bool) {
 		s := in.world.system
 		if len(s.records) == in.world.plan.Nodes {
 			return nil, false
@@ -37,7 +39,8 @@ var placeKinds = []kind{
 		s.lastChange = in.world.now
 		return nil, true
 	}},
-	{"strain", "W9", "overload a node: its writes are slow", drawMember(2*time.Second, 10*time.Second),
+	{"strain", placementClass, "overload a node: its writes are slow",
+		drawTargetAndDuration(2*time.Second, 10*time.Second),
 		func(in *injector, f *Fault) (func(), bool) {
 			n := in.node(f)
 			if n == nil {
@@ -48,17 +51,18 @@ var placeKinds = []kind{
 		}},
 }
 
-func drawMember(least, most time.Duration) func(r *base.Rand, p *Plan, f *Fault) {
+// drawTargetAndDuration returns a function that chooses a fault's target node, and a duration in [least, most].
+func drawTargetAndDuration(least, most time.Duration) func(r *base.Rand, p *Plan, f *Fault) {
 	return func(r *base.Rand, p *Plan, f *Fault) {
 		drawTarget(r, p, f)
-		if most > 0 {
-			f.For = between(r, least, most)
-		}
+		f.For = between(r, least, most)
 	}
 }
 
+const noUndo liveness.Event = 0
+
 // memberFault returns a fault that applies the event e to a node's record. When the fault ends, it applies undo, unless
-// undo is 0. Like node/operations, it does nothing if fewer than minActive nodes are active.
+// undo is noUndo. Like node/operations, it does nothing if fewer than minActive nodes are active.
 func memberFault(e, undo liveness.Event, minActive int) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
 		n, s := in.node(f), in.world.system
@@ -77,10 +81,10 @@ func memberFault(e, undo liveness.Event, minActive int) func(in *injector, f *Fa
 		if active < minActive || s.applyEvent(n.id, e, "requested by an operator") != nil {
 			return nil, false
 		}
-		if undo == 0 {
+		if undo == noUndo {
 			return nil, true
 		}
-		// The node may have left meanwhile.
+		// The undo fails if the node has left meanwhile, which is harmless.
 		return func() { _ = s.applyEvent(n.id, undo, "requested by an operator") }, true
 	}
 }
@@ -107,8 +111,8 @@ func (s *systemTable) canSpare(id base.NodeID) bool {
 }
 
 // drawPlacement enables schedulers in a third of the plans, and adds membership changes.
-func drawPlacement(r *base.Rand, p *Plan, only Only) {
-	if r.Int63n(3) > 0 || !only.allows("W9") {
+func drawPlacement(r *base.Rand, p *Plan, only Filter) {
+	if r.Int63n(3) > 0 || !only.allows(placementClass) {
 		return
 	}
 	p.Allocator, p.SingleReplica = true, false
@@ -120,7 +124,7 @@ func drawPlacement(r *base.Rand, p *Plan, only Only) {
 		p.Spare = int(r.Int63n(int64(min(p.Nodes-3, 2) + 1)))
 	}
 	for range r.Int63n(10) {
-		k := &placeKinds[r.Int63n(int64(len(placeKinds)))]
+		k := &placementKinds[r.Int63n(int64(len(placementKinds)))]
 		if !only.allows(k.Class) {
 			continue
 		}

@@ -27,7 +27,7 @@ type placement struct {
 	scheduler    *scheduler.Scheduler // nil if this node does not lead the index
 	schedulers   uint64               // number of schedulers started so far
 	assignments  map[base.RangeID]*change.Assignment
-	tracked      map[base.RangeID]*trackedAssignment // assignments that the ranges led here execute
+	tracked      map[base.RangeID]*trackedAssignment // accepted assignments, recorded for checkStep
 	reservations *scheduler.Reservations
 }
 
@@ -45,7 +45,7 @@ const placementInterval = 250 * time.Millisecond
 
 func (g *placement) tick() {
 	g.process.membership.stepHealth()
-	g.schedule()
+	g.runScheduler()
 	g.process.later(placementInterval, g.tick)
 }
 
@@ -64,10 +64,10 @@ func (g *placement) assignment(id base.RangeID) *change.Assignment {
 	return f
 }
 
-// schedule steps the scheduler if this node leads the index. A deposed leader continues until it notices.
-func (g *placement) schedule() {
+// runScheduler steps the scheduler if this node leads the index. A deposed leader continues until it notices.
+func (g *placement) runScheduler() {
 	p, w := g.process, g.process.node.world
-	st, ok := p.driver.Status(w.meta.id)
+	st, ok := p.driver.Status(w.indexRange.id)
 	if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 		g.scheduler = nil
 		return
@@ -93,10 +93,10 @@ func (g *placement) schedule() {
 func (g *placement) updateRanges(own *metapb.RangeDescriptor) {
 	p, w := g.process, g.process.node.world
 	out := &pb.RangeResponse{}
-	if err := p.store.Read(w.meta.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, out); err != nil {
+	if err := p.store.Read(w.indexRange.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, out); err != nil {
 		return
 	}
-	listed := map[base.RangeID]bool{w.meta.id: true}
+	listed := map[base.RangeID]bool{w.indexRange.id: true}
 	g.scheduler.Update(own)
 	for _, kv := range out.Kvs {
 		d := &metapb.RangeDescriptor{}
@@ -128,7 +128,7 @@ func (g *placement) step() {
 			p.node.id, e.Kind, e.Range, e.Generation, scheduler.GoalName(e.Goal), e.What, e.Reason)
 	}
 	for _, a := range actions {
-		// ignore responses for an earlier scheduler
+		// Ignore a response if the scheduler has been replaced since the request.
 		ifCurrent := func(f func()) {
 			if g.scheduler == sched {
 				f()
@@ -150,7 +150,7 @@ func (g *placement) step() {
 				ifCurrent(func() { sched.OnReport(a.Node, as[*rangepb.ReportResponse](m), err, p.store.Now()) })
 			})
 		case a.Assign != nil:
-			g.assign(a, a.Node, 2, func(by base.NodeID, m any, err error) {
+			g.assign(a, a.Node, 2 /* maxRedirects */, func(by base.NodeID, m any, err error) {
 				ifCurrent(func() {
 					sched.OnAssigned(a.Range, a.Seq, by, as[*rangepb.AssignResponse](m), err, p.store.Now())
 				})
@@ -215,16 +215,15 @@ func (g *placement) reserve(m *rangepb.ReserveRequest) *rangepb.ReserveResponse 
 	a := g.reservations.Reserve(m, room, g.process.store.Now())
 	if a.Granted {
 		g.process.node.world.count("reservations granted")
-		g.process.node.world.placements.reserved[rangeNode{
-			base.RangeID(m.RangeId), g.process.node.id,
-		}] = g.process.node.world.now
+		n := g.process.node
+		n.world.placements.reserved[rangeNode{base.RangeID(m.RangeId), n.id}] = n.world.now
 	} else if !m.Release {
 		g.process.node.world.count("reservations refused")
 	}
 	return a
 }
 
-// report returns the state of the ranges led here.
+// report returns the state of the ranges that this node leads.
 func (g *placement) report() *rangepb.ReportResponse {
 	p := g.process
 	out := &rangepb.ReportResponse{Version: 1, Incarnation: uint64(p.node.incarnation), All: true}
@@ -266,8 +265,8 @@ func (w *world) collocate(left, right *rangeInfo, nodes []base.NodeID) {
 	w.system.lastChange = w.now
 }
 
-// nextAssignedStep returns the next step of a range led here. A merge takes precedence over assignments of the
-// scheduler.
+// nextAssignedStep returns the next step of a range that this node leads. A merge takes precedence over assignments of
+// the scheduler.
 func (m *rangeController) nextAssignedStep(st *raftgroup.Status) (change.Step, bool) {
 	now, f := m.process.gateway.now(), m.process.placement.assignment(st.Range)
 	if a, ok := m.process.node.world.mergeGoals[st.Range]; ok &&
@@ -322,7 +321,8 @@ func (w *world) relocate(r *rangeInfo, nodes ...base.NodeID) {
 	w.count("operations")
 }
 
-// stepOperations replaces node/operations: it completes operations, and removes decommissioned nodes without replicas.
+// stepOperations stands in for node/operations: it completes operations, and removes decommissioned nodes without
+// replicas.
 func (s *systemTable) stepOperations() {
 	w := s.world
 	for _, op := range s.ops {

@@ -48,7 +48,7 @@ type cause struct {
 	unreachable []base.NodeID // nodes with unreachable replicas
 }
 
-// newCause returns the cause of the changes made by a current decision.
+// newCause returns the cause for a decision that a scheduler has just made.
 func (w *world) newCause(by *scheduler.Scheduler, id base.RangeID, goal allocator.Goal) cause {
 	c := cause{
 		scheduler:  by,
@@ -119,7 +119,7 @@ func (r *rules) checkReplicaChange(old, updated *metapb.RangeDescriptor) {
 	}
 	w.count("replica changes checked for quorum")
 	if w.hasLiveQuorum(old) && !w.hasLiveQuorum(updated) {
-		w.violate("replica changes keep a quorum", "%s had a quorum of live voters, %s has not",
+		w.violate("replica changes keep a quorum", "%s had a quorum of live voters, but %s does not",
 			desc.Format(old), desc.Format(updated))
 	}
 	if w.system == nil { // no schedulers
@@ -206,7 +206,7 @@ func (g *placement) checkStep(d *metapb.RangeDescriptor, step change.Step) {
 	if step.Propose == nil {
 		return
 	}
-	if desc.Joint(d) { // it may complete a change whose outcome was unknown
+	if desc.Joint(d) { // a leader may leave a joint configuration even without a valid assignment
 		if f != nil && f.generations[d.Generation] {
 			f.generations[step.Propose.Generation] = true
 		}
@@ -371,7 +371,7 @@ func (s *systemTable) whyNotConverged() string {
 	if ops := s.runningOperations(); len(ops) > 0 {
 		return fmt.Sprintf("operation is running: %v", ops[0])
 	}
-	l := w.leader(w.meta)
+	l := w.leader(w.indexRange)
 	if l == nil || l.process.placement.scheduler == nil {
 		return "no scheduler is running"
 	}

@@ -47,7 +47,7 @@ type Plan struct {
 
 	// SegmentBytes is the size of a log segment; small segments are recycled often. The default is 8192.
 	SegmentBytes int `json:",omitempty"`
-	// FinalizeAt is when the nodes begin to learn, one by one, of the cluster version that FailoverAfter needs.
+	// FinalizeAt is when an upgrade is finalized, which enables FailoverAfter. The nodes learn of it one by one.
 	FinalizeAt time.Duration `json:",omitempty"`
 
 	Network NetworkPlan
@@ -93,7 +93,7 @@ type Fault struct {
 	Amount int64
 }
 
-// Leader as the Node of a Fault means the leader of Range at the start of the fault.
+// Leader is a special value of Fault.Node. It selects the node that leads Fault.Range when the fault starts.
 const Leader = -1
 
 func (p *Plan) segmentBytes() int { return cmp.Or(p.SegmentBytes, 8192) }

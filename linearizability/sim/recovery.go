@@ -64,7 +64,7 @@ func (w *world) setup() bool {
 		}
 		c := w.newClient(r, w.plan.Clients)
 		for _, req := range r.workload.Setup() {
-			op := w.doSync(c, req, false)
+			op := w.doSync(c, req, false /* final */)
 			if op == nil || op.Outcome != linearizability.OK {
 				w.violate("liveness", "setup without faults: %v on %s failed: %s", req, r.id, errText(op))
 				return false
@@ -81,9 +81,9 @@ func errText(op *linearizability.Op) string {
 	return op.Outcome.String() + ": " + op.Err
 }
 
-// recover runs after all faults were healed. Within recoveryLimit each range must have a leader and identical replicas
-// on the right nodes, and each node must serve clients.
-func (w *world) recover() {
+// checkRecovery runs after all faults were healed. Within recoveryLimit each range must have a leader and identical
+// replicas on the right nodes, and each node must serve clients.
+func (w *world) checkRecovery() {
 	w.clientsStopped = true
 	if !w.await("end the clients' requests", 2*clientTimeout+10*w.plan.Think, w.clientsIdle) ||
 		!w.await("converge after the faults", w.recoveryLimit(), w.converged) {
@@ -101,7 +101,7 @@ func (w *world) recover() {
 			c.nodeIndex = i
 			// No workload uses this key.
 			req := &pb.PutRequest{Key: fmt.Appendf(nil, "\xffprobe%d", i), Value: []byte("x")}
-			op := w.doSync(c, req, true)
+			op := w.doSync(c, req, true /* final */)
 			if w.system != nil && !n.process.membership.serves() {
 				continue // the node has left meanwhile
 			}
@@ -112,11 +112,11 @@ func (w *world) recover() {
 		c := w.newClient(r, w.plan.Clients)
 		for _, req := range r.workload.Final() {
 			c.nodeIndex = w.servingNode(c.nodeIndex)
-			op := w.doSync(c, req, true)
-			// The node has left, and refuses requests.
+			op := w.doSync(c, req, true /* final */)
+			// If the node has left the cluster meanwhile, repeat the request at another node.
 			if w.system != nil && !w.nodes[c.nodeIndex].process.membership.serves() {
 				c.nodeIndex = w.servingNode(c.nodeIndex)
-				op = w.doSync(c, req, true)
+				op = w.doSync(c, req, true /* final */)
 			}
 			if op == nil || op.Outcome != linearizability.OK {
 				w.violate("liveness", "after recovery: %v on %s failed: %s", req, r.id, errText(op))
@@ -257,7 +257,7 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 			return fmt.Sprintf("%s has applied %d of %d entries", n.id, v.AppliedIndex, st.Last)
 		}
 	}
-	if !w.published(st.Descriptor) {
+	if !w.isPublished(st.Descriptor) {
 		return "the index has an old descriptor, want " + desc.Format(st.Descriptor)
 	}
 	if r.shard != nil {
@@ -266,23 +266,23 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 	return ""
 }
 
-// published reports whether the index has the current descriptor of a range.
-func (w *world) published(d *metapb.RangeDescriptor) bool { return desc.Equal(w.indexEntry(d), d) }
+// isPublished reports whether the index has the current descriptor of a range.
+func (w *world) isPublished(d *metapb.RangeDescriptor) bool { return desc.Equal(w.indexEntry(d), d) }
 
 // indexEntry returns the index entry for the range that starts where d does, as applied by the index's leader; nil if
 // there is none. The entry of the index range itself would be in root, which is not simulated: its newest descriptor is
 // returned instead.
 func (w *world) indexEntry(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
 	if base.KeyspaceID(d.KeyspaceId) == base.KeyspaceMeta {
-		return w.newestDescriptor(w.meta)
+		return w.newestDescriptor(w.indexRange)
 	}
-	l := w.leader(w.meta)
+	l := w.leader(w.indexRange)
 	if l == nil {
 		return nil
 	}
 	out := &pb.RangeResponse{}
 	start, end := route.IndexSpan(base.KeyspaceID(d.KeyspaceId), d.Start)
-	err := l.process.store.Read(w.meta.id, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1}, out)
+	err := l.process.store.Read(w.indexRange.id, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1}, out)
 	if err != nil || len(out.Kvs) != 1 {
 		return nil
 	}
@@ -299,7 +299,7 @@ func (w *world) check() {
 	for _, r := range w.ranges {
 		for _, n := range w.nodes {
 			if n.process != nil && n.process.store.View(r.id) != nil {
-				w.rules.compare(n, n.process.eng, r.id)
+				w.rules.compareChecksum(n, n.process.eng, r.id)
 			}
 		}
 		if r.workload == nil {

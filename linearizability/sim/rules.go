@@ -180,9 +180,9 @@ func (r *rules) checkLogEnds(p *process) {
 	r.logEnds = r.logEnds[:0]
 }
 
-// checkFreshRead records the commit index at the start of a linearizable read. It returns a function to call when the
+// beginReadCheck records the commit index at the start of a linearizable read. It returns a function to call when the
 // read is served, which checks that the replica has applied that index.
-func (r *rules) checkFreshRead(p *process, id base.RangeID) func() {
+func (r *rules) beginReadCheck(p *process, id base.RangeID) func() {
 	committed := r.committed[id]
 	return func() {
 		r.world.count("linearizable reads checked")
@@ -218,10 +218,10 @@ func (r *rules) checkSplitReplica(p *process, id base.RangeID, replica uint64) {
 	if _, err := p.eng.Get(keys.RaftReplicaID(id)); err == nil {
 		r.world.count("split replicas that had received messages before")
 	}
-	if raw, err := p.eng.Get(keys.RaftTombstone(id)); err == nil && be64(raw) > replica {
+	if raw, err := p.eng.Get(keys.RaftTombstone(id)); err == nil && decodeUint64(raw) > replica {
 		r.world.violate("replica ids are not reused",
 			"%s created replica %d of %s by a split, but the tombstone there forbids ids below %d",
-			p.node.id, replica, id, be64(raw))
+			p.node.id, replica, id, decodeUint64(raw))
 	}
 }
 
@@ -252,7 +252,8 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	if m.Raft == nil || !ok {
 		return
 	}
-	if raw, err := d.eng.Synced(keys.RaftReplicaID(m.Range)); (err != nil || be64(raw) != uint64(m.FromReplica)) &&
+	if raw, err := d.eng.Synced(keys.RaftReplicaID(m.Range)); (err != nil ||
+		decodeUint64(raw) != uint64(m.FromReplica)) &&
 		!r.createdBySplit(d.eng, m) {
 		r.world.violate("durable before sent", "%s sends %s for %s as replica %d, but the id on disk is %x",
 			p.node.id, m.Raft.GetType(), m.Range, m.FromReplica, raw)
@@ -278,7 +279,7 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	case t == raftpb.MsgVoteResp && hard.GetTerm() == m.Raft.GetTerm() && hard.GetVote() != m.Raft.GetTo():
 		r.world.violate("durable before sent", "%s votes for %d at term %d of %s, but the vote on disk is %d",
 			p.node.id, m.Raft.GetTo(), hard.GetTerm(), m.Range, hard.GetVote())
-	case t == raftpb.MsgAppResp && !d.holds(m.Range, m.Raft.GetIndex(), 0):
+	case t == raftpb.MsgAppResp && !d.hasDurableEntry(m.Range, m.Raft.GetIndex(), 0 /* any term */):
 		r.world.violate("durable before sent", "%s acknowledges entries of %s up to index %d, which is not on disk",
 			p.node.id, m.Range, m.Raft.GetIndex())
 	}
@@ -288,25 +289,25 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 // After a crash the split would create it again. Everything else in the message must be durable.
 func (r *rules) createdBySplit(eng *engine.Mem, m *raftgroup.Message) bool {
 	raw, err := eng.Get(keys.RaftReplicaID(m.Range))
-	return m.Range >= firstSplitRange && err == nil && be64(raw) == uint64(m.FromReplica)
+	return m.Range >= firstSplitRange && err == nil && decodeUint64(raw) == uint64(m.FromReplica)
 }
 
-// holds reports whether a log entry would survive a crash now. If term is not 0, the entry must have that term.
-// An entry that was durably truncated counts as surviving.
-func (d *mapDisk) holds(id base.RangeID, index, term uint64) bool {
+// hasDurableEntry reports whether a log entry would survive a crash now. If term is not 0, the entry must have that
+// term. An entry that was durably truncated counts as surviving.
+func (d *mapDisk) hasDurableEntry(id base.RangeID, index, term uint64) bool {
 	if raw, err := d.eng.Synced(keys.RaftTruncated(id)); index == 0 ||
-		err == nil && len(raw) >= 8 && be64(raw) >= index {
+		err == nil && len(raw) >= 8 && decodeUint64(raw) >= index {
 		return true
 	}
 	if raw, err := d.eng.Synced(keys.RaftLogEntry(id, index)); err == nil {
 		e := &raftpb.Entry{}
 		return proto.Unmarshal(raw, e) == nil && (term == 0 || e.GetTerm() == term)
 	}
-	logged := d.inSegments(rangeIndex{id, index})
+	logged := d.termInSegments(rangeIndex{id, index})
 	return logged != 0 && (term == 0 || logged == term)
 }
 
-func be64(b []byte) (v uint64) {
+func decodeUint64(b []byte) (v uint64) {
 	for _, c := range b[:8] {
 		v = v<<8 | uint64(c)
 	}
@@ -319,7 +320,7 @@ func (r *rules) checkApply(p *process, a *raftgroup.Apply) {
 	for _, e := range a.Entries {
 		at := rangeIndex{a.Range, e.GetIndex()}
 		sum := entrySum{e.GetTerm(), xxhash.Sum64(e.GetData())}
-		r.world.note(noteApply, uint64(p.node.id), uint64(a.Range), e.GetIndex(), sum.term, sum.sum)
+		r.world.hashEvent(noteApply, uint64(p.node.id), uint64(a.Range), e.GetIndex(), sum.term, sum.sum)
 		if old, ok := r.entries[at]; !ok {
 			r.entries[at] = sum
 			r.committed[a.Range] = max(r.committed[a.Range], at.index)
@@ -375,7 +376,7 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 	if cmd.GetTxnPrepare() != nil {
 		r.prepared[id] = true
 	}
-	if cmd.GetPut() == nil || r.prepared[id] { // the store repeats a put that meets a lock
+	if cmd.GetPut() == nil || r.prepared[id] { // the store proposes a put again if a transaction locks its key
 		return
 	}
 	if first, ok := r.puts[at]; ok && !r.refused[at.sum] {
@@ -388,9 +389,10 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 // stableFor is the time that the replicas of a range must have been unchanged for checkQuorumDurable.
 const stableFor = 2 * time.Second
 
+// checkQuorumDurable checks that a majority of the voters has a committed entry on disk.
 func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry) {
 	if m := r.replicaChanges[id]; m.generation > 1 && r.world.now-m.changedAt < stableFor || r.world.merged[id] {
-		return // the log of a subsumed range may be deleted
+		return // replicas that were just removed or subsumed may have deleted their logs
 	}
 	st, ok := p.driver.Status(id)
 	if !ok || st.Descriptor == nil || desc.Joint(st.Descriptor) ||
@@ -411,7 +413,7 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 		if !ok {
 			return
 		}
-		if d.holds(id, e.GetIndex(), e.GetTerm()) {
+		if d.hasDurableEntry(id, e.GetIndex(), e.GetTerm()) {
 			have++
 		}
 	}
@@ -423,22 +425,22 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 	}
 }
 
-// sumEvery is the fraction of indexes at which checksums are compared: one in sumEvery, the same on all replicas.
-const sumEvery = 8
+// Checksums are compared at one applied index in checksumEvery. All replicas choose the same indexes.
+const checksumEvery = 8
 
 // checkReplicas compares the replicas of a node with others that had the same applied index.
 func (r *rules) checkReplicas(p *process) {
 	r.tiling.checkNode(p)
 	for _, id := range p.store.Ranges() {
 		v := p.store.View(id)
-		if mix(v.AppliedIndex^uint64(id)<<32)%sumEvery == 0 {
-			r.compare(p.node, p.eng, id)
+		if mix(v.AppliedIndex^uint64(id)<<32)%checksumEvery == 0 {
+			r.compareChecksum(p.node, p.eng, id)
 		}
 	}
 }
 
-// compare compares the checksum of a replica with that of another at the same applied index.
-func (r *rules) compare(n *node, reader engine.Reader, id base.RangeID) {
+// compareChecksum compares the checksum of a replica with that of another at the same applied index.
+func (r *rules) compareChecksum(n *node, reader engine.Reader, id base.RangeID) {
 	v, err := apply.ReadView(reader, id)
 	if err != nil {
 		r.world.violate("replicas are identical", "%s: read %s: %v", n.id, id, err)
@@ -450,7 +452,7 @@ func (r *rules) compare(n *node, reader engine.Reader, id base.RangeID) {
 		return
 	}
 	at := rangeIndex{id, v.AppliedIndex}
-	r.world.note(noteChecksum, uint64(n.id), uint64(id), v.AppliedIndex, sum)
+	r.world.hashEvent(noteChecksum, uint64(n.id), uint64(id), v.AppliedIndex, sum)
 	if want, ok := r.checksums[at]; !ok {
 		r.checksums[at] = sum
 	} else if want != sum {

@@ -96,7 +96,7 @@ func (p *Plan) Validate() error {
 	for i, f := range p.Faults {
 		if k, ok := kindNamed(f.Kind); !ok {
 			bad("fault %d: unknown kind %q", i, f.Kind)
-		} else if k.Class == "W9" && !p.Allocator {
+		} else if k.Class == placementClass && !p.Allocator {
 			bad("fault %d: %q requires a plan with Allocator", i, f.Kind)
 		}
 		if f.Node < Leader || f.Range < 0 || f.At < 0 || f.For < 0 {

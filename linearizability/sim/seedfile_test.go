@@ -44,7 +44,7 @@ func TestSeedFilesPass(t *testing.T) {
 }
 
 func TestSeedFileRoundTrip(t *testing.T) {
-	f := &SeedFile{Found: "a", Fixed: "b", Checker: "c", Plan: Draw(5, Only{})}
+	f := &SeedFile{Found: "a", Fixed: "b", Checker: "c", Plan: Draw(5, Filter{})}
 	path := filepath.Join(t.TempDir(), "seed.json")
 	if err := f.Write(path); err != nil {
 		t.Fatal(err)
@@ -80,7 +80,7 @@ func TestReadSeedFileRejectsInvalidFiles(t *testing.T) {
 
 // The failure needs two of the faults and one client. Shrink must remove everything else.
 func TestShrink(t *testing.T) {
-	p := Draw(3, Only{})
+	p := Draw(3, Filter{})
 	p.Faults = nil
 	for i := range 20 {
 		p.Faults = append(p.Faults, Fault{Kind: "kill", At: time.Duration(i) * time.Second, Amount: int64(i)})
@@ -111,7 +111,7 @@ func TestShrink(t *testing.T) {
 
 // When Shrink removes a node, the faults that refer to it move to the remaining nodes.
 func TestShrinkRetargetsFaults(t *testing.T) {
-	p := Draw(3, Only{})
+	p := Draw(3, Filter{})
 	p.Nodes, p.Spare = 5, 0
 	p.Faults = []Fault{
 		{Kind: "transfer", Node: 4},
@@ -146,7 +146,7 @@ func TestShrinkRetargetsFaults(t *testing.T) {
 func TestDraw(t *testing.T) {
 	drawn, faultless, pebble := map[FaultKind]int{}, 0, 0
 	for seed := range uint64(1000) {
-		p := Draw(seed, Only{})
+		p := Draw(seed, Filter{})
 		if err := p.Validate(); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
@@ -169,7 +169,7 @@ func TestDraw(t *testing.T) {
 		t.Errorf("got %d seeds without faults and %d on Pebble, want at least 20 and 5", faultless, pebble)
 	}
 	for seed := range uint64(50) {
-		for _, f := range Draw(seed, Only{Classes: []string{"F08"}}).Faults {
+		for _, f := range Draw(seed, Filter{Classes: []string{"F08"}}).Faults {
 			if k, _ := kindNamed(f.Kind); k.Class != "F08" {
 				t.Fatalf("got fault %s of another class, want only F08", f.Kind)
 			}

@@ -11,8 +11,6 @@ import (
 // Faults of the database, in runs with shards. The other faults hit only the node's process, except that a power
 // failure also ends the agent.
 
-const shardClass = "F17"
-
 var shardKinds = []kind{
 	{"agent-kill", shardClass, "kill a storage agent while its node runs", drawOutage, agentFault(func(n *node) func() {
 		n.killDatabase()
@@ -21,10 +19,10 @@ var shardKinds = []kind{
 	{"agent-pause", shardClass, "pause a storage agent", drawOutage, agentFault(pauseAgent)},
 	{"agent-alone", shardClass, "kill a node while its storage agent runs",
 		drawOutage, agentFault(func(n *node) func() {
-			n.crash(0)
+			n.kill()
 			return func() { restart(n) }
 		})},
-	{"agent-old-state", shardClass, "restart a database with older data, which the other copies have",
+	{"agent-old-state", shardClass, "restart a database from a backup, while the other copies have the newer data",
 		drawOutage, damageCopies(rollBack)},
 	{"disk-replaced", shardClass, "restart a database without its data", drawOutage,
 		damageCopies(func(*injector, *shardInfo, *node) (shardDisk, bool) {
@@ -32,7 +30,7 @@ var shardKinds = []kind{
 		})},
 	{"copy-fails", shardClass, "move a shard, and let new copies fail halfway",
 		drawOutage, func(in *injector, f *Fault) (func(), bool) {
-			in.scatter(in.shardRange(f))
+			in.moveToRandomNodes(in.shardRange(f))
 			in.world.copyFailures++
 			return func() { in.world.copyFailures-- }, true
 		}},
@@ -56,7 +54,7 @@ var shardKinds = []kind{
 
 // drawShards adds shards to a third of the plans, and aims half of the other faults at them. The number of operations
 // stays the same.
-func drawShards(r *base.Rand, p *Plan, only Only) {
+func drawShards(r *base.Rand, p *Plan, only Filter) {
 	if mix(p.Seed^firstShardRange)%3 != 0 && !only.Shards {
 		return
 	}
@@ -116,9 +114,9 @@ func pauseAgent(n *node) (resume func()) {
 	db.pauses++
 	return func() {
 		db.pauses--
-		frozen := db.deferredEvents
+		deferred := db.deferredEvents
 		db.deferredEvents = nil
-		for _, f := range frozen {
+		for _, f := range deferred {
 			db.do(f)
 		}
 	}
@@ -139,7 +137,7 @@ func damageCopies(damage func(*injector, *shardInfo, *node) (shardDisk, bool)) f
 				continue
 			}
 			if end = n.startDatabase; !in.world.plan.Agents {
-				n.crash(0)
+				n.kill()
 				end = func() { restart(n) }
 			}
 			n.killDatabase()

@@ -123,7 +123,8 @@ func (s *shardInfo) checkAppend(c *shardCopy) {
 	s.checkStored(c, at.Epoch)
 }
 
-// checkStored checks a copy that has started, or stored data from the leader of an epoch.
+// checkStored checks that a copy has neither forgotten nor ignored the highest epoch that it accepted. It is called
+// when the copy starts, and when it has stored data from the leader of the given epoch.
 func (s *shardInfo) checkStored(c *shardCopy, epoch uint64) {
 	if accepted := s.accepted[c.database.node]; min(epoch, c.epoch) < accepted {
 		s.world.violate(ruleFence, "%s: %s has accepted epoch %d, but does not refuse epoch %d",

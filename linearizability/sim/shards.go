@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// shardServer replaces node/shards for one shard: it carries out the steps of the product's meta/leadership.
+// shardServer stands in for node/shards for one shard: it carries out the steps of the product's meta/leadership.
 type shardServer struct {
 	process *process
 	shard   *shardInfo
@@ -38,7 +38,7 @@ type shardServer struct {
 
 // shardClaim is a node's durable record of a copy, like metapb.ShardCopy.
 type shardClaim struct {
-	lastCaller base.ReplicaID // last replica that called the storage, or 0 if there is no data
+	lastCaller base.ReplicaID // last replica that used the copy, or 0 if there is no data
 	lastAcked  base.ReplicaID // last replica whose copy may have acknowledged writes
 }
 
@@ -126,6 +126,7 @@ func (s *shardServer) wake() {
 	}
 }
 
+// facts returns the replica's state as input for meta/leadership. ok is false if the node has no initialized replica.
 func (s *shardServer) facts() (f leadership.Facts, ok bool) {
 	st, ok := s.process.store.State(s.shard.id)
 	view := s.process.store.View(s.shard.id)
@@ -220,7 +221,8 @@ func (s *shardServer) call(timeout time.Duration, handle func(*shardCopy, func(e
 }
 
 // fence asks the replicas in next to accept the new epoch and to report their positions. The step ends when enough
-// replicas have answered. It fails, and is retried, if all answers do not suffice or a second has passed.
+// replicas have answered. It fails, and is retried, if all replicas have answered without that result, or after a
+// second.
 func (s *shardServer) fence(f leadership.Facts, next leadership.Step) {
 	n, w := s.process.node, s.process.node.world
 	step, left, end := s.stepNumber, len(next.Replicas), s.begin(func(error) {})
@@ -248,9 +250,11 @@ func (s *shardServer) fence(f leadership.Facts, next leadership.Step) {
 			continue
 		}
 		reply := func(h leadership.Held, err error) {
-			w.net.send(to.index, n.index, classControl, 64, func() { s.process.do(func() { answer(h, err) }) })
+			w.net.send(to.index, n.index, classControl, messageBytes, func() {
+				s.process.do(func() { answer(h, err) })
+			})
 		}
-		w.net.send(n.index, to.index, classControl, 64, func() {
+		w.net.send(n.index, to.index, classControl, messageBytes, func() {
 			if q := to.process; q != nil {
 				q.do(func() { q.shardOf(s.shard.id).onFence(id, f.Term, reply) })
 			}
@@ -407,10 +411,10 @@ func (s *shardServer) handOver(to base.ReplicaID) {
 // sendToShard sends a request to the node that served the previous request. After a refusal it tries the other nodes in
 // turn, until the time giveUp.
 func (c *client) sendToShard(op *linearizability.Op, giveUp time.Duration, answer func(proto.Message, error)) {
-	w, me, to := c.world, c.world.net.clients(), c.world.nodes[c.shardNodeIndex%len(c.world.nodes)]
+	w, me, to := c.world, c.world.net.clientEndpoint(), c.world.nodes[c.shardNodeIndex%len(c.world.nodes)]
 	c.shardNodeIndex++ // try the next node next time; a successful reply undoes this
 	reply := func(m proto.Message, err error) {
-		w.net.send(to.index, me, classControl, 64, func() {
+		w.net.send(to.index, me, classControl, messageBytes, func() {
 			if err == nil {
 				w.count("shard requests served")
 				c.shardNodeIndex = to.index
@@ -422,7 +426,7 @@ func (c *client) sendToShard(op *linearizability.Op, giveUp time.Duration, answe
 			w.queue.put(w.now+base.RetryMin, func() { c.sendToShard(op, giveUp, answer) })
 		})
 	}
-	w.net.send(me, to.index, classControl, 64, func() {
+	w.net.send(me, to.index, classControl, messageBytes, func() {
 		if to.database == nil {
 			reply(nil, errNotServed)
 		}

@@ -24,7 +24,7 @@ func TestShardGuarantees(t *testing.T) {
 			return
 		}
 	}
-	if missing := (&Summary{Fired: fired}).UnfiredFaults(Only{Classes: []string{shardClass}}); len(missing) > 0 {
+	if missing := (&Summary{Fired: fired}).UnfiredFaults(Filter{Classes: []string{shardClass}}); len(missing) > 0 {
 		t.Errorf("faults without an effect: %v", missing)
 	}
 }

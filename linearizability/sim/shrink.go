@@ -18,7 +18,7 @@ func RunSafely(p *Plan) (r *Result) {
 			r = &Result{Plan: p, Violations: []linearizability.Violation{{Checker: "no panic", What: what}}}
 		}
 	}()
-	return Run(p, nil)
+	return Run(p, nil /* trace */)
 }
 
 // Shrink reduces a failing plan while the same checker reports a violation: first faults (delta debugging, Zeller and

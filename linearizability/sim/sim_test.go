@@ -48,7 +48,7 @@ func TestSeeds(t *testing.T) {
 	}
 	ok := 0
 	for seed := range seeds {
-		ok += checkPasses(t, Draw(seed+1, Only{})).OK
+		ok += checkPasses(t, Draw(seed+1, Filter{})).OK
 	}
 	t.Logf("%d operations succeeded", ok)
 	if ok < int(seeds)*100 {
@@ -60,7 +60,7 @@ func TestSeeds(t *testing.T) {
 func TestRunIsDeterministic(t *testing.T) {
 	seen := map[uint64]bool{}
 	for seed := range uint64(6) {
-		p := Draw(seed+100, Only{})
+		p := Draw(seed+100, Filter{})
 		p.Pebble = seed >= 4
 		var a, b bytes.Buffer
 		x, y, z := Run(p, &a), Run(p, &b), Run(p, nil)
@@ -114,7 +114,7 @@ func TestOrphanedReplicaIsRemoved(t *testing.T) {
 		w.net.cut(0, i+1, classRaft, classControl, classBulk)
 		w.net.cut(i+1, 0, classRaft, classControl, classBulk)
 	}
-	away.crash(0) // otherwise await would wait for it
+	away.kill() // otherwise await would wait for it
 	r.goal = change.Goal{Voters: []base.NodeID{5, 6, 7}}
 	steps = steps && w.await("move all replicas", recoverLimit, func() bool {
 		l := w.leader(r)
@@ -122,10 +122,10 @@ func TestOrphanedReplicaIsRemoved(t *testing.T) {
 			return false
 		}
 		st, _ := l.process.driver.Status(r.id)
-		return len(st.Descriptor.Replicas) == 3 && w.published(st.Descriptor)
+		return len(st.Descriptor.Replicas) == 3 && w.isPublished(st.Descriptor)
 	})
 	for _, n := range w.nodes[1:] { // a former leader would tell the replica of its removal
-		n.crash(0)
+		n.kill()
 		n.start()
 	}
 	away.start()
@@ -148,8 +148,8 @@ func TestLivenessViolationIsReported(t *testing.T) {
 	}
 	defer w.close()
 	w.runUntil(5*time.Second, func() bool { return false })
-	w.nodes[0].crash(0)
-	w.nodes[1].crash(0)
+	w.nodes[0].kill()
+	w.nodes[1].kill()
 	if w.await("the cluster is whole", 10*time.Second, w.converged) || len(w.result.Violations) != 1 ||
 		!strings.Contains(fmt.Sprint(w.result.Violations), "liveness") {
 		t.Errorf("two of three nodes are down: got violations %+v, want one of liveness", w.result.Violations)

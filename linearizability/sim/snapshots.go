@@ -20,11 +20,11 @@ func (p *process) sendSnapshot(m raftgroup.Message) {
 	w := p.node.world
 	pkg, err := p.driver.Pack(m)
 	if err != nil || p.crashed {
-		p.driver.Sent(m, false)
+		p.driver.Sent(m, false /* ok */)
 		return
 	}
 	w.count("snapshots sent")
-	w.note(noteSnapshot, uint64(p.node.id), uint64(m.Range), uint64(m.ToNode), uint64(pkg.Bytes()))
+	w.hashEvent(noteSnapshot, uint64(p.node.id), uint64(m.Range), uint64(m.ToNode), uint64(pkg.Bytes()))
 	w.tracef("%s sends %s a snapshot of %s, %d bytes", p.node.id, m.ToNode, m.Range, pkg.Bytes())
 	p.streamSnapshot(m, pkg, snapshotAttempts)
 }
@@ -41,15 +41,15 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 			p.later(200*time.Millisecond, func() { p.streamSnapshot(m, pkg, left-1) })
 			return
 		}
-		p.driver.Sent(m, false)
+		p.driver.Sent(m, false /* ok */)
 	}
-	if target == nil || target.process == nil || !w.net.open(n.index, target.index, classBulk) ||
-		!w.net.open(target.index, n.index, classBulk) {
+	if target == nil || target.process == nil || !w.net.isOpen(n.index, target.index, classBulk) ||
+		!w.net.isOpen(target.index, n.index, classBulk) {
 		p.later(100*time.Millisecond, failed)
 		return
 	}
 	upTo := pkg.Bytes()
-	if w.snapshotCuts > 0 || chance(n.rand, 20_000) {
+	if w.snapshotCuts > 0 || chance(n.rand, 20_000 /* perMillion */) {
 		upTo = int(n.rand.Int63n(int64(upTo) + 1))
 		w.count("snapshot streams broken")
 	}
@@ -63,12 +63,12 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 		}
 		ended = true
 		if ok {
-			p.driver.Sent(m, true)
+			p.driver.Sent(m, true /* ok */)
 		} else {
 			failed()
 		}
 	}
-	p.later(took+10*time.Second, func() { end(false) })
+	p.later(took+10*time.Second, func() { end(false /* ok */) })
 	w.queue.put(w.now+took, func() {
 		w.net.send(n.index, target.index, classBulk, upTo, func() {
 			if target.process != q {
@@ -78,7 +78,7 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 				err := q.driver.Deliver(pkg, upTo, snapshotChunk)
 				w.tracef("%s receives %d of %d snapshot bytes of %s: %v",
 					target.id, min(upTo, pkg.Bytes()), pkg.Bytes(), m.Range, err)
-				w.net.send(target.index, n.index, classBulk, 8, func() { p.do(func() { end(err == nil) }) })
+				w.net.send(target.index, n.index, classBulk, 8 /* size */, func() { p.do(func() { end(err == nil) }) })
 			})
 		})
 	})

@@ -24,26 +24,27 @@ const spreadWorkload = "spread"
 const snapshotWorkload = "snapshot"
 
 var splitKinds = []kind{
-	{"split", "W12", "split a range", drawSplit, func(in *injector, f *Fault) (func(), bool) {
+	{"split", splitMergeClass, "split a range", drawSplit, func(in *injector, f *Fault) (func(), bool) {
 		return nil, in.split(f)
 	}},
-	{"crash-split", "F16", "crash nodes before or after they apply a split", func(r *base.Rand, p *Plan, f *Fault) {
-		drawSplit(r, p, f)
-		f.For = between(r, time.Second, 6*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		disarm := in.armCrashes([]string{"before split", "after split"}[f.Amount%2], f.Amount)
-		return disarm, in.split(f)
-	}},
-	{"split-behind", "W12", "split a range and move both parts while a node is behind",
+	{"crash-split", crashPointClass, "crash nodes before or after they apply a split",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawSplit(r, p, f)
+			f.For = between(r, time.Second, 6*time.Second)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			disarm := in.armCrashes([]string{"before split", "after split"}[f.Amount%2], f.Amount)
+			return disarm, in.split(f)
+		}},
+	{"split-behind", splitMergeClass, "split a range and move both parts while a node is behind",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawSplit(r, p, f)
 			f.Node, f.For = int(r.Int63n(int64(p.Nodes))), between(r, 500*time.Millisecond, 8*time.Second)
 		}, splitBehind},
 }
 
-// splitBehind splits a range while a node is isolated or does not apply, and then moves the parts. The lagging node
-// must then catch up by applying the split late, by installing a later snapshot, or by learning that its replica was
-// removed.
+// splitBehind splits a range while a node is isolated or does not apply entries, and then moves the parts. The lagging
+// node must then catch up by applying the split late, by installing a later snapshot, or by learning that its replica
+// was removed.
 func splitBehind(in *injector, f *Fault) (func(), bool) {
 	n := in.world.nodes[f.Node%len(in.world.nodes)]
 	newRangeID := in.world.nextID
@@ -52,10 +53,10 @@ func splitBehind(in *injector, f *Fault) (func(), bool) {
 	}
 	in.world.onRangeCreated = func(r *rangeInfo) {
 		if r.id == newRangeID && len(in.world.nodes) > 3 {
-			in.scatter(r)
+			in.moveToRandomNodes(r)
 			for _, o := range in.world.ranges {
 				if o.keyspace == r.keyspace && f.Amount>>31%2 == 0 {
-					in.scatter(o)
+					in.moveToRandomNodes(o)
 				}
 			}
 		}
@@ -78,13 +79,15 @@ func splitBehind(in *injector, f *Fault) (func(), bool) {
 	return in.cutEdges(edges, classRaft, classBulk), true
 }
 
+// drawSplit chooses a range, and fills Amount with random bits. Each fault derives its further choices from different
+// bits, as in f.Amount>>30%2.
 func drawSplit(r *base.Rand, p *Plan, f *Fault) {
 	f.Range, f.Amount = int(r.Int63n(16)), r.Int63n(1<<40)
 }
 
 // drawSplits adds splits to a plan.
-func drawSplits(r *base.Rand, p *Plan, only Only) {
-	if p.Ranges < 2 || !only.allows("W12") || r.Int63n(2) == 0 {
+func drawSplits(r *base.Rand, p *Plan, only Filter) {
+	if p.Ranges < 2 || !only.allows(splitMergeClass) || r.Int63n(2) == 0 {
 		return
 	}
 	for i := 1; i < p.Ranges; i++ { // the first keyspace is a single range
@@ -119,7 +122,7 @@ func drawSplits(r *base.Rand, p *Plan, only Only) {
 func (in *injector) split(f *Fault) bool {
 	var splittable []*rangeInfo
 	for _, r := range in.world.ranges {
-		if r.keyspace.Splits() && r != in.world.meta {
+		if r.keyspace.Splits() && r != in.world.indexRange {
 			splittable = append(splittable, r)
 		}
 	}
@@ -136,13 +139,13 @@ func (in *injector) split(f *Fault) bool {
 	return proposed
 }
 
-// split proposes to split a range led here.
-func (m *rangeController) split(r *rangeInfo, draw uint64) bool {
-	key := m.splitKey(r, draw)
+// split proposes to split a range that this node leads, at a random key.
+func (m *rangeController) split(r *rangeInfo, randomBits uint64) bool {
+	key := m.splitKey(r, randomBits)
 	return key != nil && m.splitAt(r, key)
 }
 
-// splitAt proposes to split a range led here at a key.
+// splitAt proposes to split a range that this node leads, at the given key.
 func (m *rangeController) splitAt(r *rangeInfo, key []byte) bool {
 	w := m.process.node.world
 	st, ok := m.process.driver.Status(r.id)
@@ -175,7 +178,7 @@ func (m *rangeController) splitAt(r *rangeInfo, key []byte) bool {
 }
 
 // splitKey draws a split key that is allowed by the workload.
-func (m *rangeController) splitKey(r *rangeInfo, draw uint64) []byte {
+func (m *rangeController) splitKey(r *rangeInfo, randomBits uint64) []byte {
 	v := m.process.store.View(r.id)
 	if v == nil {
 		return nil
@@ -185,8 +188,9 @@ func (m *rangeController) splitKey(r *rangeInfo, draw uint64) []byte {
 		return nil // the workload expects leases and their keys in one range
 	}
 	if kind.SplitKey == nil {
+		// The workload's keys must stay in one range, so split before or after all of them.
 		outside := []string{"\x01", "A", "a", "~", "\xff", "\xffprobe1"}
-		return []byte(outside[draw>>8%uint64(len(outside))])
+		return []byte(outside[randomBits>>8%uint64(len(outside))])
 	}
 	out := &pb.RangeResponse{}
 	req := &pb.RangeRequest{
@@ -200,5 +204,5 @@ func (m *rangeController) splitKey(r *rangeInfo, draw uint64) []byte {
 	if err := m.process.store.Read(r.id, req, out); err != nil || len(out.Kvs) == 0 {
 		return nil
 	}
-	return kind.SplitKey(out.Kvs[draw>>8%uint64(len(out.Kvs))].Key)
+	return kind.SplitKey(out.Kvs[randomBits>>8%uint64(len(out.Kvs))].Key)
 }

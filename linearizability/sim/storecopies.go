@@ -16,8 +16,8 @@ import (
 // Stale copies of a node's store (docs/rfc/0007-store-copies.md). A copy temporarily runs instead of the original. No
 // other node may handle its frames.
 
-var copyKinds = []kind{
-	{"restore-copy", "F10", "run a node on a stale copy of its store", drawCopy,
+var staleStoreKinds = []kind{
+	{"restore-copy", staleStoreClass, "run a node on a stale copy of its store", drawStaleStore,
 		func(in *injector, f *Fault) (func(), bool) {
 			n := in.node(f)
 			if n == nil || n.process == nil || n.process.stopping {
@@ -27,18 +27,18 @@ var copyKinds = []kind{
 			if !ok {
 				return nil, false
 			}
-			old := d.image(in.rand, 0)
-			n.crash(0)
+			old := d.image(in.rand, 0 /* lose */)
+			n.kill()
 			n.start()
 			over := false
 			var replace func()
 			replace = func() {
 				switch {
 				case over || n.process == nil || n.process.stopping:
-				case !n.recordStart():
+				case !n.publishStart():
 					in.world.queue.put(in.world.now+staleCopyRetry, replace)
 				default:
-					n.crash(0)
+					n.kill()
 					n.startStaleCopy(old)
 				}
 			}
@@ -50,18 +50,18 @@ var copyKinds = []kind{
 		}},
 }
 
-func drawCopy(r *base.Rand, p *Plan, f *Fault) {
+func drawStaleStore(r *base.Rand, p *Plan, f *Fault) {
 	drawTarget(r, p, f)
 	f.Amount = int64(between(r, 200*time.Millisecond, 3*time.Second) / time.Millisecond)
 	f.For = time.Duration(f.Amount)*time.Millisecond + between(r, 500*time.Millisecond, 5*time.Second)
 }
 
-// drawCopies adds up to three restore-copy faults to a plan.
-func drawCopies(r *base.Rand, p *Plan, only Only) {
+// drawStaleStores adds up to three restore-copy faults to a plan.
+func drawStaleStores(r *base.Rand, p *Plan, only Filter) {
 	faultFree := len(p.Faults) == 0 && len(only.Classes) == 0 // a fault-free plan stays fault-free
 	for range 3 {
 		f := Fault{Kind: "restore-copy", At: between(r, 0, p.Length)}
-		if drawCopy(r, p, &f); r.Int63n(4) == 0 && only.allows("F10") && !faultFree {
+		if drawStaleStore(r, p, &f); r.Int63n(4) == 0 && only.allows(staleStoreClass) && !faultFree {
 			p.Faults = append(p.Faults, f)
 		}
 	}
@@ -115,10 +115,10 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 	return true
 }
 
-// recordStart connects the node to all others, and reports whether all have recorded the newest start of its store. A
+// publishStart connects the node to all others, and reports whether all have recorded the newest start of its store. A
 // peer that has missed this start cannot detect a stale copy, and could form a majority with it. This includes peers
 // that share no range with the node, because the stale copy's log may still add a replica on them.
-func (n *node) recordStart() bool {
+func (n *node) publishStart() bool {
 	newest := lineage.Newest(n.process.identity.lineage)
 	for _, o := range n.world.nodes {
 		if o == n {
@@ -180,7 +180,7 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 		return
 	}
 	w.count("stale store copies started")
-	w.tracef("%s starts on a stale store copy, start %d", n.id, o.lineage.Count)
+	w.tracef("%s starts on a stale store copy, incarnation %d", n.id, o.lineage.Count)
 	n.staleCopy = o
 	o.step()
 }

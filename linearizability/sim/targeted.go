@@ -20,23 +20,23 @@ import (
 // out a change). Each of these faults catches a planted bug, in package mutants, that the random faults miss.
 
 var targetedKinds = append([]kind{
-	{"shrink", "F12", "shrink a range to two nodes, one of which is down, and later grow it again",
+	{"shrink", rangeClass, "shrink a range to two nodes, one of which is down, and later grow it again",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			f.At = between(r, 0, p.Length/3)
 			f.Range = int(r.Int63n(16))
 			f.For, f.Amount = shrinkAfter+between(r, 2*time.Second, 5*time.Second), r.Int63n(2)
 		}, shrink},
-	{"step-again", "F12", "propose each completed replica change again, like a second driver",
+	{"step-again", rangeClass, "propose each completed replica change again, like a second driver",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			f.Range, f.For = int(r.Int63n(16)), between(r, 5*time.Second, 15*time.Second)
 		}, func(in *injector, f *Fault) (func(), bool) {
 			if in.world.system == nil {
-				in.scatter(in.world.ranges[f.Range%len(in.world.ranges)])
+				in.moveToRandomNodes(in.world.ranges[f.Range%len(in.world.ranges)])
 			}
 			in.world.stepRepeats++
 			return func() { in.world.stepRepeats-- }, true
 		}},
-	{"publish-late", "F12", "publish old range descriptors again, like a stalled leader",
+	{"publish-late", rangeClass, "publish old range descriptors again, like a stalled leader",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			f.For = between(r, 5*time.Second, 15*time.Second)
 		}, func(in *injector, _ *Fault) (func(), bool) {
@@ -45,8 +45,9 @@ var targetedKinds = append([]kind{
 		}},
 }, mergeStepKinds...)
 
-// drawTargeted adds targeted faults to a plan. It draws after the other faults, so that those do not depend on it.
-func drawTargeted(r *base.Rand, p *Plan, only Only) {
+// drawTargeted adds targeted faults to a plan. It runs after the general faults were drawn, so that it does not change
+// their random numbers.
+func drawTargeted(r *base.Rand, p *Plan, only Filter) {
 	add := func(kind FaultKind, times int64) {
 		k, _ := kindNamed(kind)
 		for ; times > 0 && only.allows(k.Class); times-- {
@@ -100,7 +101,7 @@ func shrink(in *injector, f *Fault) (func(), bool) {
 		return nil, false
 	}
 	ended := false
-	down.crash(0)
+	down.kill()
 	w.queue.put(w.now+shrinkAfter, func() {
 		if l := w.leader(r); !ended && !w.merged[r.id] && l != nil && l != down {
 			w.count("ranges shrunk to two nodes")
@@ -130,7 +131,7 @@ func (w *world) requestAt(r *rangeInfo, n *node, req proto.Message, done func(*l
 			w.extraClients++
 			c := w.newClient(o, w.plan.Clients+minConcurrentClients+len(w.nodes)+w.extraClients)
 			c.nodeIndex = n.index
-			c.do(req, false, done)
+			c.do(req, false /* final */, done)
 			return
 		}
 	}

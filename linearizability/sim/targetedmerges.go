@@ -43,12 +43,12 @@ func (w *world) mergeStepDelay(s *merge.Step) (wait time.Duration) {
 }
 
 var mergeStepKinds = []kind{
-	{"merge-nap", "W12", "stall the driver of a merge before its last step, until another driver takes over",
+	{"merge-nap", splitMergeClass, "stall the driver of a merge before its last step, until another driver takes over",
 		drawMergeFault, faultAtMergeStep(stallMergeDriver)},
-	{"confirm-torn", "F16",
+	{"confirm-torn", crashPointClass,
 		"stall a disk when a range is frozen for a merge, and crash the node after its confirmation",
 		drawMergeFault, faultAtMergeStep(crashAfterConfirm)},
-	{"merge-read", "W12", "block the applies of the subsumed range's leader, and read from it",
+	{"merge-read", splitMergeClass, "block the applies of the subsumed range's leader, and read from it",
 		drawMergeFault, faultAtMergeStep(readDuringMerge)},
 }
 
@@ -102,7 +102,7 @@ func faultAtMergeStep(
 				in.mergeNow(left, right)
 			}
 			return injected
-		}, 300)
+		}, 300 /* retries */)
 		return end, true
 	}
 }
@@ -184,7 +184,7 @@ func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHo
 				n.slow.stall(w.now)
 				n.process.crashPoint, n.process.crashCountdown, n.process.crashLoss = afterConfirm, 1, 100
 				return true
-			}, 1000)
+			}, 1000 /* retries */)
 			return 0, true
 		}
 		return 0, false

@@ -20,8 +20,8 @@ const (
 	noteChecksum
 )
 
-// note adds an event to the hash of the run. args must contain everything that could differ between runs.
-func (w *world) note(what uint64, args ...uint64) {
+// hashEvent adds an event to the hash of the run. args must contain everything that could differ between runs.
+func (w *world) hashEvent(what uint64, args ...uint64) {
 	h := mix(w.hash ^ uint64(w.now))
 	h = mix(h ^ what)
 	for _, a := range args {

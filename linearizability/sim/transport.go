@@ -27,13 +27,13 @@ func (t processTransport) Send(to base.NodeID, c transport.Class, frame []byte) 
 		return transport.ErrUnreachable
 	}
 	sum := xxhash.Sum64(frame)
-	w.note(noteSend, uint64(n.id), uint64(to), sum)
+	w.hashEvent(noteSend, uint64(n.id), uint64(to), sum)
 	frame = bytes.Clone(frame)
 	link, handle := linkClass(c)
 	w.net.send(n.index, target.index, link, len(frame), func() {
 		if q := target.process; q != nil {
 			q.do(func() {
-				w.note(noteArrive, uint64(to), sum)
+				w.hashEvent(noteArrive, uint64(to), sum)
 				q.heardFrom(n.index)
 				if !q.identity.admit(p.identity) {
 					if n.process == p { // otherwise the frame is from an earlier process
@@ -61,7 +61,8 @@ func linkClass(c transport.Class) (class, handler) {
 	return classRaft, (*store.Store).HandleRaft
 }
 
-// OpenStream implements transport.Transport. sendSnapshot replaces snapshot streams.
+// OpenStream implements transport.Transport. It always fails, because the simulator delivers snapshots through
+// sendSnapshot instead.
 func (t processTransport) OpenStream(context.Context, base.NodeID, transport.StreamKind) (transport.Stream, error) {
 	return nil, transport.ErrUnreachable
 }

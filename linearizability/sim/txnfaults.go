@@ -12,11 +12,11 @@ import (
 // Faults that aim at transactions over several ranges.
 
 var txnKinds = []kind{
-	{"split-txn", "W12", "split a range between the keys of a recent transaction",
+	{"split-txn", splitMergeClass, "split a range between the keys of a recent transaction",
 		drawSplit, func(in *injector, f *Fault) (func(), bool) {
 			return nil, in.splitTxn(f)
 		}},
-	{"crash-coordinator", "F16", "crash nodes at a step of a transaction that they coordinate or recover",
+	{"crash-coordinator", crashPointClass, "crash nodes at a step of a transaction that they coordinate or recover",
 		func(r *base.Rand, p *Plan, f *Fault) {
 			drawSplit(r, p, f)
 			f.For = between(r, 500*time.Millisecond, 4*time.Second)
@@ -31,11 +31,11 @@ var txnKinds = []kind{
 		}},
 }
 
-// drawTxns gives some plans with faults a workload with transactions over ranges, and splits and merges its ranges. It
-// uses a separate random stream.
-func drawTxns(p *Plan, only Only) {
+// drawTxns adds a workload with cross-range transactions to some of the plans that have faults. It also adds splits,
+// merges and crashes of coordinators. It uses a separate random stream.
+func drawTxns(p *Plan, only Filter) {
 	r := base.NewRand(mix(p.Seed + 2<<40))
-	if !only.Txns && (r.Int63n(4) > 0 || p.Ranges < 2 || len(p.Faults) == 0) || !only.allows("W12") {
+	if !only.Txns && (r.Int63n(4) > 0 || p.Ranges < 2 || len(p.Faults) == 0) || !only.allows(splitMergeClass) {
 		return
 	}
 	names := []string{"cross-append", "cross-bank", "cross-snapshot", "cross-snapshot", "cross-lock"}
@@ -54,7 +54,7 @@ func drawTxns(p *Plan, only Only) {
 	add(r.Int63n(4), &txnKinds[1], p.Length/8, p.Length)
 }
 
-// splitTxn splits the range of a key that a recent transaction puts, directly after that key.
+// splitTxn picks a key that a recent transaction has written, and splits its range directly after that key.
 func (in *injector) splitTxn(f *Fault) (proposed bool) {
 	w := in.world
 	at := slices.IndexFunc(w.ranges, func(r *rangeInfo) bool { return r.crossesRanges })

@@ -79,7 +79,7 @@ func (x txnExecutor) send(p txn.Proposal, done func(proto.Message, error)) {
 		return // a dead process stops its coroutines in map order, so they must not draw random numbers
 	}
 	delay := exponential(process.node.rand, 20*time.Microsecond)
-	if chance(process.node.rand, 10_000) && !process.node.world.clientsStopped {
+	if chance(process.node.rand, 10_000 /* perMillion */) && !process.node.world.clientsStopped {
 		delay = exponential(process.node.rand, txn.Patience)
 	}
 	process.later(delay, func() {
@@ -178,7 +178,7 @@ func (g *gateway) recoverTxns() {
 			g.process.node.world.count("intents recovered")
 			g.process.store.DismissTxns(base.NodeID(u.Intent.Id.Node))
 		}
-		g.startCoroutine(u.Keyspace, nil, "recoveries of transactions", func(co *coroutine) func() {
+		g.startCoroutine(u.Keyspace, nil /* caller */, "recoveries of transactions", func(co *coroutine) func() {
 			_ = txn.Recover(txnExecutor{co}, u) // after an error, the next scan retries the transaction
 			return done
 		})

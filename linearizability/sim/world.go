@@ -32,7 +32,7 @@ type world struct {
 	subsumed       []*rangeInfo
 	merged         map[base.RangeID]bool
 	onSubsumed     []func(left *rangeInfo, at []byte) bool // called when the next range is subsumed
-	meta           *rangeInfo                              // the index range
+	indexRange     *rangeInfo                              // the index range
 	byID           map[base.RangeID]*rangeInfo
 	nextID         base.RangeID // id for the next split
 	onRangeCreated func(*rangeInfo)
@@ -111,7 +111,7 @@ func newWorld(p *Plan, trace io.Writer) *world {
 	for _, workload := range p.Shards {
 		w.addShard(workload)
 	}
-	w.meta = w.addRange(base.RangeMeta, base.KeyspaceMeta, "")
+	w.indexRange = w.addRange(base.RangeMeta, base.KeyspaceMeta, "" /* workload */)
 	w.rules.tiling = newTiling(w)
 	if p.Allocator {
 		w.system = newSystemTable(w)
@@ -153,10 +153,12 @@ func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *
 	if workload != "" {
 		kind, ok := workloads.Named(workload)
 		if !ok || kind.UsesWatches {
-			w.violate("plan", "unknown workload %q; those with watches need real nodes", workload)
+			w.violate("plan", "unknown workload %q; note that workloads with watches need real nodes", workload)
 			return r
 		}
-		r.workload, r.history = kind.New("", 0), &linearizability.History{Clock: func() time.Duration { return w.now }}
+		r.workload, r.history = kind.New("", 0 /* size */), &linearizability.History{
+			Clock: func() time.Duration { return w.now },
+		}
 		r.usesLeases, r.crossesRanges = kind.UsesLeases, kind.CrossesRanges
 	}
 	w.ranges, w.byID[id] = append(w.ranges, r), r
@@ -216,7 +218,7 @@ func (w *world) addNode(i int) {
 		w.violate("plan", "%s: %v", n.id, err)
 		return
 	}
-	if i >= 3 {
+	if i >= 3 { // only the first three nodes hold initial replicas
 		return
 	}
 	b := eng.NewBatch()
@@ -316,7 +318,7 @@ func (w *world) run() {
 	faults.schedule()
 	w.runUntil(end, func() bool { return w.opsLeft <= 0 && w.clientsIdle() })
 	faults.heal()
-	w.recover()
+	w.checkRecovery()
 	w.check()
 }
 
@@ -335,7 +337,7 @@ func (w *world) addClients(r *rangeInfo) {
 	for i := range clients {
 		c := w.newClient(r, i)
 		r.clients = append(r.clients, c)
-		c.next()
+		c.scheduleNext()
 	}
 }
 
@@ -404,12 +406,12 @@ func (w *world) await(what string, limit time.Duration, reached func() bool) boo
 		return true
 	}
 	w.violate("liveness", "%s: not done within %s of simulated time: %s; %s",
-		what, limit, w.whyNotConverged(), w.state())
+		what, limit, w.whyNotConverged(), w.describeRanges())
 	return false
 }
 
-// state describes the ranges as seen by the nodes.
-func (w *world) state() (s string) {
+// describeRanges describes the ranges as seen by the nodes.
+func (w *world) describeRanges() (s string) {
 	for _, r := range w.ranges {
 		s += r.id.String() + ":"
 		for _, n := range w.nodes {

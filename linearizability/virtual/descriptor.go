@@ -30,13 +30,12 @@ type descriptor struct {
 }
 
 func descriptorCalls() map[uintptr]systemCall {
-	secondIsPointer := [2]uint8{2}
 	return map[uintptr]systemCall{
-		unix.SYS_READ:            {secondIsPointer, onDescriptor(sysRead)},
-		unix.SYS_WRITE:           {secondIsPointer, onDescriptor(sysWrite)},
-		unix.SYS_WRITEV:          {secondIsPointer, onDescriptor(sysWritev)},
+		unix.SYS_READ:            {pointersAt(2), onDescriptor(sysRead)},
+		unix.SYS_WRITE:           {pointersAt(2), onDescriptor(sysWrite)},
+		unix.SYS_WRITEV:          {pointersAt(2), onDescriptor(sysWritev)},
 		unix.SYS_CLOSE:           {do: onDescriptor(sysClose)},
-		unix.SYS_FCNTL:           {do: returns(0)}, // sets flags that make no difference here
+		unix.SYS_FCNTL:           {do: returns(success)}, // sets flags that make no difference here
 		unix.SYS_IOCTL:           {do: returns(unix.ENOTTY)},
 		unix.SYS_COPY_FILE_RANGE: {do: returns(unix.ENOSYS)},
 		unix.SYS_SENDFILE:        {do: returns(unix.ENOSYS)},
@@ -61,7 +60,8 @@ func (d *descriptor) release() {
 	}
 }
 
-// descriptor returns a descriptor of a process. The error is realKernel for a real file.
+// descriptor returns a descriptor of a process. For a real file, it returns realKernel, which passes the call on to
+// Linux.
 func (k *kernel) descriptor(p *process, fd int) (*descriptor, unix.Errno) {
 	switch i := fd - firstDescriptor; {
 	case fd >= 0 && fd < len(p.stdio) && p.stdio[fd] != nil:

@@ -21,14 +21,13 @@ type file struct {
 }
 
 func fileCalls() map[uintptr]systemCall {
-	secondIsPointer := [2]uint8{2}
-	ignored := systemCall{do: returns(0)}
+	ignored := systemCall{do: returns(success)}
 	return map[uintptr]systemCall{
-		unix.SYS_PREAD64:         {secondIsPointer, onStream((*file).pread)},
-		unix.SYS_PWRITE64:        {secondIsPointer, onStream((*file).pwrite)},
-		unix.SYS_GETDENTS64:      {secondIsPointer, onStream((*file).getdents)},
-		unix.SYS_FSTAT:           {secondIsPointer, onStream((*file).fstat)},
-		unix.SYS_FSTATFS:         {[2]uint8{0, 2}, sysStatfs},
+		unix.SYS_PREAD64:         {pointersAt(2), onStream((*file).pread)},
+		unix.SYS_PWRITE64:        {pointersAt(2), onStream((*file).pwrite)},
+		unix.SYS_GETDENTS64:      {pointersAt(2), onStream((*file).getdents)},
+		unix.SYS_FSTAT:           {pointersAt(2), onStream((*file).fstat)},
+		unix.SYS_FSTATFS:         {pointersAt(0, 2), sysStatfs}, // sysStatfs expects its buffer in ptr2
 		unix.SYS_LSEEK:           {do: onStream((*file).lseek)},
 		unix.SYS_FTRUNCATE:       {do: onStream((*file).ftruncate)},
 		unix.SYS_FALLOCATE:       {do: onStream((*file).fallocate)},

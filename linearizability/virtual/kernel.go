@@ -38,6 +38,12 @@ type systemCall struct {
 	do       func(*kernel, call) (int, unix.Errno)
 }
 
+// pointersAt returns systemCall.pointers for a call whose pointer arguments are at the given positions.
+func pointersAt(positions ...uint8) (pointers [2]uint8) {
+	copy(pointers[:], positions)
+	return pointers
+}
+
 // call contains the arguments of a system call.
 type call struct {
 	process    *process
@@ -49,6 +55,9 @@ func (c call) int(i int) int { return int(int32(c.args[i])) }
 
 // buffer returns the buffer of a call such as read, whose third argument is its length.
 func (c call) buffer() []byte { return unsafe.Slice((*byte)(c.ptr1), c.args[2]) }
+
+// success is the error number of a system call that has succeeded.
+const success unix.Errno = 0
 
 // realKernel is returned instead of an error to pass a call on to the real kernel.
 const realKernel = unix.Errno(1 << 20)
@@ -91,8 +100,9 @@ func (k *kernel) boot() {
 	patched.enter(&first.schedule)
 }
 
-// whenIdle calls f when all other goroutines are blocked, and waits for it. That is the moment to stop a process: all
-// processes share package variables, and no goroutine then holds the lock of such a variable.
+// whenIdle calls f when all other goroutines are blocked, and waits for it. Only then is it safe to stop a process. All
+// simulated processes share Go's package variables, and a goroutine that was stopped while it held a package-level lock
+// would block the other processes.
 func (k *kernel) whenIdle(f func()) {
 	done := make(chan struct{})
 	k.idleWork <- func() {

@@ -60,7 +60,7 @@ type segment struct {
 }
 
 // sender delivers the segments of a socket in order. While a link is cut, it retransmits with an exponential backoff,
-// so a connection does not continue at the moment at which its link is mended.
+// so a connection may stay stalled for some time after its link is restored.
 type sender struct {
 	target      *Machine // the machine that was dialed; nil at the accepting end, which knows its peer
 	queue       []segment

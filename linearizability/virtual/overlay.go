@@ -158,7 +158,8 @@ type sources map[string]string
 
 // Build builds a program that can call Run. args are those of the Go command, such as "build", "-o", "x", "./cmd/x".
 // root is the directory of the module, and dir gets the files of the overlay. planted contains the text of files that
-// differ from those in root, by absolute path; it may be nil. Build fails unless it knows the installed release of Go.
+// differ from those in root, by absolute path; it may be nil. Build fails unless the installed release of Go is
+// supportedGo.
 func Build(ctx context.Context, root, dir string, planted map[string]string, args ...string) error {
 	goCommand := func(args ...string) (string, error) {
 		var stderr strings.Builder

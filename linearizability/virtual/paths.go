@@ -45,21 +45,20 @@ func (p dirEntry) set() {
 }
 
 func pathCalls() map[uintptr]systemCall {
-	firstIsPointer, secondIsPointer := [2]uint8{1}, [2]uint8{2}
 	return map[uintptr]systemCall{
-		unix.SYS_OPENAT:     {secondIsPointer, onPath(true, sysOpenat)},
-		unix.SYS_MKDIRAT:    {secondIsPointer, onPath(false, sysMkdirat)},
-		unix.SYS_UNLINKAT:   {secondIsPointer, onPath(false, sysUnlinkat)},
-		unix.SYS_RENAMEAT:   {[2]uint8{2, 4}, onPath(false, sysRenameat)},
-		unix.SYS_LINKAT:     {[2]uint8{2, 4}, onPath(false, sysLinkat)},
-		unix.SYS_FCHMODAT:   {secondIsPointer, onPath(true, sysFchmodat)},
-		unix.SYS_FACCESSAT2: {secondIsPointer, onPath(true, sysFaccessat)},
-		unix.SYS_NEWFSTATAT: {[2]uint8{2, 3}, sysFstatat},
-		unix.SYS_SYMLINKAT:  {[2]uint8{1, 3}, sysSymlinkat},
-		unix.SYS_READLINKAT: {[2]uint8{2, 3}, sysReadlinkat},
-		unix.SYS_GETCWD:     {firstIsPointer, sysGetcwd},
-		unix.SYS_STATFS:     {[2]uint8{1, 2}, sysStatfs},
-		unix.SYS_FCHOWNAT:   {do: returns(0)},
+		unix.SYS_OPENAT:     {pointersAt(2), onPath(followLink, sysOpenat)},
+		unix.SYS_MKDIRAT:    {pointersAt(2), onPath(noFollow, sysMkdirat)},
+		unix.SYS_UNLINKAT:   {pointersAt(2), onPath(noFollow, sysUnlinkat)},
+		unix.SYS_RENAMEAT:   {pointersAt(2, 4), onPath(noFollow, sysRenameat)},
+		unix.SYS_LINKAT:     {pointersAt(2, 4), onPath(noFollow, sysLinkat)},
+		unix.SYS_FCHMODAT:   {pointersAt(2), onPath(followLink, sysFchmodat)},
+		unix.SYS_FACCESSAT2: {pointersAt(2), onPath(followLink, sysFaccessat)},
+		unix.SYS_NEWFSTATAT: {pointersAt(2, 3), sysFstatat},
+		unix.SYS_SYMLINKAT:  {pointersAt(1, 3), sysSymlinkat},
+		unix.SYS_READLINKAT: {pointersAt(2, 3), sysReadlinkat},
+		unix.SYS_GETCWD:     {pointersAt(1), sysGetcwd},
+		unix.SYS_STATFS:     {pointersAt(1, 2), sysStatfs},
+		unix.SYS_FCHOWNAT:   {do: returns(success)},
 	}
 }
 
@@ -76,7 +75,7 @@ func (k *kernel) newInode(mode uint32) *inode {
 func (k *kernel) install(name string, mode uint32, content string) *inode {
 	dir := k.root
 	if above := path.Dir(name); above != "/" {
-		at, _ := k.walk(k.root, above, true, 0)
+		at, _ := k.walk(k.root, above, followLink, 0 /* links */)
 		if dir = at.inode; dir == nil {
 			dir = k.install(above, unix.S_IFDIR|0o755, "")
 		}
@@ -89,6 +88,9 @@ func (k *kernel) install(name string, mode uint32, content string) *inode {
 
 func cString(p unsafe.Pointer) string { return unix.BytePtrToString((*byte)(p)) }
 
+// Values of the parameter follow, which applies to a symbolic link at the end of a path.
+const followLink, noFollow = true, false
+
 // resolve returns the entry that a path names, relative to a directory's descriptor. The entry need not exist. With
 // follow, a symbolic link at the end of the path is followed.
 func (k *kernel) resolve(p *process, dirfd int, name string, follow bool) (dirEntry, unix.Errno) {
@@ -96,19 +98,20 @@ func (k *kernel) resolve(p *process, dirfd int, name string, follow bool) (dirEn
 	case name == "":
 		return dirEntry{}, unix.ENOENT
 	case path.IsAbs(name):
-		return k.walk(k.root, name, follow, 0)
+		return k.walk(k.root, name, follow, 0 /* links */)
 	case dirfd == unix.AT_FDCWD && p.ID == callerID:
 		return dirEntry{}, realKernel
 	case dirfd == unix.AT_FDCWD:
-		return k.walk(k.root, p.dir+"/"+name, follow, 0)
+		return k.walk(k.root, p.dir+"/"+name, follow, 0 /* links */)
 	}
 	d, err := k.descriptor(p, dirfd)
 	if err != 0 {
 		return dirEntry{}, err
 	}
-	return k.walk(d.stream.(*file).inode, name, follow, 0)
+	return k.walk(d.stream.(*file).inode, name, follow, 0 /* links */)
 }
 
+// walk resolves a path, starting at the directory from. links is the number of symbolic links followed so far.
 func (k *kernel) walk(from *inode, name string, follow bool, links int) (at dirEntry, err unix.Errno) {
 	const maxLinks = 40
 	if links > maxLinks {
@@ -130,7 +133,7 @@ func (k *kernel) walk(from *inode, name string, follow bool, links int) (at dirE
 			at = dirEntry{dir, part, dir.entries[part]}
 		}
 		if at.inode.is(unix.S_IFLNK) && (follow || i < len(parts)-1) {
-			if at, err = k.walk(at.dir, string(at.inode.data), true, links+1); err != 0 {
+			if at, err = k.walk(at.dir, string(at.inode.data), followLink, links+1); err != 0 {
 				return dirEntry{}, err
 			}
 		}
@@ -227,7 +230,7 @@ func sysUnlinkat(k *kernel, c call, at dirEntry) (int, unix.Errno) {
 }
 
 func sysRenameat(k *kernel, c call, from dirEntry) (int, unix.Errno) {
-	to, err := k.resolve(c.process, c.int(2), cString(c.ptr2), false)
+	to, err := k.resolve(c.process, c.int(2), cString(c.ptr2), noFollow)
 	switch {
 	case err != 0 || from.inode == nil:
 		return 0, cmp.Or(err, unix.ENOENT)
@@ -240,7 +243,7 @@ func sysRenameat(k *kernel, c call, from dirEntry) (int, unix.Errno) {
 }
 
 func sysLinkat(k *kernel, c call, from dirEntry) (int, unix.Errno) {
-	to, err := k.resolve(c.process, c.int(2), cString(c.ptr2), false)
+	to, err := k.resolve(c.process, c.int(2), cString(c.ptr2), noFollow)
 	if err != 0 || from.inode == nil {
 		return 0, cmp.Or(err, unix.ENOENT)
 	}
@@ -248,7 +251,7 @@ func sysLinkat(k *kernel, c call, from dirEntry) (int, unix.Errno) {
 }
 
 func sysSymlinkat(k *kernel, c call) (int, unix.Errno) {
-	at, err := k.resolve(c.process, c.int(1), cString(c.ptr2), false)
+	at, err := k.resolve(c.process, c.int(1), cString(c.ptr2), noFollow)
 	if err != 0 {
 		return 0, err
 	}
@@ -262,7 +265,7 @@ func sysReadlinkat(k *kernel, c call) (int, unix.Errno) {
 	if cString(c.ptr1) == "/proc/self/exe" {
 		return copy(out, c.process.path), 0
 	}
-	at, err := k.resolve(c.process, c.int(0), cString(c.ptr1), false)
+	at, err := k.resolve(c.process, c.int(0), cString(c.ptr1), noFollow)
 	switch {
 	case err != 0 || at.inode == nil:
 		return 0, cmp.Or(err, unix.ENOENT)

@@ -63,12 +63,12 @@ type handler struct {
 func processCalls() map[uintptr]systemCall {
 	return map[uintptr]systemCall{
 		unix.SYS_KILL:          {do: sysKill},
-		unix.SYS_WAIT4:         {[2]uint8{2}, sysWait4},
+		unix.SYS_WAIT4:         {pointersAt(2), sysWait4},
 		unix.SYS_WAITID:        {do: returns(unix.ENOSYS)},
 		unix.SYS_PIDFD_OPEN:    {do: returns(unix.ENOSYS)},
-		unix.SYS_GETRUSAGE:     {do: returns(0)}, // computing takes no time
-		unix.SYS_UNAME:         {[2]uint8{1}, sysUname},
-		unix.SYS_CLOCK_GETTIME: {[2]uint8{2}, sysClockGettime},
+		unix.SYS_GETRUSAGE:     {do: returns(success)}, // computing takes no time
+		unix.SYS_UNAME:         {pointersAt(1), sysUname},
+		unix.SYS_CLOCK_GETTIME: {pointersAt(2), sysClockGettime},
 	}
 }
 
@@ -132,14 +132,14 @@ func (k *kernel) Exec(path string, args, env []string) error {
 			return
 		}
 		if p.successor, err = k.start(p, path, args, env, p.stdio); err == nil {
-			k.end(p, 0)
+			k.end(p, 0 /* status */)
 		}
 	})
 	return err
 }
 
 func (k *kernel) start(parent *process, path string, args, env []string, stdio [3]*descriptor) (*process, error) {
-	at, errno := k.resolve(parent, unix.AT_FDCWD, path, true)
+	at, errno := k.resolve(parent, unix.AT_FDCWD, path, followLink)
 	if errno != 0 || at.inode == nil {
 		return nil, unix.ENOENT
 	}

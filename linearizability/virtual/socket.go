@@ -41,19 +41,18 @@ type socket struct {
 const socketBytes = 2 << 20
 
 func socketCalls() map[uintptr]systemCall {
-	secondIsPointer := [2]uint8{2}
 	return map[uintptr]systemCall{
 		unix.SYS_SOCKET:      {do: sysSocket},
-		unix.SYS_PIPE2:       {[2]uint8{1}, sysPipe},
-		unix.SYS_BIND:        {secondIsPointer, onStream((*socket).bind)},
+		unix.SYS_PIPE2:       {pointersAt(1), sysPipe},
+		unix.SYS_BIND:        {pointersAt(2), onStream((*socket).bind)},
 		unix.SYS_LISTEN:      {do: onStream((*socket).listen)},
-		unix.SYS_ACCEPT4:     {[2]uint8{2, 3}, onStream((*socket).accept)},
-		unix.SYS_CONNECT:     {secondIsPointer, onStream((*socket).connect)},
-		unix.SYS_GETSOCKNAME: {[2]uint8{2, 3}, onStream((*socket).getsockname)},
-		unix.SYS_GETPEERNAME: {[2]uint8{2, 3}, onStream((*socket).getpeername)},
-		unix.SYS_GETSOCKOPT:  {[2]uint8{4}, onStream((*socket).getsockopt)},
-		unix.SYS_SETSOCKOPT:  {[2]uint8{4}, onStream((*socket).setsockopt)},
-		unix.SYS_RECVFROM:    {secondIsPointer, onStream((*socket).recvfrom)},
+		unix.SYS_ACCEPT4:     {pointersAt(2, 3), onStream((*socket).accept)},
+		unix.SYS_CONNECT:     {pointersAt(2), onStream((*socket).connect)},
+		unix.SYS_GETSOCKNAME: {pointersAt(2, 3), onStream((*socket).getsockname)},
+		unix.SYS_GETPEERNAME: {pointersAt(2, 3), onStream((*socket).getpeername)},
+		unix.SYS_GETSOCKOPT:  {pointersAt(4), onStream((*socket).getsockopt)},
+		unix.SYS_SETSOCKOPT:  {pointersAt(4), onStream((*socket).setsockopt)},
+		unix.SYS_RECVFROM:    {pointersAt(2), onStream((*socket).recvfrom)},
 		unix.SYS_SHUTDOWN:    {do: onStream((*socket).shutdown)},
 	}
 }
@@ -115,7 +114,7 @@ func (s *socket) bind(c call) (int, unix.Errno) {
 	m := s.machine
 	if s.family == unix.AF_UNIX {
 		s.path = unixPath(c.ptr1)
-		at, err := m.kernel.resolve(c.process, unix.AT_FDCWD, s.path, false)
+		at, err := m.kernel.resolve(c.process, unix.AT_FDCWD, s.path, noFollow)
 		if err != 0 || at.inode != nil {
 			return 0, cmp.Or(err, unix.EADDRINUSE)
 		}
@@ -180,7 +179,7 @@ func (s *socket) connect(c call) (int, unix.Errno) {
 		return 0, unix.ENETUNREACH
 	}
 	if s.family == unix.AF_UNIX {
-		at, err := k.resolve(c.process, unix.AT_FDCWD, unixPath(c.ptr1), true)
+		at, err := k.resolve(c.process, unix.AT_FDCWD, unixPath(c.ptr1), followLink)
 		if err != 0 || at.inode == nil {
 			return 0, cmp.Or(err, unix.ENOENT)
 		}

@@ -40,12 +40,13 @@ func Available() bool { return patched != nil }
 // under Run.
 type World struct{ kernel *kernel }
 
-// Run calls main in virtual time, as the first process of the machine Home. It draws how eagerly goroutines switch and
-// how slow disks and links are, from the seed. The output of all other processes is merged into log, which must not
-// take a lock, nor be os.Stdout or os.Stderr.
+// Run calls main in virtual time, as the first process of the machine Home. The seed determines how often goroutines
+// switch, and how slow disks and links are. The output of all other processes is merged into log, which must not take a
+// lock, nor be os.Stdout or os.Stderr.
 //
 // Run returns when main has returned. The other goroutines then stay blocked forever, so a process can call Run only
-// once. Its environment must be Environ. A panic in any simulated process ends the real one.
+// once. That process must have been started with the environment that Environ returns. A panic in any simulated process
+// ends the real one.
 func Run(seed uint64, log io.Writer, main func(*World)) error {
 	if !Available() {
 		return errors.New("this binary was built without the overlay for virtual time")
@@ -147,7 +148,7 @@ type Event struct {
 
 // timing is the speed of the machines. Each run draws a new timing, because any fixed timing would hide some bugs.
 type timing struct {
-	yield, stall uint32 // as in schedule
+	yield, stall uint32 // see the fields Yield, Stall and Linger of schedule
 	linger       uint32
 	stallFor     time.Duration // longest stall
 	sync         time.Duration // longest sync of a file
