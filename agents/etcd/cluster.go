@@ -70,7 +70,7 @@ func survey(ctx context.Context, p placement) (*view, error) {
 }
 
 // reconcile makes at most one membership change towards p, and reports whether it attempted a change. Promotions come
-// first, so that a swap does not lower the number of live voters.
+// first, so that replacing a member does not lower the number of live voters.
 func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err error) {
 	if v.leader.ID != p.Self.ID || shard.Epoch(v.status[p.Self.PeerURL].RaftTerm) != p.Epoch {
 		return false, fmt.Errorf("this member does not lead in term %d", p.Epoch)
@@ -80,13 +80,13 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 		if m.IsLearner {
 			learner = m
 		}
-		if r := p.replicaAt(m.PeerURLs[0]); m.IsLearner && r != nil && r.Voter && v.follows(m) {
+		if r := p.replicaAt(m.PeerURLs[0]); m.IsLearner && r != nil && r.Voter && v.isCaughtUp(m) {
 			return true, v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberPromote(c.Ctx(), m.ID) })
 		}
 	}
 	for _, m := range v.members {
-		// A leaving member can be removed at once, because Cairn never undoes a swap. If the leader itself is leaving,
-		// Cairn first transfers the leadership.
+		// A leaving member can be removed at once, because Cairn never undoes a replacement. If the leader itself is
+		// leaving, Cairn first transfers the leadership.
 		if r := p.replicaAt(m.PeerURLs[0]); r == nil || r.Leaving && r.ID != p.Self.ID {
 			return true, v.remove(ctx, m)
 		}
@@ -98,7 +98,7 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 			return true, v.change(ctx, func(c *clientv3.Client) (any, error) {
 				return c.MemberAddAsLearner(c.Ctx(), []string{r.PeerURL})
 			})
-		case !v.follows(learner) && p.replicaAt(learner.PeerURLs[0]).ID < r.ID:
+		case !v.isCaughtUp(learner) && p.replicaAt(learner.PeerURLs[0]).ID < r.ID:
 			// A dead learner must not block its replacement.
 			return true, v.remove(ctx, learner)
 		}
@@ -110,7 +110,7 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 func (v *view) remove(ctx context.Context, m *pb.Member) error {
 	others := slices.DeleteFunc(voters(v.members), func(o *pb.Member) bool { return o == m })
 	n := len(others)
-	up := len(slices.DeleteFunc(others, func(o *pb.Member) bool { return !v.follows(o) }))
+	up := len(slices.DeleteFunc(others, func(o *pb.Member) bool { return !v.isCaughtUp(o) }))
 	if !m.IsLearner && 2*up <= n {
 		return fmt.Errorf("without %s only %d of %d voters would be up", m.PeerURLs[0], up, n)
 	}
@@ -130,8 +130,8 @@ func (v *view) member(r replica) *pb.Member {
 	return nil
 }
 
-// follows reports whether a member is up, knows the leader, and has caught up.
-func (v *view) follows(m *pb.Member) bool {
+// isCaughtUp reports whether a member is up, knows the leader, and has caught up.
+func (v *view) isCaughtUp(m *pb.Member) bool {
 	st, leader := v.status[m.PeerURLs[0]], v.status[v.leader.PeerURL]
 	return st != nil && st.Header.MemberId == m.ID && st.Leader == leader.Leader &&
 		st.RaftAppliedIndex+caughtUpEntries >= leader.RaftIndex
@@ -142,7 +142,7 @@ func (v *view) follows(m *pb.Member) bool {
 func (v *view) followers(p placement) (out []shard.Follower) {
 	for _, r := range p.Replicas {
 		if m := v.member(r); m != nil && r.ID != p.Self.ID {
-			out = append(out, shard.Follower{Replica: r.ID, CaughtUp: v.follows(m) && !(r.Voter && m.IsLearner)})
+			out = append(out, shard.Follower{Replica: r.ID, CaughtUp: v.isCaughtUp(m) && !(r.Voter && m.IsLearner)})
 		}
 	}
 	return out
@@ -181,8 +181,8 @@ func membersOf(ctx context.Context, r replica) ([]*pb.Member, error) {
 	return (*pb.MemberListResponse)(resp).GetMembers(), err
 }
 
-// call sends a request to one server. It uses a new connection, which does not wait for the backoff of earlier
-// failures.
+// call sends a request to one server. It opens a new connection, because gRPC would delay an existing connection that
+// has failed before.
 func call[T any](
 	ctx context.Context, r replica, timeout time.Duration, f func(*clientv3.Client) (T, error),
 ) (resp T, err error) {

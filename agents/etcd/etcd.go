@@ -5,7 +5,7 @@
 // Three rules keep a cluster safe:
 //
 //   - Only the leader's agent adds and promotes members, and only those that Cairn has confirmed in the leader's term.
-//     Other agents may have outdated members.
+//     Other agents may have an outdated list of members.
 //   - A server without data never uses a member id that may have voted. Its agent removes that member, and the leader
 //     adds a new learner.
 //   - A voter is removed only if a majority of the remaining ones follows the leader.
@@ -120,8 +120,8 @@ func (s *Storage) Follow(_ context.Context, c shard.Copy) error {
 	return nil
 }
 
-// Confirm implements shard.Storage. It does not wait for members that are down, because Cairn could not replace them
-// otherwise.
+// Confirm implements shard.Storage. It does not wait for members that are down, because that would keep Cairn from ever
+// replacing them.
 func (s *Storage) Confirm(ctx context.Context, c shard.Copy) error {
 	srv, err := s.server(c.ID)
 	if err != nil {

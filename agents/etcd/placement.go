@@ -83,7 +83,8 @@ func (p placement) name() string {
 	return fmt.Sprintf(nameFormat, p.Self.ID, p.GroupID)
 }
 
-// groupOf returns the group that the names of the members state, or 0 if version 0.2.0 has started them all.
+// groupOf parses the ID of the shard group from the members' names. It returns 0 if no name has the ID, because agents
+// of version 0.2.0 started all members.
 func groupOf(members []*pb.Member) uint64 {
 	for _, m := range members {
 		var id, group uint64

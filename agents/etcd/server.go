@@ -28,8 +28,9 @@ type server struct {
 	command []string
 	log     *slog.Logger
 	stop    func()
-	// memberUnused is true if no process can have used the current member id of this address, because etcd has not run
-	// since the address last had no member. Only the goroutine of start uses it.
+	// memberUnused is true if no process can have voted with the member id that the cluster lists for this address: the
+	// address was seen without a member, and the local etcd has not run since. Only the goroutine that start launches
+	// uses this field.
 	memberUnused bool
 
 	membershipMu sync.Mutex // held while the leader changes members
@@ -46,8 +47,8 @@ type server struct {
 var errDataLost = errors.New("the data directory has disappeared")
 
 // bootstrapMarker exists while a member may bootstrap. etcd prepares its first WAL in wal.tmp, which it empties first
-// and then renames. So etcd itself deletes the marker before the member can vote, and no loss of data can bring it
-// back.
+// and then renames. So etcd itself deletes the marker before the member can vote, and a member that later loses its
+// data cannot bootstrap a second time.
 const bootstrapMarker = "data/member/wal.tmp/bootstrap"
 
 // start runs etcd until stop is called.
@@ -57,10 +58,10 @@ func (s *server) start() {
 	s.stop = func() { cancel(); wg.Wait() }
 	wg.Go(func() {
 		if s.hasData() {
-			s.run(ctx, nil)
+			s.run(ctx, nil /* flags */)
 		}
 		var backoff time.Duration
-		for waiting := ""; ctx.Err() == nil; pause(ctx, retryInterval) {
+		for lastReason := ""; ctx.Err() == nil; pause(ctx, retryInterval) {
 			if flags, err := s.prepare(ctx); err == nil {
 				started := time.Now()
 				s.run(ctx, flags)
@@ -69,8 +70,8 @@ func (s *server) start() {
 				}
 				s.backOff(ctx, backoff)
 				backoff = min(2*backoff+retryInterval, maxBackoff)
-			} else if err.Error() != waiting && ctx.Err() == nil {
-				waiting = err.Error()
+			} else if err.Error() != lastReason && ctx.Err() == nil {
+				lastReason = err.Error()
 				s.log.Info("waiting to join", "reason", err)
 			}
 		}
@@ -86,8 +87,8 @@ func (s *server) backOff(ctx context.Context, d time.Duration) {
 	}
 }
 
-// prepare returns the flags with which etcd may start: none if it restarts from its data. An error is the reason to
-// wait.
+// prepare returns the flags with which etcd may start: none if it restarts from its data. An error explains why etcd
+// must not start yet.
 func (s *server) prepare(ctx context.Context) ([]string, error) {
 	p := s.currentPlacement()
 	// Cairn changes no members before it knows a leader, so all members bootstrap with the same list of peers.
@@ -241,8 +242,8 @@ func (s *server) lead(ctx context.Context, p placement) {
 }
 
 // leave removes the local member before Drop stops it, so that no dead voter counts in etcd's quorum. That is needed
-// only if Cairn lowers the number of voters: in a swap, Confirm has removed the member already. With minVoters or fewer
-// the whole group is being dropped, and no quorum will remain to remove the last members.
+// only if Cairn lowers the number of voters: if the member was replaced, Confirm has removed it already. With minVoters
+// or fewer the whole group is being dropped, and no quorum will remain to remove the last members.
 func (s *server) leave(ctx context.Context) error {
 	s.mu.Lock()
 	p, n := s.placement, s.voters
@@ -285,7 +286,7 @@ func (s *server) currentPlacement() placement {
 	return s.placement
 }
 
-// update changes the status under s.mu, and notifies Cairn if it has to act.
+// update changes the status under s.mu, and notifies Cairn of the changes that Cairn may have to act on.
 func (s *server) update(f func(*shard.Status)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

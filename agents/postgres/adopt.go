@@ -45,9 +45,9 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	if err != nil {
 		return nil, f, refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`", err, in.agent.superuser)
 	}
-	// Settings from two sources are transient, so the agent has to remember them. The command line is lost at the next
-	// start. postgresql.auto.conf may have entries of an earlier agent, for example after a backup was restored, and
-	// this agent removes those entries.
+	// The agent must remember the server's addresses if they come from one of two sources that will not last. The
+	// command line is lost at the next start. postgresql.auto.conf may have entries of an earlier agent, for example
+	// after a backup was restored, and this agent removes those entries.
 	f, err = queryOne[foreignServer](ctx, conn, `
 		with transient as (select name, setting from pg_settings
 		                   where source = 'command line' or sourcefile like '%/postgresql.auto.conf')
@@ -65,7 +65,7 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	case f.Port != in.port:
 		err = refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen",
 			in.server.data, f.Port, in.id, in.port)
-	case in.checkPort() == nil:
+	case in.checkPort() == nil: // the port is free, so the server is not listening there
 		err = refuse("adopt: the server in %s does not listen on %s: change its listen_addresses, and restart it",
 			in.server.data, in.host)
 	case f.RecoveryTarget != "":
@@ -135,7 +135,7 @@ func (in *instance) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 		if err == nil {
 			err = in.reportFollowers(ctx, conn, c, senders)
 		}
-		return majorityStreams(c, senders, copyName), err
+		return majorityStreams(c, senders, nonVoterName), err
 	})
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
@@ -143,10 +143,10 @@ func (in *instance) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 	if err := in.update(func(s *state) { f.record(s, whole, c.Epoch); s.Primary = true }); err != nil {
 		return nil, err
 	}
-	return in.setRule(ctx, c, "")
+	return in.setRule(ctx, c, "" /* previous */)
 }
 
-// adoptStandby takes over a running standby. From the next step on, it streams from the leader.
+// adoptStandby takes over a running standby. The next call of step points the standby at the leader.
 func (s *standby) adoptStandby(ctx context.Context) error {
 	conn, f, err := s.inspectForeign(ctx)
 	if err != nil {
@@ -157,14 +157,14 @@ func (s *standby) adoptStandby(ctx context.Context) error {
 		return refuse("%s is not a standby of the leader at %s: it was left alone",
 			s.server.data, s.copy.Leader.Endpoint)
 	} else if f.SystemID != s.source.SystemID {
-		return s.otherCluster(f.SystemID)
+		return s.refuseOtherCluster(f.SystemID)
 	}
 	s.log.Info("adopting the standby", "path", s.server.data)
 	err = s.update(func(st *state) {
 		f.record(st, recovering, s.copy.Epoch)
 		st.Attached, st.Floor = s.copy.Epoch, shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}
 	})
-	return errors.Join(progress("connecting"), err)
+	return errors.Join(inProgress("connecting"), err)
 }
 
 // record stores in s what the agent must remember about a server that it adopts at epoch e.
@@ -173,7 +173,7 @@ func (f *foreignServer) record(s *state, p phase, e shard.Epoch) {
 	s.Addresses, s.Sockets = f.Addresses, f.Sockets
 }
 
-func (s *standby) otherCluster(id uint64) error {
+func (s *standby) refuseOtherCluster(id uint64) error {
 	return refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone",
 		s.server.data, id, s.source.SystemID)
 }
@@ -203,8 +203,8 @@ func (in *instance) release() error {
 	if err := in.update(func(s *state) { s.Released = true }); err != nil || !st.hasData() {
 		return err
 	}
-	in.server.signalAll("", syscall.SIGCONT)
-	in.warn(aboutProblem, "%v", errReleased)
+	in.server.signalAll(anyTitle, syscall.SIGCONT)
+	in.warn(topicProblem, "%v", errReleased)
 	if st.Primary {
 		if err := os.RemoveAll(in.server.path("standby.signal")); err != nil {
 			return err

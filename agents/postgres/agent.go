@@ -11,12 +11,12 @@
 // A copy is whole if it has every commit that it has acknowledged (see phase). The module is a library that the server
 // loads, and that keeps clients out of a primary without a lease. A hand-over is a switchover.
 //
-//	agent.go      the calls of Cairn; start here
+//	agent.go      the methods that Cairn calls; start here
 //	instance.go   one copy, and its background task
 //	state.go      the phases of a copy, and its durable state
 //	server.go     PostgreSQL's processes and programs
 //	connect.go    sessions, and the password files
-//	login.go      logins that wait, or that the database postgres refuses
+//	login.go      log in despite catalog locks, or without the database "postgres"
 //	process.go    the server's processes, as the kernel shows them
 //	fence.go      stop replication
 //	position.go   find the position, with or without a session
@@ -87,13 +87,13 @@ type Agent struct {
 	instances map[shard.ID]*instance
 }
 
-// oldestMinor lists the first releases in which commits wait for standbys immediately after a start. All releases of
-// later versions do.
+// oldestMinor is the oldest supported minor release of each major version. In older releases, a commit just after the
+// server's start may not wait for the standbys. Versions after 17 never had this bug.
 var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
 
-// Open returns the agent for cfg.Directory, which must exist. No other agent may use it, and the environment must not
-// have libpq's variables. Open kills the primaries of a previous agent, because their epochs have ended. The standbys
-// of that agent keep running, and stream until a later epoch fences them.
+// Open returns the agent for cfg.Directory, which must exist. No other agent may use the directory, and libpq's
+// environment variables (PG*) must be unset. Open kills the primaries of a previous agent, because their epochs have
+// ended. The standbys of that agent keep running, and stream until a later epoch fences them.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
 	a.copyRate.Store(1 << 30)
@@ -160,7 +160,7 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	return a.checkSettings(ctx, &a.cfg.Settings)
 }
 
-// Close stops the servers, except those of paused shards that do not lead. Call it after agent.Serve has returned.
+// Close stops all servers except the standbys of paused shards. Call it after agent.Serve has returned.
 func (a *Agent) Close(ctx context.Context) error {
 	all := a.allInstances()
 	errs := make([]error, len(all))
@@ -205,8 +205,8 @@ func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 	return a.callPrimary(ctx, id, e, func(p *primary) error { return p.prepareYield(ctx, to) })
 }
 
-// Yield implements shard.Storage. It shuts the server down, so it cannot be taken back: if it fails, the next Lead
-// fails too, and the epoch ends.
+// Yield implements shard.Storage. It shuts the server down, so the hand-over cannot be cancelled: if Yield fails, the
+// next Lead fails too, and the epoch ends.
 func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (at shard.Position, err error) {
 	err = a.callPrimary(ctx, id, e, func(p *primary) error {
 		at, err = p.yield(ctx, to)

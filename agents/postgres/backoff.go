@@ -37,8 +37,9 @@ type cloneAttempts struct {
 
 var unreadableFile = regexp.MustCompile(`ERROR: could not open (?:file|directory) "(.+?)": Permission denied`)
 
-// prepareClone returns the leader's tablespaces, or an error that explains why no clone can start now. A cause that can
-// be checked without a clone is checked every minBackoff, so that its repair is noticed soon.
+// prepareClone returns the leader's tablespaces, or an error that explains why no clone can start now. Problems that
+// can be detected without cloning, such as a full disk, are rechecked every minBackoff, so that the clone starts soon
+// after an operator fixes them.
 func (s *standby) prepareClone(ctx context.Context) (all []tablespace, err error) {
 	c := &s.clones
 	if c.leader != s.copy.Leader.Endpoint {
@@ -61,8 +62,8 @@ func (s *standby) prepareClone(ctx context.Context) (all []tablespace, err error
 	return all, err
 }
 
-// onCloneEnded starts the backoff before the next clone, and adds to err when that clone will start. A successful clone
-// extends the backoff too, which is reset only when the copy becomes whole.
+// onCloneEnded starts the backoff before the next clone, and adds to err when that clone will start. Even a successful
+// clone extends the backoff. The backoff is reset only when the copy becomes whole.
 func (s *standby) onCloneEnded(ctx context.Context, err error) error {
 	c := &s.clones
 	if ctx.Err() != nil { // a new epoch has interrupted the clone
@@ -70,12 +71,12 @@ func (s *standby) onCloneEnded(ctx context.Context, err error) error {
 	}
 	c.extend()
 	if err == nil {
-		c.cause = errors.New("the last clone has not become complete, so the next attempt waits")
+		c.cause = errors.New("the last clone did not catch up with the primary, so the next attempt waits")
 		return nil
 	}
 	if path := unreadablePath(err); s.leaderCannotRead(ctx, path) {
 		c.unreadable, c.until = path, time.Now().Add(minBackoff)
-		c.cause = refuse("%w; the next attempt starts when the primary can read that", err)
+		c.cause = refuse("%w; the next attempt starts when the primary can read that path", err)
 	} else {
 		c.cause = s.refuseIfLeaderReady(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, c.pause))
 	}

@@ -30,7 +30,7 @@ type Config struct {
 	Module string `yaml:"module"`  // path of the fencing module, or "none"; default: the installed one, if any
 	User   string `yaml:"user"`    // runs the servers if the agent is started as root; default: postgres
 
-	PasswordFile          string `yaml:"password_file"`           // of the role with which agents and standbys connect
+	PasswordFile          string `yaml:"password_file"`           // for the role that agents and standbys log in as
 	SuperuserPasswordFile string `yaml:"superuser_password_file"` // set when a database is created; optional
 
 	// Peers is the network from which agents and standbys may connect, as an address of pg_hba.conf. Default: all. With
@@ -47,13 +47,15 @@ type Config struct {
 	Settings `yaml:",inline"`
 }
 
-// Settings are the part of Config that can change while the agent runs, and that a document of Cairn can override.
+// Settings are the part of Config that can change while the agent runs, and that "cairn config rollout" can override
+// (see document.go).
 type Settings struct {
 	Parameters map[string]string `yaml:"parameters" json:"parameters,omitempty"`
 	HBA        []string          `yaml:"pg_hba" json:"pg_hba,omitempty"`
 }
 
-// ReadConfig reads, completes and validates a configuration file. Relative paths in it start at its directory.
+// ReadConfig reads, completes and validates a configuration file. Relative paths are resolved against the file's
+// directory.
 func ReadConfig(path string) (Config, error) {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -174,7 +176,7 @@ func address(endpoint string, id shard.ID) (host string, port int, err error) {
 	return host, port, nil
 }
 
-// readPassword accepts only ASCII, for which SCRAM needs no normalization.
+// readPassword reads a password file. It accepts only ASCII, for which SCRAM needs no normalization.
 func readPassword(path string) (string, error) {
 	data, err := os.ReadFile(path)
 	if err != nil {

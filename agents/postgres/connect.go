@@ -28,14 +28,14 @@ const (
 
 // sessionSettings override what an administrator may set for the server, a database or a role.
 var sessionSettings = []string{
-	// These would block or end a session.
+	// Other values could block or end a session.
 	"synchronous_commit=local", "statement_timeout=0", "lock_timeout=0", "idle_session_timeout=0",
 	"idle_in_transaction_session_timeout=0", "exit_on_error=off", "role=none", "session_preload_libraries=",
 	"local_preload_libraries=", "default_transaction_read_only=off", "default_transaction_isolation=read committed",
-	// These would make a query fail or slow, or change its meaning.
+	// Other values could make a query fail or slow, or change its meaning.
 	"work_mem=4MB", "temp_file_limit=-1", "jit=off", "max_parallel_workers_per_gather=0", "search_path=pg_catalog",
 	"client_encoding=UTF8", "standard_conforming_strings=on", "datestyle=ISO", "intervalstyle=postgres",
-	// These would log thousands of queries a minute.
+	// Other values could log thousands of queries a minute.
 	"log_statement=none", "log_duration=off", "log_min_duration_statement=-1",
 }
 
@@ -123,7 +123,7 @@ func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn
 			"%s rejects the password of role %s: password_file must have the same content on all nodes",
 			endpoint, agentRole)
 	}
-	if e, ok := errors.AsType[*net.OpError](err); ok && e.Op == "dial" { // pgx lists every attempt
+	if e, ok := errors.AsType[*net.OpError](err); ok && e.Op == "dial" { // drop pgx's long list of attempts
 		return nil, e
 	}
 	return conn, err
@@ -143,7 +143,7 @@ func (in *instance) peerConninfo(endpoint, password string) string {
 
 // conninfo returns the connection string for this shard's server on another node.
 func (in *instance) conninfo(endpoint, name, passfile string) string {
-	host, port, _ := address(endpoint, in.id) // that node has validated it
+	host, port, _ := address(endpoint, in.id) // the other node has validated its endpoint
 	s := fmt.Sprintf("host=%s port=%d user=%s passfile=%s application_name=%s connect_timeout=%.0f",
 		quoteOption(host), port, agentRole, quoteOption(passfile), name, queryTimeout.Seconds())
 	if in.agent.cfg.RequireTLS {
@@ -156,15 +156,15 @@ func quoteOption(value string) string {
 	return "'" + strings.NewReplacer(`'`, `\'`, `\`, `\\`).Replace(value) + "'"
 }
 
-// toolPassfile is for pg_basebackup and pg_rewind.
+// toolPassfile returns the path of the password file for pg_basebackup and pg_rewind.
 func (in *instance) toolPassfile() string { return filepath.Join(in.dir, "pgpass-tools") }
 
-// passfile is for the server's WAL receiver.
+// passfile returns the path of the password file for the server's WAL receiver.
 func (in *instance) passfile() string { return filepath.Join(in.dir, "pgpass") }
 
-// writePassfile lets the WAL receiver log in to one primary, or to none. A reload takes effect after an unknown delay,
-// but each new connection reads this file. So after writePassfile returns, only existing connections can reach a former
-// primary.
+// writePassfile gives the WAL receiver the password for the given primary only, or no password if primary is empty. A
+// reload takes effect after an unknown delay, but each new connection reads this file. So after writePassfile returns,
+// only existing connections can reach a former primary.
 func (in *instance) writePassfile(primary string) error {
 	content := ""
 	if primary != "" {
@@ -173,7 +173,7 @@ func (in *instance) writePassfile(primary string) error {
 	}
 	_, err := writeFile(in.passfile(), content)
 	if err != nil {
-		_ = os.Remove(in.passfile()) // also works on a full disk
+		_ = os.Remove(in.passfile()) // revokes the old password even if the disk is full
 	}
 	return err
 }
@@ -191,7 +191,7 @@ func (in *instance) ensureAgentRole(ctx context.Context, conn *pgx.Conn) error {
 		agentRole).Scan(&found); err != nil || found {
 		return err
 	}
-	verifier, err := scramVerifier(in.password()) // the server may log the statement
+	verifier, err := scramVerifier(in.password()) // keeps the plain password out of the server's log
 	if err == nil {
 		_, err = conn.Exec(ctx,
 			fmt.Sprintf("create role %s login superuser replication password '%s'", agentRole, verifier))
@@ -214,7 +214,7 @@ func (s *session) get(ctx context.Context) (_ *pgx.Conn, err error) {
 
 func (s *session) close() {
 	if s.conn != nil {
-		_ = s.conn.Close(context.Background()) // only writes a few bytes
+		_ = s.conn.Close(context.Background()) // needs no timeout, because Close writes only a few bytes
 	}
 }
 

@@ -23,9 +23,9 @@ import (
 
 // Documents
 //
-// Cairn rolls out a document with the keys of Settings, which is layered over the configuration file. Its author may
-// administer the cluster, but may have no account on its machines or in the database. So a document cannot run a
-// program, name a file, or admit a client without credentials.
+// Cairn rolls out a document with the keys of Settings, which is layered over the configuration file. The document's
+// author administers the Cairn cluster, but need not have an account on the machines or in the database. So a document
+// must not be able to run a program, name a file, or admit a client without credentials.
 
 var (
 	// machineParameter matches the parameters that name programs, files or addresses, or set the permissions of files.
@@ -34,8 +34,8 @@ var (
 			`^(unix_socket_.*|listen_addresses|jit_provider|oauth_validator_libraries)$`)
 	// installedLibraries matches a list of libraries without directories.
 	installedLibraries = regexp.MustCompile(`^[\w, -]*$`)
-	// documentRule matches a rule of pg_hba.conf that asks for a password or a certificate, or rejects, and that
-	// includes no file.
+	// documentRule matches the rules of pg_hba.conf that a document may contain. Such a rule must require a password or
+	// a certificate, or reject the client. It must not refer to another file.
 	documentRule = regexp.MustCompile(
 		`^(local|host\w*)([ \t]+[^\s\x00@#"\\=]+){2,4}[ \t]+(scram-sha-256|md5|cert|reject)` +
 			`([ \t]+(clientcert|clientname|map)=[\w-]+)*$`)
@@ -91,8 +91,8 @@ func (s *Settings) with(document Settings) *Settings {
 	return out
 }
 
-// documentFile keeps the document for the next agent, which may write the files of its servers before Cairn has sent
-// the document again.
+// documentFile returns the path at which the document is stored. After a restart, the agent may have to configure its
+// servers before Cairn has sent the document again.
 func (a *Agent) documentFile() string { return filepath.Join(a.cfg.Directory, "document.json") }
 
 func (a *Agent) readDocument() error {
@@ -128,7 +128,8 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	a.applying.Lock()
 	defer a.applying.Unlock()
 	if maps.Equal(document.Parameters, a.document.Parameters) && slices.Equal(document.HBA, a.document.HBA) {
-		// Cairn sends the document whenever the agent attaches to its node, and the copies wait for this call.
+		// Cairn sends the document whenever the agent attaches to its node, and the copies cannot start until this call
+		// returns. So skip the slow checks if nothing has changed.
 		return nil
 	}
 	if err = a.apply(ctx, a.local, document); err == nil {
@@ -149,14 +150,14 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	}
 	a.applying.Lock()
 	defer a.applying.Unlock()
-	var unknown error
+	var inconclusive error
 	for _, in := range a.allInstances() {
-		st, o := in.state.Load(), in.observe(func(*observation) {})
+		st, o := in.state.Load(), in.lastObserved()
 		switch {
 		case st.Phase != whole || st.Released: // a new copy starts with the present settings
 		case in.isHealthy():
 			if err := in.verify(ctx, a.local.with(document), &v); err != nil {
-				unknown = fmt.Errorf("%s: %w", in.name(), err)
+				inconclusive = fmt.Errorf("%s: %w", in.name(), err)
 			}
 		case o.starts >= maxStarts && !in.server.running():
 			v.Differences[in.name()], v.Problem = "stopped", in.name()+" does not start"
@@ -164,16 +165,16 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 		case time.Since(o.healthyAt) > unhealthyAfter && !st.Paused:
 			v.Differences[in.name()], v.Problem = in.report().State, in.name()+" neither leads nor streams"
 		default:
-			unknown = fmt.Errorf("%s is %s", in.name(), in.report().State)
+			inconclusive = fmt.Errorf("%s is %s", in.name(), in.report().State)
 		}
 	}
 	if v.Problem != "" {
 		return v, nil
 	}
-	return v, unknown
+	return v, inconclusive
 }
 
-// verify adds to v how a healthy server differs from the settings.
+// verify compares a healthy server with the wanted settings, and records the differences in v.
 func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verification) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
@@ -203,7 +204,7 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 		v.Differences["parameters."+d.Name] = d.Value
 	}
 	if slices.ContainsFunc(differences, func(d difference) bool { return d.NeedsRestart }) {
-		switch obstacle, err := new(fileChecker).check(ctx, in, conn, nil); {
+		switch obstacle, err := new(fileChecker).check(ctx, in, conn, nil /* members */); {
 		case err != nil:
 			return err
 		case obstacle != "":
@@ -238,8 +239,8 @@ type difference struct {
 // queryDifferences returns the parameters that differ from those wanted, and all that wait for a restart.
 //
 // It compares the text that the server reads from its files, so that units, the server's spelling of a value and the
-// options of this session do not matter. The server has loaded that text, because each change is followed by a reload,
-// unless it reports that the running value differs: pending_restart.
+// options of this session do not matter. The agent reloads the server after each change, so the text is in effect
+// unless the server reports pending_restart.
 func queryDifferences(ctx context.Context, conn *pgx.Conn, want map[string]string, leads bool) ([]difference, error) {
 	needsRestart := sqlStandbyNeedsRestart
 	if leads {

@@ -21,7 +21,9 @@ func (in *instance) fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 	}
 	held, err := in.held(ctx)
 	if err == nil {
-		in.observe(func(o *observation) { held.Heard, o.Failure, o.Held.Position = o.Held.Heard, "", held.Position })
+		in.updateObserved(func(o *observation) {
+			held.Heard, o.Failure, o.Held.Position = o.Held.Heard, "", held.Position
+		})
 	}
 	return held, err
 }
@@ -45,7 +47,7 @@ func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
 	return in.update(func(s *state) { s.Epoch = e })
 }
 
-// disconnect returns when a standby receives no WAL, and cannot connect again. Configuring the zero role clears the
+// disconnect stops a standby's WAL receiver, and keeps it from reconnecting. Configuring the zero role clears the
 // receiver's password file, which takes effect without a reload (see writePassfile).
 func (in *instance) disconnect(ctx context.Context) error {
 	if err := in.configure(role{}); err != nil {
@@ -54,7 +56,7 @@ func (in *instance) disconnect(ctx context.Context) error {
 	err := poll(ctx, func() (bool, error) {
 		gone := in.server.signalAll("walreceiver", syscall.SIGTERM) == 0
 		if !gone {
-			in.server.signalAll("walreceiver", syscall.SIGCONT) // a stopped process does not exit
+			in.server.signalAll("walreceiver", syscall.SIGCONT) // a suspended process cannot handle SIGTERM
 		}
 		return gone, nil
 	})
@@ -87,7 +89,8 @@ func (in *instance) shutDownFenced(ctx context.Context, p *primary) {
 	start := time.Now()
 	_ = poll(ctx, func() (bool, error) { // after an error, the server is killed
 		in.server.signalAll("walsender", syscall.SIGTERM) // they would wait for standbys that follow another primary
-		stuck := time.Since(start) > sessionsExitTimeout && slices.ContainsFunc(in.server.inspect(), process.isSession)
+		stuck := time.Since(start) > sessionsExitTimeout &&
+			slices.ContainsFunc(in.server.readProcesses(), process.isSession)
 		return !in.server.running() || stuck || time.Since(start) > limit, nil
 	})
 }
@@ -98,7 +101,8 @@ func (in *instance) killPrimary(ctx context.Context) error {
 	case !st.Primary:
 		return nil
 	case st.Paused && !exists(in.server.path("postmaster.pid")) && exists(in.server.path("standby.signal")):
-		// An operator has stopped it, and may be starting it.
+		// An operator has stopped the server. Any processes belong to the operator's restart, which comes up as a
+		// standby, so do not kill them.
 		return in.update(func(s *state) { s.Primary = false })
 	}
 	if in.server.running() {
@@ -117,14 +121,14 @@ func (in *instance) killPrimary(ctx context.Context) error {
 	return in.update(func(s *state) { s.Primary = false })
 }
 
-// markStandby makes the next start of the server that of a standby. PostgreSQL reads the file only at a start, so lead
-// also marks a running primary: after a crash or a restart by hand, that server does not accept writes.
+// markStandby creates standby.signal, so that the server next starts as a standby. PostgreSQL reads the file only at a
+// start, so lead also marks a running primary: after a crash or a restart by hand, that server does not accept writes.
 func (s server) markStandby() error {
 	_, err := writeFile(s.path("standby.signal"), "")
 	return err
 }
 
-// held returns what a fenced copy holds.
+// held returns the position of a fenced copy, and whether the copy is fit to lead.
 func (in *instance) held(ctx context.Context) (shard.Held, error) {
 	switch st := in.state.Load(); st.Phase {
 	case absent, empty:

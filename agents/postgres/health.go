@@ -21,7 +21,7 @@ import (
 // A failover ends all sessions, so a primary is replaced only on evidence that its clients are not served:
 //
 //   - its postmaster accepts no connections (watchPostmaster), or
-//   - it does not answer the agent, which waits for no lock, and it makes no progress (silence), or
+//   - the agent's queries time out, no lock explains that, and the server makes no progress (timeoutSnapshot), or
 //   - its commits wait for a write of the WAL that does not end (checkWAL).
 //
 // An error from the server counts as an answer. It shows that the server is alive, and that the agent merely lacks
@@ -52,7 +52,7 @@ func (in *instance) watchPostmaster(ctx context.Context) {
 
 // awaitPostmaster waits for the answer to a probe, and reports whether the postmaster hangs. It counts ticks instead of
 // reading the clock, so that a pause of the whole machine is ignored. A postmaster that is busy, as in a storm of
-// connections, gets busyFactor times as long. That does not apply during a shutdown, when it is only busy refusing
+// connections, gets busyFactor times as long. That does not apply during a shutdown, when its only work is to refuse
 // clients.
 func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
 	before := readProcess(in.server.readPIDFile().pid)
@@ -80,7 +80,7 @@ func (in *instance) isHung() bool {
 
 // acceptsConnection connects to the clients' port, sends nothing, and waits until the server closes the connection.
 // That needs the postmaster and a new process, but no login, which a lock could block. If the port is unreachable from
-// this machine, the Unix socket decides. The result is true if the agent cannot tell.
+// this machine, it tries the Unix socket instead. The result is true if the agent cannot tell.
 func (in *instance) acceptsConnection(ctx context.Context) bool {
 	file := in.server.readPIDFile()
 	switch {
@@ -116,17 +116,17 @@ func (p *primary) watchConnections(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// silence is the state of a server at the time when an attempt to query it has timed out.
-type silence struct {
-	processes []process
-	walTime   time.Time // of the last write to the WAL
-	excused   bool      // the timeout proves nothing: the agent waits for a lock, or process titles are off
+// timeoutSnapshot is the state of a server at the time when an attempt to query it has timed out.
+type timeoutSnapshot struct {
+	processes    []process
+	walTime      time.Time // of the last write to the WAL
+	inconclusive bool      // the timeout proves nothing: the agent waits for a lock, or process titles are off
 }
 
-func (in *instance) observeSilence() *silence {
-	s := &silence{processes: in.server.inspect(), excused: in.server.agentWaitsForLock()}
+func (in *instance) takeTimeoutSnapshot() *timeoutSnapshot {
+	s := &timeoutSnapshot{processes: in.server.readProcesses(), inconclusive: in.server.agentWaitsForLock()}
 	if titles, set := in.agent.settings.Load().Parameters["update_process_title"]; set && titles != "on" {
-		s.excused = true
+		s.inconclusive = true
 	}
 	for _, path := range in.server.walFiles(strings.Repeat("?", 24)) {
 		if info, err := os.Stat(path); err == nil && info.ModTime().After(s.walTime) {
@@ -136,10 +136,10 @@ func (in *instance) observeSilence() *silence {
 	return s
 }
 
-// hangsSince reports whether the server has made no progress between two attempts in a row. The second attempt uses a
-// new session, so a single stuck process does not count.
-func (s *silence) hangsSince(earlier *silence) bool {
-	if earlier == nil || earlier.excused || s.excused || !s.walTime.Equal(earlier.walTime) {
+// noProgressSince reports whether the server has made no progress between two attempts in a row. The second attempt
+// uses a new session, so a single stuck process does not count.
+func (s *timeoutSnapshot) noProgressSince(earlier *timeoutSnapshot) bool {
+	if earlier == nil || earlier.inconclusive || s.inconclusive || !s.walTime.Equal(earlier.walTime) {
 		return false
 	}
 	return !slices.ContainsFunc(s.processes, func(p process) bool {
@@ -151,7 +151,8 @@ func (s *silence) hangsSince(earlier *silence) bool {
 // errWALStalled ends a primary that still answers queries, but cannot commit.
 var errWALStalled = errors.New("the primary was stopped because it could not write its WAL")
 
-// checkWAL fails if processes have waited for the WAL for too long, while none was flushed. It is called once per tick.
+// checkWAL fails if processes have been blocked on WAL writes for too long. flushed reports whether any WAL was flushed
+// since the previous call, which resets the timer. It is called once per tick.
 func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) error {
 	waits := false
 	if !flushed {
@@ -175,7 +176,7 @@ func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) er
 func (p *primary) endStoppedSenders(senders []sender) {
 	stopped := map[int]time.Duration{}
 	for _, s := range senders {
-		if process := readProcess(s.PID); strings.HasPrefix(s.Name, "cairn_") && process.isStopped() {
+		if process := readProcess(s.PID); strings.HasPrefix(s.Name, "cairn_") && process.isSuspended() {
 			stopped[s.PID] = p.stoppedSenders[s.PID] + tick
 			if stopped[s.PID] > p.instance.agent.cfg.UnresponsiveAfter && !p.instance.state.Load().Paused {
 				p.instance.log.Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
@@ -187,7 +188,7 @@ func (p *primary) endStoppedSenders(senders []sender) {
 	p.stoppedSenders = stopped
 }
 
-// replayProgress detects a replay that does not advance although WAL waits for it.
+// replayProgress detects a standby that has stopped replaying although it has unreplayed WAL.
 type replayProgress struct {
 	lsn   uint64
 	since time.Time

@@ -48,7 +48,7 @@ func (a *Agent) Reports() []Report {
 }
 
 func (in *instance) report() Report {
-	st, o := in.state.Load(), in.observe(func(*observation) {})
+	st, o := in.state.Load(), in.lastObserved()
 	at := o.Held.Position
 	r := Report{
 		Shard:    in.id,
@@ -72,7 +72,7 @@ func (in *instance) report() Report {
 		r.State = "promoting"
 	case o.streaming:
 		r.State, r.LagBytes = "standby", o.lag
-	case p == nil && r.State != "":
+	case p == nil && r.State != "": // report the standby's activity, such as "cloning"
 	case in.server.running():
 		r.State = "fenced"
 	default:
@@ -98,7 +98,7 @@ func (a *Agent) Handler() http.Handler {
 		"/readiness":  either,
 		"/health":     either,
 	} {
-		mux.HandleFunc(path, func(w http.ResponseWriter, req *http.Request) { a.check(w, req, passes) })
+		mux.HandleFunc(path, func(w http.ResponseWriter, req *http.Request) { a.serveHealthCheck(w, req, passes) })
 	}
 	mux.HandleFunc("/liveness", func(http.ResponseWriter, *http.Request) {})
 	mux.HandleFunc("GET /status", func(w http.ResponseWriter, _ *http.Request) {
@@ -110,7 +110,7 @@ func (a *Agent) Handler() http.Handler {
 	return mux
 }
 
-func (a *Agent) check(w http.ResponseWriter, req *http.Request, passes func(r Report, maxLag int64) bool) {
+func (a *Agent) serveHealthCheck(w http.ResponseWriter, req *http.Request, passes func(r Report, maxLag int64) bool) {
 	id, err := strconv.ParseUint(cmp.Or(req.FormValue("shard"), "0"), 10, 32)
 	maxLag, ok := parseBytes(cmp.Or(req.FormValue("lag"), "1024TB"))
 	if err != nil || !ok {

@@ -22,7 +22,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// instance is the copy of one shard. Calls of Cairn run one at a time. Between them, one background task watches the
+// instance is the copy of one shard. Calls from Cairn run one at a time. Between them, one background task watches the
 // primary or keeps the standby streaming.
 type instance struct {
 	agent  *Agent
@@ -51,11 +51,11 @@ type instance struct {
 	replayPaused    atomic.Bool            // an administrator had paused the replay at the last check
 
 	state   atomic.Pointer[state]
-	primary atomic.Pointer[primary] // nil unless its task runs
+	primary atomic.Pointer[primary] // nil unless the primary's task is running
 	hungPID atomic.Int64            // pid of a postmaster that accepts no connections, or 0
 
 	files   sync.Mutex        // orders changes of the state and of the server's settings
-	role    *role             // nil until the first call
+	role    *role             // nil until configure is first called
 	written map[string]string // parameters in postgresql.auto.conf; nil: unknown
 
 	writtenRules string // the agent's block of pg_hba.conf; guarded by files
@@ -77,33 +77,33 @@ type observation struct {
 	activity  string // what the agent does, such as "cloning"
 	streaming bool   // it is a standby that receives the WAL of the leader
 	lag       int64  // bytes that such a standby has not replayed
-	stuckAt   uint64 // LSN at which its replay has stayed although WAL waits, or 0
+	stuckAt   uint64 // the LSN at which replay is stuck (see replayProgress), or 0
 
 	healthyAt time.Time // when the copy last led or streamed
 	starts    int       // the server's starts since healthyAt; a planned stop or new settings reset the count
 }
 
-// topic identifies a warning, so that a later one replaces it.
+// topic identifies a warning, so that a later warning on the same topic replaces it.
 type topic int
 
 const (
-	aboutProblem topic = iota // why the copy neither leads nor streams
-	aboutObstacle
-	aboutDisk
-	aboutModule
-	aboutRestart
-	aboutSettings
-	aboutDrift
-	aboutSlots
-	aboutUnreadable
-	aboutPassword
-	aboutArchive
-	aboutPeers
-	aboutDifferences
-	aboutDelay
-	aboutResumed
-	aboutRules
-	aboutStopped
+	topicProblem topic = iota // why the copy neither leads nor streams
+	topicObstacle
+	topicDisk
+	topicModule
+	topicRestart
+	topicSettings
+	topicDrift
+	topicSlots
+	topicUnreadable
+	topicPassword
+	topicArchive
+	topicPeers
+	topicDifferences
+	topicDelay
+	topicResumed
+	topicRules
+	topicStopped
 )
 
 // refusal wraps an error that ends a standby's task. The task retries after all other errors. Cairn records the
@@ -155,7 +155,7 @@ func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	t := &task{epoch: c.Epoch, cancel: cancel, done: make(chan struct{})}
 	in.task = t
-	in.observe(func(o *observation) { o.Failure = "" })
+	in.updateObserved(func(o *observation) { o.Failure = "" })
 	go in.inspectRegularly(ctx, c)
 	go in.measure(ctx)
 	go in.watchPostmaster(ctx)
@@ -163,14 +163,14 @@ func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 		err := f(ctx)
 		failed := ctx.Err() == nil
 		cancel()
-		in.observe(func(o *observation) {
+		in.updateObserved(func(o *observation) {
 			if o.activity, o.streaming, o.Followers = "", false, nil; failed {
 				o.Failure = err.Error()
 			}
 		})
 		close(t.done)
 		if failed {
-			in.warn(aboutProblem, "%v", err)
+			in.warn(topicProblem, "%v", err)
 			c.Notify()
 		}
 	}()
@@ -221,7 +221,7 @@ func (in *instance) checkData(ctx context.Context) error {
 		return refuse("%s belongs to another cluster (system identifier %d, not %d): move it away",
 			in.server.data, in.server.systemID(), st.SystemID)
 	case in.promotedByHand():
-		// Its timeline may collide with one that Cairn assigns, so it must not take part in anything.
+		// Its timeline may collide with one that Cairn assigns, so the server must neither lead nor follow.
 		refused := refuse("%s was promoted by hand, and was stopped: "+
 			"save what you need, then delete the directory to have it copied again", in.server.data)
 		return errors.Join(refused, in.server.stop(ctx))
@@ -238,7 +238,7 @@ func (in *instance) promotedByHand() bool {
 	return st.hasData() && !st.Primary && !exists(in.server.path("standby.signal"))
 }
 
-// ensureRunning starts the server as a standby, unless it runs.
+// ensureRunning starts the server as a standby, unless it is already running.
 func (in *instance) ensureRunning(ctx context.Context) error {
 	if in.server.running() {
 		return nil
@@ -304,8 +304,8 @@ var standbyLimits = []struct {
 	{"max_worker_processes", "max_worker_processes setting", 8},
 }
 
-// standbyOptions returns the options that raise standbyLimits to the primary's values. So a lower value takes effect on
-// the primary first.
+// standbyOptions returns the options that raise standbyLimits to the primary's values. If an operator lowers one of
+// these limits, a standby thus keeps the higher value until the primary has the lower value.
 func (in *instance) standbyOptions(ctx context.Context, control map[string]string) (options []string, err error) {
 	for _, limit := range standbyLimits {
 		needed, _ := strconv.Atoi(control[limit.control])
@@ -335,7 +335,7 @@ func (in *instance) configOption() []string {
 func (in *instance) start(ctx context.Context, options ...string) error {
 	in.log.Info("starting the server", "options", options)
 	in.lastStart, in.killed = time.Now(), false
-	in.observe(func(o *observation) { o.starts++ })
+	in.updateObserved(func(o *observation) { o.starts++ })
 	if err := in.server.start(ctx, append(in.configOption(), options...)); err != nil {
 		return refusal{err}
 	}
@@ -351,7 +351,7 @@ func (in *instance) stop(ctx context.Context, reason string) error {
 		in.log.Info("stopping the server", "reason", reason)
 	}
 	in.lastStart = time.Time{}
-	in.observe(func(o *observation) { o.starts = 0 })
+	in.updateObserved(func(o *observation) { o.starts = 0 })
 	return in.server.stop(ctx)
 }
 
@@ -409,19 +409,26 @@ func (in *instance) deleteData(ctx context.Context, st *state) error {
 	if err := in.update(func(s *state) { s.Phase, s.Primary = partial, false }); err != nil {
 		return err
 	}
-	return errors.Join(in.vacateTablespaces(""), os.RemoveAll(dir), in.removeOldData(), os.RemoveAll(in.passfile()),
+	return errors.Join(in.vacateTablespaces(keepNothing), os.RemoveAll(dir),
+		in.removeOldData(), os.RemoveAll(in.passfile()),
 		os.RemoveAll(in.toolPassfile()))
 }
 
-// observe changes the observation, and returns it.
-func (in *instance) observe(change func(*observation)) observation {
+// lastObserved returns a copy of the current observation.
+func (in *instance) lastObserved() observation {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	change(&in.observed)
 	return in.observed
 }
 
-// warn sets the warning about a topic, and logs it if it is new. An empty format clears it.
+// updateObserved changes the observation under the lock.
+func (in *instance) updateObserved(change func(*observation)) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	change(&in.observed)
+}
+
+// warn sets the warning about a topic, and logs it if it is new. If the formatted text is empty, it clears the warning.
 func (in *instance) warn(t topic, format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	in.mu.Lock()
@@ -434,10 +441,15 @@ func (in *instance) warn(t topic, format string, args ...any) {
 	}
 }
 
-// notice sets a warning about an event, which ends after noticeLasts.
-func (in *instance) notice(t topic, text string) {
-	in.warn(t, "%s", text)
-	time.AfterFunc(noticeLasts, func() { in.warn(t, "") })
+// setWarning replaces the warning about a topic with the result of a check, which is empty if the check has passed.
+func (in *instance) setWarning(t topic, text string) { in.warn(t, "%s", text) }
+
+func (in *instance) clearWarning(t topic) { in.setWarning(t, "") }
+
+// warnTemporarily sets a warning about a past event, and clears it after eventWarningTTL.
+func (in *instance) warnTemporarily(t topic, text string) {
+	in.setWarning(t, text)
+	time.AfterFunc(eventWarningTTL, func() { in.clearWarning(t) })
 }
 
 func (in *instance) status() shard.Status {
@@ -448,8 +460,8 @@ func (in *instance) status() shard.Status {
 	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent || s.Phase == lost || gone
 	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
 		st.Warnings = append(st.Warnings, in.warnings[t])
-		// On a primary, aboutSlots reports slots that are already lost, which is no risk for the next failover.
-		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == aboutSlots && !s.Primary && s.Phase == whole
+		// On a primary, topicSlots reports slots that are already lost, which is no risk for the next failover.
+		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == topicSlots && !s.Primary && s.Phase == whole
 	}
 	return st
 }

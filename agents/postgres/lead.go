@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// lead makes the server the primary, and returns when a majority has a record of its timeline. Until the lease arrives,
-// the module keeps clients waiting.
+// lead makes the server the primary, and returns when a majority has flushed a WAL record of the new timeline. Until
+// the lease arrives, the module keeps clients waiting.
 func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // a hand-over was cancelled before it reached the agent
 		return p.confirm(ctx, c)
@@ -55,7 +55,7 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 		defer reloaded.Close(ctx)
 	}
 	p := in.watchPrimary(c)
-	if _, err := barrier(ctx, conn, c); err != nil {
+	if _, err := commitBarrier(ctx, conn, c); err != nil {
 		return err
 	}
 	p.established.Store(true)
@@ -92,7 +92,7 @@ func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn,
 	return in.awaitSession(ctx)
 }
 
-// markPrimary records that the server is about to lead, and gives it the rule for acknowledgements.
+// markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see quorumRule).
 func (in *instance) markPrimary(c shard.Copy) error {
 	err := in.update(func(s *state) { s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch })
 	if err != nil {
@@ -115,7 +115,8 @@ type sender struct {
 	Flushed, Replayed uint64
 }
 
-// querySenders avoids the view pg_stat_replication, which a lock on pg_authid would block.
+// querySenders returns the primary's WAL senders. It avoids the view pg_stat_replication, which a lock on pg_authid
+// would block.
 func querySenders(ctx context.Context, conn *pgx.Conn) ([]sender, error) {
 	return queryAll[sender](ctx, conn, `
 		select pid, application_name, w.state = 'streaming',
@@ -141,9 +142,9 @@ func majorityStreams(c shard.Copy, senders []sender, name func(replica uint64) s
 	}) == 1
 }
 
-// barrier commits a record, waits until a majority of c's members has it, and returns its LSN. The commit itself
-// waits for no standby: see sessionSettings.
-func barrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err error) {
+// commitBarrier commits a WAL record, waits until a majority of c's members has it, and returns its LSN. The commit
+// itself waits for no standby: see sessionSettings.
+func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err error) {
 	if err := conn.QueryRow(ctx, "select (pg_logical_emit_message(true, 'cairn', $1::text) - '0/0')::int8",
 		fmt.Sprint("epoch ", c.Epoch)).Scan(&lsn); err != nil {
 		return 0, err
@@ -178,13 +179,13 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	if err := p.ensureSlots(ctx, conn); err != nil {
 		return err
 	}
-	lsn, err := barrier(ctx, conn, c)
+	lsn, err := commitBarrier(ctx, conn, c)
 	if err != nil || p.rule == quorumRule(c) {
 		return err
 	}
 	// Each WAL sender releases commits according to its own copy of the rule. A sender that has sent the barrier has
 	// also reloaded the rule. Senders that are still behind at the deadline are terminated.
-	deadline := time.Now().Add(confirmPatience)
+	deadline := time.Now().Add(slowSenderGrace)
 	oldVoters := strings.FieldsFunc(p.rule, func(r rune) bool { return strings.ContainsRune("(, )", r) })
 	err = poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
@@ -201,7 +202,7 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	if _, err := barrier(ctx, conn, c); err != nil { // covers what the old rule has acknowledged meanwhile
+	if _, err := commitBarrier(ctx, conn, c); err != nil { // covers what the old rule has acknowledged meanwhile
 		return err
 	}
 	p.rule = quorumRule(c)
@@ -209,8 +210,9 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	return nil
 }
 
-// setRule returns a session that started after the server had loaded the rule for c. previous is the rule that it
-// replaces; if that is empty, commits did not wait for standbys so far.
+// setRule sets synchronous_standby_names to the quorum rule for c, and returns a session that started after the server
+// had loaded the rule. previous is the rule that was in effect before; if that is empty, commits did not wait for
+// standbys so far.
 func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) (*pgx.Conn, error) {
 	if err := in.markPrimary(c); err != nil {
 		return nil, err

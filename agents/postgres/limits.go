@@ -13,12 +13,13 @@ const (
 	// pollMin is the shortest interval at which the agent polls a server for a change. The interval grows to a tenth of
 	// the time waited, and at most to tick.
 	pollMin = 2 * time.Millisecond
-	// watchdogInterval is how long a primary without the module may serve after its lease has ended, if its agent runs.
+	// watchdogInterval is how often the agent checks the lease of a primary that lacks the module. Such a primary may
+	// serve for this long after its lease has ended.
 	watchdogInterval = 20 * time.Millisecond
 	// firstLeaseWait is the time that the node has to send the first lease after Lead has returned.
 	firstLeaseWait = 100 * time.Millisecond
 	// leaseGrace, plus failover_after, is how long a primary stays fenced without a lease before it is stopped. Usually
-	// the next leader ends it earlier.
+	// a new epoch starts, and stops the primary, before this time is up.
 	leaseGrace = 2 * time.Second
 	// sessionsExitTimeout and fencedStopTimeout limit the shutdown of such a primary.
 	sessionsExitTimeout = 500 * time.Millisecond
@@ -27,13 +28,14 @@ const (
 	defaultUnresponsiveAfter = 5 * time.Second
 	// queryTimeout limits connections and queries that take milliseconds on a healthy server.
 	queryTimeout = 3 * time.Second
-	// sessionPatience is how long the agent tries to get a position from the server before it reads the WAL itself. It
-	// leaves time for that within one call of Fence.
-	sessionPatience = time.Second
-	// lockTimeout turns the wait of a primary's monitor for a lock into an error, which keeps its session.
+	// positionQueryTimeout is how long the agent tries to get a position from the server before it reads the WAL
+	// itself. It is short enough that both attempts fit into one call of Fence.
+	positionQueryTimeout = time.Second
+	// lockTimeout is the lock_timeout of the sessions that monitor a server. A blocked query then fails, but the
+	// session stays open.
 	lockTimeout = 500 * time.Millisecond
-	// maxPendingLogins limits the connection slots that one kind of the agent's logins takes during a lock. It is above
-	// one, so that a single stuck process blocks no other login.
+	// maxPendingLogins limits the unanswered logins per connection string, each of which occupies a connection slot
+	// while a catalog is locked. It is above one, so that a single stuck process blocks no other login.
 	maxPendingLogins = 2
 	// sessionsPerCopy is the number of connection slots on a new primary that the agent of each copy needs.
 	sessionsPerCopy = 2
@@ -42,8 +44,9 @@ const (
 	// busyFactor multiplies unresponsive_after for a server that is overloaded, or waits for its disk. A failover is
 	// worthwhile only if such a state persists.
 	busyFactor = 6
-	// promotionPatience is how long a promotion may be idle before the agent ends the sessions that it may wait for.
-	promotionPatience = time.Second
+	// maxPromotionIdle is how long a promotion may be idle before the agent ends the client sessions, which may be
+	// blocking the promotion.
+	maxPromotionIdle = time.Second
 	// replayRate is the WAL that a standby is assumed to replay per second. It only serves to compare standbys.
 	replayRate = 32 << 20
 	// stuckDelay and cannotLeadDelay are added to a standby's LeadDelay, so that an election prefers other copies.
@@ -57,7 +60,7 @@ const (
 	stuckAfter = 2 * time.Second
 	// restartAfter is how long a standby may fail to stream without a known cause before it is restarted.
 	restartAfter = 15 * time.Second
-	// startInterval separates the starts of a server that fails at once.
+	// startInterval is the minimum time between two starts of a server that fails at once.
 	startInterval = time.Second
 	// maxStarts is the number of starts in a row after which a stopped server counts as unable to start. It allows for
 	// a restart that raises standbyLimits.
@@ -67,24 +70,25 @@ const (
 	unhealthyAfter = 15 * time.Second
 	// stopTimeout limits a fast shutdown, which writes all dirty buffers. After that the server is killed.
 	stopTimeout = 30 * time.Second
-	// shutdownPatience is how long a hand-over waits for the shutdown before it ends the connections of standbys other
+	// shutdownGrace is how long a hand-over waits for the shutdown before it ends the connections of standbys other
 	// than the successor.
-	shutdownPatience = 100 * time.Millisecond
-	// confirmPatience is how long Confirm waits for a standby that the quorum does not need, before it ends that
+	shutdownGrace = 100 * time.Millisecond
+	// slowSenderGrace is how long Confirm waits for a standby that the quorum does not need, before it ends that
 	// standby's connection.
-	confirmPatience = time.Second
+	slowSenderGrace = time.Second
 	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the
 	// first found nothing to do.
 	maxRewinds = 2
-	// maxSlotAdvance is the WAL that a standby decodes for a slot at one upkeep. It takes much less than queryTimeout.
+	// maxSlotAdvance limits the bytes of WAL that a standby decodes for one slot in one upkeep. Decoding them takes
+	// much less than queryTimeout.
 	maxSlotAdvance = 128 << 20
-	// archivePatience is how long a hand-over waits for the archiver before the shutdown. A broken archive must not
+	// archiveWait is how long a hand-over waits for the archiver before the shutdown. A broken archive must not
 	// prevent it.
-	archivePatience = 10 * time.Second
+	archiveWait = 10 * time.Second
 	// maxLogBytes is the size at which a server's log is rotated. One previous file is kept.
 	maxLogBytes = 32 << 20
-	// logTailBytes is the end of a log that is searched for the cause of an exit. Each session may have logged a line
-	// since.
+	// logTailBytes is how much of the end of a server's log is searched for the cause of an exit. It leaves room for a
+	// line from each session after that cause.
 	logTailBytes = 16 << 10
 	// Replication slots may retain WAL up to (size of the file system) / slotDiskShare.
 	slotDiskShare = 4
@@ -102,13 +106,14 @@ const (
 	peerProbeInterval = 10 * time.Second
 	// archiveOverdue is how long a segment may wait for the archiver before that counts as a failure.
 	archiveOverdue = 30 * time.Second
-	// passwordNotice is how long before its expiry the password causes a warning: longer than a weekend.
-	passwordNotice = 7 * 24 * time.Hour
-	// noticeLasts is how long a warning about an event stays. The log keeps it.
-	noticeLasts = time.Hour
-	// pausePatience is how long commits may wait for a standby whose replay is paused, unless there was a failover. It
-	// is longer than the restart of another standby.
-	pausePatience = 15 * time.Second
+	// passwordExpiryWarning is how long before its expiry the password causes a warning: longer than a weekend.
+	passwordExpiryWarning = 7 * 24 * time.Hour
+	// eventWarningTTL is how long the status shows a warning about a past event. Afterwards, only the log has the
+	// warning.
+	eventWarningTTL = time.Hour
+	// resumeReplayAfter is how long commits may wait for a standby whose replay is paused, before the agent resumes the
+	// replay. It gives another standby time to restart. After a failover, stuckAfter applies instead.
+	resumeReplayAfter = 15 * time.Second
 	// minBackoff and maxBackoff limit the pause between clones or restarts that do not help. At maxBackoff, failing
 	// clones cost an idle primary 16 MiB of WAL a minute.
 	minBackoff = 5 * time.Second

@@ -10,7 +10,8 @@ import (
 	"syscall"
 )
 
-// measure keeps the size of the copy and the warnings about its files and processes up to date, and its log bounded.
+// measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and
+// processes, and rotates the server's log.
 func (in *instance) measure(ctx context.Context) {
 	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
 		bytes, unreadable, full := int64(0), "", ""
@@ -21,16 +22,16 @@ func (in *instance) measure(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		in.observe(func(o *observation) { o.Bytes = bytes })
-		in.warn(aboutDisk, "%s", cmp.Or(full, checkDisk(in.server.path("pg_wal"))))
+		in.updateObserved(func(o *observation) { o.Bytes = bytes })
+		in.setWarning(topicDisk, cmp.Or(full, checkDisk(in.server.path("pg_wal"))))
 		if unreadable == "" {
-			in.warn(aboutUnreadable, "")
+			in.clearWarning(topicUnreadable)
 		} else {
-			in.warn(aboutUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
+			in.warn(topicUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
 				"move it away, or give it to the user %s",
 				unreadable, in.agent.superuser)
 		}
-		in.warn(aboutStopped, "%s", in.server.checkProcesses())
+		in.setWarning(topicStopped, in.server.checkProcesses())
 		if err := in.server.rotateLog(); err != nil {
 			in.log.Warn("cannot rotate the server's log", "error", err)
 		}
@@ -48,7 +49,7 @@ func walkFiles(ctx context.Context, dir string) (bytes int64, unreadable string)
 			return filepath.SkipDir
 		}
 		if err == nil && e.Type().IsRegular() {
-			if info, err := e.Info(); err == nil { // files come and go
+			if info, err := e.Info(); err == nil { // the server may have just deleted the file
 				bytes += info.Size()
 			}
 			err = syscall.Access(path, readOK)

@@ -14,9 +14,9 @@ import (
 //go:embed module/cairn.c
 var moduleSource []byte
 
-// InstallModule compiles the fencing module for the PostgreSQL whose programs are in binDir, and returns its path:
-// output, or by default the server's library directory. It needs a C compiler and the server's headers. Running servers
-// keep the module that they have loaded.
+// InstallModule compiles the fencing module for the PostgreSQL whose programs are in binDir, and returns the module's
+// path. It writes the module to output, or into the server's library directory if output is empty. It needs a C
+// compiler and the server's headers. Running servers keep the module that they have loaded.
 func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	out, err := exec.CommandContext(ctx, filepath.Join(binDir, "pg_config"),
 		"--includedir-server", "--includedir", "--pkglibdir").Output()

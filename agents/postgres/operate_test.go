@@ -269,7 +269,7 @@ func TestServerWithBrokenConfigurationDoesNotLead(t *testing.T) {
 	p := c.primary()
 	broken, other := c.others(p)[0], c.others(p)[1]
 	broken.write("pg/0/data/postgresql.conf", "work_mme = 1MB\n")
-	c.awaitOutput("shard show pg/0", "no reload has an effect: unrecognized configuration parameter")
+	c.awaitOutput("shard show pg/0", "PostgreSQL cannot reload its configuration: unrecognized configuration parameter")
 
 	// Only that copy and the primary have the last commit, so Cairn chooses it first.
 	other.kill()
@@ -277,7 +277,7 @@ func TestServerWithBrokenConfigurationDoesNotLead(t *testing.T) {
 	p.kill()
 	other.start()
 	c.await("the refusal", func() error {
-		return contains(broken.read("cairn.log"), "cannot lead: no reload has an effect")
+		return contains(broken.read("cairn.log"), "cannot lead: PostgreSQL cannot reload its configuration")
 	})
 }
 

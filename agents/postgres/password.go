@@ -18,8 +18,8 @@ import (
 // The password of the agents
 //
 // The password is in two places: password_file on each node, and the role in the database. A copy keeps using the
-// password that works, and changes to that of the file as soon as the role has it. So an operator can change the two in
-// any order, and nothing restarts. The agent never changes the role's password.
+// password that works, and switches to the file's password as soon as the role has that password too. So an operator
+// can change the two in any order, and nothing restarts. The agent never changes the role's password.
 
 // passwordMatch caches whether a password matches a SCRAM verifier, because the comparison takes milliseconds.
 type passwordMatch struct {
@@ -29,7 +29,7 @@ type passwordMatch struct {
 
 func (m *passwordMatch) check(password, verifier string) bool {
 	if m.password != password || m.verifier != verifier {
-		*m = passwordMatch{password, verifier, hasVerifier(password, verifier)}
+		*m = passwordMatch{password, verifier, matchesVerifier(password, verifier)}
 	}
 	return m.matches
 }
@@ -56,8 +56,8 @@ func (in *instance) usePassword(password string) error {
 	return in.writePassfile(in.role.primary)
 }
 
-// checkRole returns why the other copies could not use this server as role cairn, or "". Standbys have the roles of
-// their primary.
+// checkRole returns why the other copies could not use this server as role cairn, or "". Roles are replicated, so the
+// check works on a standby too.
 func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, error) {
 	role, err := queryOne[struct {
 		Verifier                           string
@@ -65,7 +65,7 @@ func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, erro
 	}](ctx, conn, `
 		select coalesce(rolpassword, ''), rolcanlogin, rolsuper, coalesce(rolvaliduntil < now(), false),
 		       coalesce(rolvaliduntil < now() + $2::interval, false)
-		from pg_authid where rolname = $1`, agentRole, passwordNotice)
+		from pg_authid where rolname = $1`, agentRole, passwordExpiryWarning)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return "role cairn does not exist: create it with LOGIN SUPERUSER and the password in password_file", nil
 	} else if err != nil {
@@ -79,16 +79,16 @@ func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, erro
 	works := i.usedMatch.check(i.password(), role.Verifier)
 	switch {
 	case err != nil:
-		i.warn(aboutPassword, "the agent would not start again: password_file: %v", err)
+		i.warn(topicPassword, "the agent would not start again: password_file: %v", err)
 	case works && stored != i.password():
-		i.warn(aboutPassword, "%s has a new password, but the agent still uses the previous one: "+
+		i.warn(topicPassword, "%s has a new password, but the agent still uses the previous one: "+
 			"set it on the primary with ALTER ROLE cairn PASSWORD", path)
 	case role.ExpiresSoon && !role.Expired:
-		i.warn(aboutPassword, "the password of role cairn expires within %d days: "+
+		i.warn(topicPassword, "the password of role cairn expires within %d days: "+
 			"ALTER ROLE cairn VALID UNTIL 'infinity'",
-			passwordNotice/(24*time.Hour))
+			passwordExpiryWarning/(24*time.Hour))
 	default:
-		i.warn(aboutPassword, "")
+		i.clearWarning(topicPassword)
 	}
 	switch {
 	case !works:
@@ -108,8 +108,8 @@ func scramVerifier(password string) (string, error) {
 	return saltedVerifier(password, []byte(rand.Text()), iterations)
 }
 
-// hasVerifier reports whether a verifier belongs to a password.
-func hasVerifier(password, verifier string) bool {
+// matchesVerifier reports whether a SCRAM verifier was derived from the password.
+func matchesVerifier(password, verifier string) bool {
 	var iterations int
 	var rest string
 	if _, err := fmt.Sscanf(verifier, "SCRAM-SHA-256$%d:%s", &iterations, &rest); err != nil {

@@ -28,7 +28,8 @@ const (
 	pausedByServer
 )
 
-// queryPause returns why the replay is paused. The server records the primary's limits before it pauses.
+// queryPause returns why the replay is paused. A server that pauses itself first writes the primary's standbyLimits to
+// its control file, so comparing those with the running values tells the two causes apart.
 func (in *instance) queryPause(ctx context.Context, conn *pgx.Conn) (pauseCause, error) {
 	var paused bool
 	err := conn.QueryRow(ctx, `
@@ -59,8 +60,8 @@ func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, er
 	if err != nil {
 		return "", err
 	}
-	paused, first := cause == pausedByHand, !i.inspected
-	if i.inspected = true; i.replayPaused.Swap(paused) && !paused && first {
+	paused, first := cause == pausedByHand, !i.replayChecked
+	if i.replayChecked = true; i.replayPaused.Swap(paused) && !paused && first {
 		i.reportResumed()
 	}
 	if paused {
@@ -70,12 +71,12 @@ func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, er
 }
 
 func (in *instance) reportResumed() {
-	in.notice(aboutResumed, "the paused replay was resumed, because the shard needed this copy")
+	in.warnTemporarily(topicResumed, "the paused replay was resumed, because the shard needed this copy")
 }
 
-// keepPause reports whether an administrator has paused the replay. If the server has paused the replay instead
-// (pausedByServer), keepPause resumes it.
-func (s *standby) keepPause(ctx context.Context) (bool, error) {
+// resumeUnlessPausedByHand resumes a replay that the server itself has paused (pausedByServer). It leaves an
+// administrator's pause in place, and reports whether there is such a pause.
+func (s *standby) resumeUnlessPausedByHand(ctx context.Context) (byHand bool, _ error) {
 	cause, err := s.queryPause(ctx, s.local.conn)
 	if cause == pausedByServer && !s.state.Load().Paused {
 		_, err = s.local.conn.Exec(ctx, "select pg_wal_replay_resume()")
@@ -87,12 +88,13 @@ func (s *standby) keepPause(ctx context.Context) (bool, error) {
 // administrator has paused the replay. If the leader lacks a majority for too long, awaitResume resumes the replay. It
 // waits longer after a hand-over, because the former primary is about to return as a standby.
 func (s *standby) awaitResume(ctx context.Context) error {
-	ctx, cancel := s.unlessLocked(ctx, queryTimeout) // the new leader may be waiting for this standby
+	ctx, cancel := s.withTimeoutOrLockWait(ctx, queryTimeout) // the new leader may be waiting for this standby
 	defer cancel()
 	if s.local.conn == nil || s.local.conn.IsClosed() {
 		return nil
 	}
-	if paused, _ := s.keepPause(ctx); !paused { // if the server does not answer, the next steps report that
+	// If the server does not answer, the next steps report that.
+	if paused, _ := s.resumeUnlessPausedByHand(ctx); !paused {
 		s.neededSince = time.Time{}
 		return nil
 	}
@@ -103,14 +105,14 @@ func (s *standby) awaitResume(ctx context.Context) error {
 	leader := s.copy
 	leader.Replica = leader.Leader.Replica
 	name := func(replica uint64) string { return voterName(replica, leader.Epoch) }
-	patience := pausePatience
+	maxWait := resumeReplayAfter
 	if s.afterFailover {
-		patience = stuckAfter
+		maxWait = stuckAfter
 	}
 	if majorityStreams(leader, senders, name) || s.neededSince.IsZero() {
 		s.neededSince = time.Now()
 	}
-	if time.Since(s.neededSince) < patience {
+	if time.Since(s.neededSince) < maxWait {
 		return errReplayPaused
 	}
 	s.reportResumed()

@@ -43,7 +43,7 @@ var (
 
 // finalPosition returns the end of the WAL of a whole copy whose server runs but no longer receives WAL.
 func (in *instance) finalPosition(ctx context.Context) (walEnd, error) {
-	queryCtx, cancel := in.unlessLocked(ctx, sessionPatience)
+	queryCtx, cancel := in.withTimeoutOrLockWait(ctx, positionQueryTimeout)
 	defer cancel()
 	end, err := in.queryEnd(queryCtx)
 	if err == nil || ctx.Err() != nil || errors.Is(err, errNotRunning) {
@@ -57,8 +57,10 @@ func (in *instance) finalPosition(ctx context.Context) (walEnd, error) {
 	return end, nil
 }
 
-// unlessLocked returns a context that ends after a timeout, or when a session of the agent waits for a lock.
-func (in *instance) unlessLocked(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+// withTimeoutOrLockWait returns a context that ends after a timeout, or when a session of the agent waits for a lock.
+func (in *instance) withTimeoutOrLockWait(
+	ctx context.Context, timeout time.Duration,
+) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	go func() {
 		defer cancel()
@@ -72,8 +74,8 @@ func (in *instance) unlessLocked(ctx context.Context, timeout time.Duration) (co
 //
 // The server reports only the WAL that it has replayed, and the WAL of its current timeline that it has received since
 // it started. Local files may contain more. However, the server asks for a stream only after it has replayed all local
-// files. So the answer is final if it covers the received WAL, or if the server has received nothing and waits for
-// more.
+// files. So the answer is final if it covers the received WAL, or if the server has received nothing and is idle,
+// waiting for WAL.
 func (in *instance) queryEnd(ctx context.Context) (end walEnd, err error) {
 	conn, err := in.awaitSession(ctx)
 	if err != nil {
@@ -135,8 +137,8 @@ func unblockReplay(ctx context.Context, conn *pgx.Conn) error {
 	return err
 }
 
-// readEnd returns the end of the last complete record on the newest timeline that has one. The server would stop its
-// replay there, because it completes and syncs each segment before it writes to the next one.
+// readEnd returns the end of the last complete record on the newest timeline that has a complete record. The server
+// would stop its replay there, because it completes and syncs each segment before it writes to the next one.
 func (s server) readEnd(ctx context.Context) (end walEnd, err error) {
 	control, err := s.controlData(ctx)
 	if err != nil {
@@ -155,8 +157,8 @@ func (s server) readEnd(ctx context.Context) (end walEnd, err error) {
 		if end.Epoch = start.Epoch; last[end.Epoch] == "" {
 			last[end.Epoch] = path
 		}
-		// If no record starts and ends in the segments so far, the last one starts in an earlier segment.
-		if end.Offset, err = s.dumpRecords(ctx, start, path, last[end.Epoch]); err != nil {
+		// If the segments read so far contain no complete record, continue with the previous segment.
+		if end.Offset, err = s.lastRecordEnd(ctx, start, path, last[end.Epoch]); err != nil {
 			return end, err
 		} else if end.Offset != 0 {
 			break
@@ -194,9 +196,9 @@ func readSegmentStart(path string) (start shard.Position, used bool, err error) 
 	return start, header.Address == start.Offset, err
 }
 
-// dumpRecords returns the end of the last record of a timeline in a range of segments, or 0 if they have none. The
+// lastRecordEnd returns the end of the last record of a timeline in a range of segments, or 0 if they have none. The
 // first segment of a timeline starts with records of its parent, which do not count.
-func (s server) dumpRecords(ctx context.Context, start shard.Position, first, last string) (uint64, error) {
+func (s server) lastRecordEnd(ctx context.Context, start shard.Position, first, last string) (uint64, error) {
 	if start.Epoch > 1 {
 		history, err := os.ReadFile(s.path("pg_wal", historyName(start.Epoch)))
 		if err != nil {
@@ -221,12 +223,12 @@ func (s server) dumpRecords(ctx context.Context, start shard.Position, first, la
 	return 0, err
 }
 
-// parseConfigFiles is checkConfigFiles without a session.
+// parseConfigFiles finds the same mistakes as checkConfigFiles, but runs the postgres program instead of a query.
 func (in *instance) parseConfigFiles(ctx context.Context) error {
 	args := append([]string{"-C", "port", "-D", in.server.data}, in.configOption()...)
 	_, err := in.server.run(ctx, "postgres", args...)
 	if problem := rejectedFiles.FindString(stderrOf(err)); problem != "" {
-		return fmt.Errorf("no reload has an effect: %s", problem)
+		return fmt.Errorf("PostgreSQL cannot reload its configuration: %s", problem)
 	}
 	return nil
 }
@@ -235,14 +237,14 @@ func (in *instance) parseConfigFiles(ctx context.Context) error {
 func (in *instance) leadDelay(end walEnd) time.Duration {
 	backlog := end.Offset - min(end.replayed, end.Offset)
 	delay := time.Duration(float64(backlog) / replayRate * float64(time.Second))
-	stuck := in.observe(func(*observation) {}).stuckAt
+	stuck := in.lastObserved().stuckAt
 	switch {
 	case end.cannotLoad:
 		return delay + cannotLeadDelay
-	case backlog > 0 && stuck == end.replayed, slices.ContainsFunc(in.server.inspect(), process.isStopped):
+	case backlog > 0 && stuck == end.replayed, slices.ContainsFunc(in.server.readProcesses(), process.isSuspended):
 		return delay + stuckDelay
 	case end.noSession != nil:
-		return delay + sessionPatience
+		return delay + positionQueryTimeout
 	}
 	return delay
 }

@@ -45,7 +45,7 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 	p := &primary{instance: in, epoch: c.Epoch, hasLease: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
 	p.members.Store(&c)
 	in.primary.Store(p)
-	in.observe(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
+	in.updateObserved(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
 	in.reportLostSlots()
 	in.startTask(c, func(task context.Context) error {
 		g, ctx := errgroup.WithContext(task)
@@ -65,7 +65,8 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 	return p
 }
 
-// failoverAfter returns how long the other nodes wait for this primary. p may be nil.
+// failoverAfter returns the group's failover_after: how long the other nodes wait before they replace this primary. p
+// may be nil.
 func (p *primary) failoverAfter() time.Duration {
 	if p == nil {
 		return 0
@@ -73,8 +74,8 @@ func (p *primary) failoverAfter() time.Duration {
 	return p.members.Load().FailoverAfter()
 }
 
-// serves reports whether clients should use the primary. That includes the time in which they wait for its lease,
-// because a load balancer would otherwise end their sessions.
+// serves reports whether clients should use the primary. It stays true for up to failover_after after the lease has
+// lapsed, so that a load balancer keeps the sessions that are blocked until the lease returns.
 func (p *primary) serves() bool {
 	if p == nil || !p.established.Load() {
 		return false
@@ -99,13 +100,13 @@ func (p *primary) watchdog(ctx context.Context) error {
 			p.leasedAt.Store(new(time.Now()))
 			if waited = 0; frozen {
 				frozen = false
-				p.instance.server.signalAll("", syscall.SIGCONT)
+				p.instance.server.signalAll(anyTitle, syscall.SIGCONT)
 			}
 		case waited > leaseGrace+p.failoverAfter():
 			return errNoLease
 		case !p.hasModule.Load():
 			frozen = true
-			p.instance.server.signalAll("", syscall.SIGSTOP)
+			p.instance.server.signalAll(anyTitle, syscall.SIGSTOP)
 		}
 		if interval = watchdogInterval; p.hasModule.Load() {
 			interval = tick
@@ -119,7 +120,7 @@ func (p *primary) monitor(ctx context.Context) error {
 	local := session{open: p.instance.connectWithLockTimeout}
 	defer local.close()
 	var lastUpkeep time.Time
-	var silent *silence // set if the previous attempt timed out
+	var snapshot *timeoutSnapshot // set if the previous attempt timed out
 	postmaster := p.instance.server.readPIDFile().pid
 	for answered := time.Now(); ctx.Err() == nil; {
 		limit := p.instance.unresponsiveAfter()
@@ -128,9 +129,9 @@ func (p *primary) monitor(ctx context.Context) error {
 		if err == nil {
 			err = p.sample(attempt, conn)
 		}
-		earlier := silent
-		if silent = nil; err != nil && attempt.Err() != nil {
-			silent = p.instance.observeSilence()
+		previous := snapshot
+		if snapshot = nil; err != nil && attempt.Err() != nil {
+			snapshot = p.instance.takeTimeoutSnapshot()
 		}
 		cancel()
 		if time.Since(lastUpkeep) >= upkeepInterval && ctx.Err() == nil {
@@ -152,11 +153,11 @@ func (p *primary) monitor(ctx context.Context) error {
 			_ = wait(ctx, tick)
 		case errors.Is(err, errWALStalled):
 			return err
-		case silent != nil && silent.hangsSince(earlier):
+		case snapshot != nil && snapshot.noProgressSince(previous):
 			return fmt.Errorf("the primary was stopped because it did not answer for %s, and made no progress", limit)
 		default:
 			if time.Since(answered) > stuckAfter {
-				p.instance.warn(aboutProblem, "the primary keeps running, but the agent cannot query it: %v", err)
+				p.instance.warn(topicProblem, "the primary keeps running, but the agent cannot query it: %v", err)
 			}
 			_ = wait(ctx, pollInterval(answered))
 		}
@@ -175,9 +176,9 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	quorate := c.Async || majorityStreams(*c, senders, name)
 	if quorate {
 		p.quorumAt = time.Now()
-		p.instance.warn(aboutProblem, "")
+		p.instance.clearWarning(topicProblem)
 	} else if time.Since(p.quorumAt) > stuckAfter {
-		p.instance.warn(aboutProblem, "commits wait, because too few standbys stream")
+		p.instance.warn(topicProblem, "commits wait, because too few standbys stream")
 	}
 	if !quorate && (!p.established.Load() || time.Since(p.quorumAt) > stuckAfter) && !p.instance.state.Load().Paused {
 		if err := p.freeSenders(ctx, conn, *c, senders); err != nil {
@@ -192,8 +193,8 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	return p.checkWAL(ctx, conn, p.instance.status().Held.Position != before)
 }
 
-// freeSenders ends just enough connections of backups and other consumers of WAL that each missing standby finds a free
-// WAL sender. It is only called while commits wait for those standbys.
+// freeSenders makes room under max_wal_senders for the standbys that are not connected. It terminates as few WAL
+// senders of backups and other consumers as necessary. It is only called while commits wait for those standbys.
 func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
 	var limit int
 	if err := conn.QueryRow(ctx, "select current_setting('max_wal_senders')::int").Scan(&limit); err != nil {
@@ -212,8 +213,8 @@ func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy,
 	return nil
 }
 
-// reportFollowers updates the status of a primary. A standby has caught up if it has what the primary had at
-// the previous call, and its replay is not stuck.
+// reportFollowers updates the status of a primary. A standby has caught up if it has flushed all WAL that the primary
+// had at the previous call, and its replay is not stuck.
 func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
 	var at shard.Position
 	if err := conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&at.Epoch, &at.Offset); err != nil {
@@ -232,18 +233,18 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
 				replays[s.PID] = replay
 			}
-		} else if findSender(senders, copyName(m.Replica)).PID == 0 {
+		} else if findSender(senders, nonVoterName(m.Replica)).PID == 0 {
 			continue
 		} else if err := conn.QueryRow(ctx, `
 			select coalesce(max(coalesce(backup_total - backup_streamed, $2)), 0)
 			from pg_stat_progress_basebackup join pg_stat_activity using (pid)
-			where application_name = $1`, copyName(m.Replica), before.Bytes).Scan(&f.BytesLeft); err != nil {
+			where application_name = $1`, nonVoterName(m.Replica), before.Bytes).Scan(&f.BytesLeft); err != nil {
 			return err
 		}
 		followers = append(followers, f)
 	}
 	in.replays = replays
-	in.observe(func(o *observation) {
+	in.updateObserved(func(o *observation) {
 		o.Held.Position, o.Followers, o.healthyAt, o.starts = at, followers, time.Now(), 0
 	})
 	sameState := func(a, b shard.Follower) bool { return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp }
@@ -253,14 +254,14 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 	return nil
 }
 
-// upkeep repairs settings and slots. Its errors are no reason to replace the primary. Without a session that answers,
-// it still repairs the files, which may be what keeps the agent out.
-func (p *primary) upkeep(task context.Context, conn *pgx.Conn, answers bool) {
+// upkeep repairs settings and slots. Its errors are no reason to replace the primary. It rewrites the configuration
+// files even if the agent cannot query the server, because a bad setting may be the cause.
+func (p *primary) upkeep(task context.Context, conn *pgx.Conn, canQuery bool) {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
 	defer cancel()
 	var err error
 	paused := p.instance.state.Load().Paused
-	if answers {
+	if canQuery {
 		var module bool
 		module, err = p.instance.inspectSettings(ctx, conn,
 			"at its next hand-over: cairn shard transfer SHARD --to NODE")
@@ -279,9 +280,11 @@ func (p *primary) upkeep(task context.Context, conn *pgx.Conn, answers bool) {
 	}
 }
 
-// inspectSettings updates the warnings about the module and about what needs a restart. restarts tells the operator
-// when that will happen.
-func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restarts string) (module bool, err error) {
+// inspectSettings updates the warnings about the module and about what needs a restart. restartHint is appended to the
+// latter warning, and tells the operator when the server will next restart.
+func (in *instance) inspectSettings(
+	ctx context.Context, conn *pgx.Conn, restartHint string,
+) (hasModule bool, err error) {
 	var requests uint64
 	var weakened string
 	if err := conn.QueryRow(ctx, `
@@ -290,39 +293,39 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 		       (select coalesce(min(name || ' = ' || setting), '') from pg_file_settings
 		        where applied and name in ('synchronous_commit', 'fsync')
 		              and lower(setting) not in ('on', 'true', 'yes', '1', 'remote_apply'))`,
-	).Scan(&module, &requests, &weakened); err != nil {
+	).Scan(&hasModule, &requests, &weakened); err != nil {
 		return false, err
 	}
 	if weakened != "" {
-		in.warn(aboutSettings, "%s, so a failover may lose acknowledged commits", weakened)
+		in.warn(topicSettings, "%s, so a failover may lose acknowledged commits", weakened)
 	} else {
-		in.warn(aboutSettings, "")
+		in.clearWarning(topicSettings)
 	}
-	in.observe(func(o *observation) { o.Requests = requests })
+	in.updateObserved(func(o *observation) { o.Requests = requests })
 	const risks = "without the module, a former primary can serve stale reads, " +
 		"and a cancelled commit can become visible before a standby has it"
 	switch {
-	case module:
-		in.warn(aboutModule, "")
+	case hasModule:
+		in.clearWarning(topicModule)
 	case in.agent.module == "":
-		in.warn(aboutModule, risks+": run cairn-postgres install-module, and restart the agent")
+		in.warn(topicModule, risks+": run cairn-postgres install-module, and restart the agent")
 	default:
-		in.warn(aboutModule, risks+": it is loaded at the next restart")
+		in.warn(topicModule, risks+": it is loaded at the next restart")
 	}
 	pending, err := pendingRestart(ctx, conn)
-	if in.server.outdated() {
+	if in.server.binaryReplaced() {
 		pending = append(pending, "an update of PostgreSQL")
 	}
 	if len(pending) == 0 {
-		in.warn(aboutRestart, "")
+		in.clearWarning(topicRestart)
 	} else {
-		in.warn(aboutRestart, "%s: applied when the server restarts %s", strings.Join(pending, ", "), restarts)
+		in.warn(topicRestart, "%s: applied when the server restarts %s", strings.Join(pending, ", "), restartHint)
 	}
-	return module, err
+	return hasModule, err
 }
 
-// sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. Of
-// the command-line options, only standbyLimits count.
+// sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. That
+// includes the standbyLimits that the agent has raised on the command line, but no other command-line option.
 const sqlPrimaryNeedsRestart = `case when source = 'command line' then name like 'max\_%' else pending_restart end`
 
 // pendingRestart returns the names of the parameters that would change if the server restarted as a primary.
@@ -341,7 +344,7 @@ func checkConfigFiles(ctx context.Context, conn *pgx.Conn) error {
 		where error ~ 'syntax error|unrecognized|could not open'`).Scan(&problem); err != nil || problem == nil {
 		return err
 	}
-	return fmt.Errorf("no reload has an effect: %s", *problem)
+	return fmt.Errorf("PostgreSQL cannot reload its configuration: %s", *problem)
 }
 
 // checkListening returns an error if the server refuses connections at the address of its node. As a primary, it would

@@ -19,12 +19,13 @@ type process struct {
 	work  uint64 // page faults and CPU time; only its changes have a meaning
 }
 
-// Titles of processes. The optional part is cluster_name.
+// These patterns match process titles, as ps shows them. The optional group after "postgres: " matches cluster_name.
 var (
 	startupTitle = regexp.MustCompile(`^postgres: (.*: )?startup( recovering .*| waiting.*)?$`)
 	senderTitle  = regexp.MustCompile(`^postgres: (.*: )?walsender `)
 	sessionTitle = regexp.MustCompile(`^postgres: .* (\S+\(\d+\)|\[local\])( |$)`)
-	// agentWaitsTitle matches a session that may be an agent's, while it waits for a lock. That includes its login.
+	// agentWaitsTitle matches a session that is blocked on a lock, during or after its login, and that may belong to an
+	// agent.
 	agentWaitsTitle = regexp.MustCompile(`( \[local\]| ` + agentRole + ` .*\(\d+\)) .*waiting$`)
 )
 
@@ -44,17 +45,17 @@ func readProcess(pid int) process {
 	return p
 }
 
-// inspect returns the processes of the server.
-func (s server) inspect() (all []process) {
+// readProcesses returns the processes of the server.
+func (s server) readProcesses() (all []process) {
 	for _, pid := range s.processes() {
 		all = append(all, readProcess(pid))
 	}
 	return all
 }
 
-// startup returns the process that replays WAL, or the zero process.
-func (s server) startup() process {
-	for _, p := range s.inspect() {
+// startupProcess returns the process that replays WAL, or the zero process.
+func (s server) startupProcess() process {
+	for _, p := range s.readProcesses() {
 		if startupTitle.MatchString(p.title) {
 			return p
 		}
@@ -62,18 +63,20 @@ func (s server) startup() process {
 	return process{}
 }
 
-// agentWaitsForLock reports whether a session that may be an agent's waits for a lock.
+// agentWaitsForLock reports whether a session is blocked on a lock. It considers only sessions that may belong to an
+// agent.
 func (s server) agentWaitsForLock() bool {
-	return slices.ContainsFunc(s.inspect(), func(p process) bool { return agentWaitsTitle.MatchString(p.title) })
+	return slices.ContainsFunc(s.readProcesses(), func(p process) bool { return agentWaitsTitle.MatchString(p.title) })
 }
 
-// checkProcesses returns a warning about a stopped background process, or "". The server answers without its
-// checkpointer or its logger, until the WAL has filled the disk, or the log has filled its pipe.
+// checkProcesses returns a warning about a suspended background process, or "". Queries would not reveal it: with a
+// suspended checkpointer or logger, the server keeps answering until the WAL has filled the disk, or the log has filled
+// its pipe.
 func (s server) checkProcesses() string {
-	if readProcess(s.readPIDFile().pid).isStopped() { // the watchdog has frozen the whole server, or it hangs
+	if readProcess(s.readPIDFile().pid).isSuspended() { // the watchdog has frozen the whole server, or it hangs
 		return ""
 	}
-	for _, p := range s.inspect() {
+	for _, p := range s.readProcesses() {
 		if p.state == "T" && !p.isSession() { // ignore the state "t": a tracer stops a process only briefly
 			return fmt.Sprintf("the process %q is stopped: kill -CONT %d", p.title, p.pid)
 		}
@@ -83,7 +86,7 @@ func (s server) checkProcesses() string {
 
 // endClientSessions terminates all sessions except those of agents on other nodes and of replication.
 func (s server) endClientSessions() {
-	for _, p := range s.inspect() {
+	for _, p := range s.readProcesses() {
 		if p.isSession() && !strings.Contains(p.title, ": "+agentRole+" ") {
 			p.terminate()
 		}
@@ -94,13 +97,13 @@ func (p process) isSession() bool {
 	return sessionTitle.MatchString(p.title) && !senderTitle.MatchString(p.title)
 }
 
-// isStopped reports whether a signal or a debugger has stopped the process.
-func (p process) isStopped() bool { return p.state == "T" || p.state == "t" }
+// isSuspended reports whether a signal or a debugger has suspended the process.
+func (p process) isSuspended() bool { return p.state == "T" || p.state == "t" }
 
 // isActive reports whether the process runs, or waits for a CPU or for the disk.
 func (p process) isActive() bool { return p.state == "R" || p.state == "D" }
 
-// terminate asks the process to exit, also if it is stopped.
+// terminate asks the process to exit, even if it is suspended.
 func (p process) terminate() {
 	_ = syscall.Kill(p.pid, syscall.SIGTERM) // it may have exited
 	_ = syscall.Kill(p.pid, syscall.SIGCONT)

@@ -20,8 +20,8 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	if err := errors.Join(in.configure(role{}), in.ensureRunning(ctx)); err != nil {
 		return nil, err
 	}
-	in.server.signalAll("", syscall.SIGCONT) // resume any suspended process: no other copy can lead at this epoch
-	local := session{open: in.connectFirst}
+	in.server.signalAll(anyTitle, syscall.SIGCONT) // resume any suspended process: no other copy can lead at this epoch
+	local := session{open: in.connectEvictingClients}
 	defer func() {
 		if err != nil {
 			local.close()
@@ -45,12 +45,13 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	if err := in.awaitPromotion(ctx, c, &local); err != nil {
 		return nil, fmt.Errorf("promote the server: %w", err)
 	}
-	return local.conn, makeRoom(ctx, local.conn, sessionsPerCopy*len(c.Members)+1) // the inspector needs one more
+	// The inspector needs one more.
+	return local.conn, freeConnectionSlots(ctx, local.conn, sessionsPerCopy*len(c.Members)+1)
 }
 
-// makeRoom ends just enough sessions of clients, idle ones first, to free a number of connection slots. Sessions
-// outlast the promotion, and a standby whose agent cannot log in would never acknowledge a commit.
-func makeRoom(ctx context.Context, conn *pgx.Conn, slots int) error {
+// freeConnectionSlots ends just enough sessions of clients, idle ones first, to free a number of connection slots.
+// Sessions outlast the promotion, and a standby whose agent cannot log in would never acknowledge a commit.
+func freeConnectionSlots(ctx context.Context, conn *pgx.Conn, slots int) error {
 	_, err := conn.Exec(ctx, `
 		with clients as (select * from pg_stat_get_activity(null) where backend_type = 'client backend')
 		select pg_terminate_backend(pid) from (
@@ -60,9 +61,9 @@ func makeRoom(ctx context.Context, conn *pgx.Conn, slots int) error {
 	return err
 }
 
-// connectFirst opens a session on a server that is about to lead. If clients have taken all connection slots, it ends
-// their sessions: the agent and the standbys must get in before any client can commit.
-func (in *instance) connectFirst(ctx context.Context) (*pgx.Conn, error) {
+// connectEvictingClients opens a session on a server that is about to lead. If clients have taken all connection slots,
+// it ends their sessions: the agent and the standbys must get in before any client can commit.
+func (in *instance) connectEvictingClients(ctx context.Context) (*pgx.Conn, error) {
 	conn, err := in.connect(ctx)
 	if hasCode(err, tooManyConnections) {
 		in.log.Warn("ending the sessions of clients", "reason", "they leave no connection slot for the promotion")
@@ -74,7 +75,7 @@ func (in *instance) connectFirst(ctx context.Context) (*pgx.Conn, error) {
 // inspectStandby returns the position of a standby, or an error if it could not lead. restart is the result of
 // shouldRestart, and false if the server grants no session.
 func (in *instance) inspectStandby(ctx context.Context, local *session) (at shard.Position, restart bool, err error) {
-	queryCtx, cancel := in.unlessLocked(ctx, queryTimeout)
+	queryCtx, cancel := in.withTimeoutOrLockWait(ctx, queryTimeout)
 	defer cancel()
 	_ = poll(queryCtx, func() (bool, error) {
 		_, err = local.get(queryCtx)
@@ -100,15 +101,16 @@ func (in *instance) inspectStandby(ctx context.Context, local *session) (at shar
 	return end.Position, restart, err
 }
 
-// shouldRestart reports whether a standby restarts before its promotion. The shard has no primary at that time, and a
-// server may not start with new settings. So it restarts only for what a standby cannot apply earlier: lower
-// standbyLimits, and the settings of an adoption. Other parameters wait for the next hand-over.
+// shouldRestart reports whether a standby should restart before its promotion. A restart prolongs the outage, and the
+// server might fail to start with new settings. So the server restarts only for settings that it could not apply as a
+// standby: lowered standbyLimits, and the settings that have been pending since its adoption. Other parameters wait for
+// the next hand-over.
 func (in *instance) shouldRestart(ctx context.Context, conn *pgx.Conn) (bool, error) {
 	st := in.state.Load()
 	if pending, err := pendingRestart(ctx, conn); err != nil || len(pending) == 0 || st.Paused {
 		return false, err
 	}
-	if obstacle, err := new(fileChecker).check(ctx, in, conn, nil); err != nil || obstacle != "" {
+	if obstacle, err := new(fileChecker).check(ctx, in, conn, nil /* members */); err != nil || obstacle != "" {
 		in.log.Warn("promoting the server without its pending restart", "obstacle", obstacle, "error", err)
 		return false, nil
 	}
@@ -133,8 +135,8 @@ func (in *instance) restartForPromotion(ctx context.Context, timeline shard.Epoc
 	return in.start(ctx, "--hot_standby=off", fmt.Sprint("--recovery_target_timeline=", timeline))
 }
 
-// awaitPromotion returns when a session shows that the server has left recovery. A login that waits for a lock of the
-// former primary continues at that moment.
+// awaitPromotion returns when a session shows that the server has left recovery. The login may block until then,
+// because only the promotion releases the locks that were replayed from the former primary.
 func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *session) error {
 	attempt, cancel := context.WithCancelCause(ctx)
 	stopped := make(chan struct{})
@@ -179,7 +181,8 @@ func (in *instance) drivePromotion(ctx context.Context) error {
 	var idle time.Duration
 	lastCheck := time.Now()
 	return poll(ctx, func() (bool, error) {
-		// The promotion deletes this file. Ask until then, because a server that is starting ignores the request.
+		// The promotion deletes this file. Repeat the request until then, because a server that is starting ignores the
+		// request.
 		if exists(in.server.path("standby.signal")) {
 			if err := os.WriteFile(in.server.path("promote"), nil, 0o600); err != nil {
 				return false, err
@@ -189,17 +192,17 @@ func (in *instance) drivePromotion(ctx context.Context) error {
 		if time.Since(lastCheck) < tick {
 			return false, nil
 		}
-		now := in.server.startup()
+		now := in.server.startupProcess()
 		works := func(p process) bool { return p.isActive() && (!p.isSession() || now.pid == 0) }
-		if idle += tick; now.work != before.work || slices.ContainsFunc(in.server.inspect(), works) {
+		if idle += tick; now.work != before.work || slices.ContainsFunc(in.server.readProcesses(), works) {
 			idle = 0
 		}
 		before, lastCheck = now, time.Now()
-		if idle == promotionPatience && now.pid != 0 {
+		if idle == maxPromotionIdle && now.pid != 0 {
 			in.log.Warn("ending the sessions of clients", "reason", "the promotion may wait for one of them")
 			in.server.endClientSessions()
 		}
-		if limit := promotionPatience + in.agent.cfg.UnresponsiveAfter; idle > limit {
+		if limit := maxPromotionIdle + in.agent.cfg.UnresponsiveAfter; idle > limit {
 			return false, fmt.Errorf("it has made no progress for %s: see %s", limit, in.server.log)
 		}
 		return false, nil

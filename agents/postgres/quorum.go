@@ -13,9 +13,9 @@ func voterName(replica uint64, e shard.Epoch) string {
 	return fmt.Sprintf("%s_e%d", slotName(replica), e)
 }
 
-// copyName is the application_name of a copy that is not whole. synchronous_standby_names never lists this name, so
+// nonVoterName is the application_name of a copy that is not whole. synchronous_standby_names never lists this name, so
 // such a copy cannot acknowledge commits.
-func copyName(replica uint64) string { return slotName(replica) + "_copy" }
+func nonVoterName(replica uint64) string { return slotName(replica) + "_copy" }
 
 // slotName is the primary's slot for a copy. A slot admits one connection, so no copy is counted twice.
 func slotName(replica uint64) string { return fmt.Sprintf("cairn_r%d", replica) }

@@ -52,7 +52,7 @@ func (in *instance) initdb(ctx context.Context) error {
 
 // clone copies the leader's data with pg_basebackup. The copy's present data stays in use until that has succeeded.
 func (s *standby) clone(ctx context.Context, reason string) error {
-	floor, err := s.floor(ctx)
+	floor, err := s.freezeFloor(ctx)
 	if err != nil {
 		return err
 	}
@@ -77,7 +77,7 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 		return err
 	}
 	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint)
-	s.observe(func(o *observation) { o.activity = "cloning" })
+	s.updateObserved(func(o *observation) { o.activity = "cloning" })
 	next := s.newData()
 	if err := s.onCloneEnded(ctx, s.baseBackup(ctx, next, tablespaces, rate)); err != nil {
 		return errors.Join(err, s.removeNewData())
@@ -92,12 +92,12 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 		return refusal{err}
 	}
 	s.stuckSince = time.Time{}
-	return progress("starting the clone")
+	return inProgress("starting the clone")
 }
 
-// floor returns a position that covers everything that the copy has acknowledged. It also stops a whole copy from
-// acknowledging more.
-func (s *standby) floor(ctx context.Context) (shard.Position, error) {
+// freezeFloor returns the value for state.Floor: a position that covers everything that the copy has acknowledged. It
+// also stops a whole copy from acknowledging more.
+func (s *standby) freezeFloor(ctx context.Context) (shard.Position, error) {
 	switch st := s.state.Load(); st.Phase {
 	case lost:
 		return shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}, nil
@@ -180,7 +180,7 @@ func (s *standby) runTool(ctx context.Context, program string, args ...string) e
 }
 
 func (s *standby) toolConninfo() string {
-	return s.conninfo(s.copy.Leader.Endpoint, copyName(s.copy.Replica), s.toolPassfile()) +
+	return s.conninfo(s.copy.Leader.Endpoint, nonVoterName(s.copy.Replica), s.toolPassfile()) +
 		" dbname=" + quoteOption(s.leader.conn.Config().Database) + " tcp_user_timeout=10000 keepalives_idle=5"
 }
 
@@ -193,7 +193,8 @@ func (s *standby) refuseIfLeaderReady(ctx context.Context, err error) error {
 	return refusal{err}
 }
 
-// fetchConfig completes the copy of a primary whose configuration is outside its data directory, as on Debian.
+// fetchConfig fetches the primary's configuration files if the clone lacks them. That happens if they are outside the
+// primary's data directory, as on Debian.
 func (s *standby) fetchConfig(ctx context.Context, to server) error {
 	if exists(to.path("postgresql.conf")) {
 		return nil
@@ -233,7 +234,7 @@ func (in *instance) install(next server, p phase) error {
 	suffix := oldSuffix
 	if previous := in.server.systemID(); previous != 0 && previous != id {
 		suffix = keptSuffix()
-		in.observe(func(o *observation) {
+		in.updateObserved(func(o *observation) {
 			o.SetAside = "a database that the leader does not have is in " + dir + suffix
 		})
 	}
@@ -260,7 +261,8 @@ func (in *instance) removeOldData() error { return in.removeSibling(oldSuffix) }
 
 func (in *instance) removeNewData() error { return in.removeSibling(newSuffix) }
 
-// forgetWritten is called after the agent has replaced postgresql.auto.conf.
+// forgetWritten is called after a clone or a rewind has replaced postgresql.auto.conf, so that the new content is not
+// mistaken for a user's ALTER SYSTEM.
 func (in *instance) forgetWritten() {
 	in.files.Lock()
 	defer in.files.Unlock()
@@ -310,7 +312,7 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 		return s.clone(ctx, "the leader no longer has the WAL from the fork at "+formatLSN(from))
 	}
 	s.log.Info("rewinding", "timeline", at.Epoch, "lsn", formatLSN(at.Offset), "leader_timeline", s.source.Timeline)
-	s.observe(func(o *observation) { o.activity = "rewinding" })
+	s.updateObserved(func(o *observation) { o.activity = "rewinding" })
 	if err := checkpointAfterPromotion(ctx, s.leader.conn); err != nil {
 		return err
 	}
@@ -335,25 +337,25 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	s.forgetWritten()
 	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server),
 		s.server.markStandby()); err != nil {
-		s.warn(aboutProblem, "the rewind failed, so the copy is cloned: %v", err)
-		return progress("cloning")
+		s.warn(topicProblem, "the rewind failed, so the copy is cloned: %v", err)
+		return inProgress("cloning")
 	}
-	return errors.Join(progress("starting after the rewind"), s.update(func(s *state) { s.Phase = recovering }))
+	return errors.Join(inProgress("starting after the rewind"), s.update(func(s *state) { s.Phase = recovering }))
 }
 
 // forkPoint returns the LSN up to which a timeline of this copy and that of the leader have the same WAL.
 func (s *standby) forkPoint(timeline shard.Epoch) uint64 {
 	history, _ := os.ReadFile(s.server.path("pg_wal", historyName(timeline))) // timeline 1 has none
 	for t := timeline; t > 0; t-- {
-		if lsn := min(fork(string(history), timeline, t), fork(s.source.History, s.source.Timeline, t)); lsn > 0 {
+		if lsn := min(forkLSN(string(history), timeline, t), forkLSN(s.source.History, s.source.Timeline, t)); lsn > 0 {
 			return lsn
 		}
 	}
 	return 0
 }
 
-// checkpointAfterPromotion makes the primary's control file name its timeline. Before that, pg_rewind would find
-// nothing to do.
+// checkpointAfterPromotion forces a checkpoint if the primary's control file does not have the new timeline yet.
+// Without it, pg_rewind would find nothing to do.
 func checkpointAfterPromotion(ctx context.Context, conn *pgx.Conn) error {
 	var current bool
 	if err := conn.QueryRow(ctx, "select timeline_id = "+sqlTimeline+" from pg_control_checkpoint()").
@@ -364,9 +366,9 @@ func checkpointAfterPromotion(ctx context.Context, conn *pgx.Conn) error {
 	return err
 }
 
-// checkpointOwnTimeline makes the control file of a stopped standby name the timeline that it has replayed. If the
-// primary of that timeline died before its first checkpoint, pg_rewind would look for the fork on an earlier one, and
-// fail. A standby cannot write a checkpoint, but a crash recovery does.
+// checkpointOwnTimeline writes a checkpoint on a stopped standby, so that its control file has the timeline that it
+// last replayed. If the primary of that timeline died before its first checkpoint, pg_rewind would look for the fork on
+// an earlier one, and fail. A standby cannot write a checkpoint, but a crash recovery does.
 func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Epoch) error {
 	control, err := in.server.controlData(ctx)
 	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
@@ -407,7 +409,7 @@ func (s *standby) setAside(from uint64, at shard.Position) error {
 			return err
 		}
 	}
-	s.observe(func(o *observation) {
+	s.updateObserved(func(o *observation) {
 		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
 			formatLSN(from), formatLSN(at.Offset), at.Epoch, dir)
 	})

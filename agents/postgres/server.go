@@ -79,7 +79,7 @@ func (s server) owns(pid int, dir string) bool {
 }
 
 // sharesDir reports whether a path names the same directory for a process as for the agent, which it may not in a
-// container. If both lack the directory, its parent decides.
+// container. If the directory exists for neither, it compares the parent directories.
 func sharesDir(pid int, dir string) bool {
 	ours, err := os.Stat(dir)
 	theirs, theirErr := os.Stat(fmt.Sprintf("/proc/%d/root%s", pid, dir))
@@ -89,8 +89,8 @@ func sharesDir(pid int, dir string) bool {
 	return err != nil || theirErr != nil || os.SameFile(ours, theirs)
 }
 
-// outdated reports whether the program of the running postmaster has been replaced, as by a minor update.
-func (s server) outdated() bool {
+// binaryReplaced reports whether the program of the running postmaster has been replaced, as by a minor update.
+func (s server) binaryReplaced() bool {
 	program, _ := os.Readlink(fmt.Sprintf("/proc/%d/exe", s.readPIDFile().pid)) // fails if it has exited
 	return strings.HasSuffix(program, " (deleted)") && exists(filepath.Join(s.bin, "postgres"))
 }
@@ -111,7 +111,10 @@ func (s server) signal(sig syscall.Signal) {
 	}
 }
 
-// signalAll signals the processes whose title contains a word, except the given ones, and returns their number.
+// anyTitle makes signalAll signal every process of the server.
+const anyTitle = ""
+
+// signalAll signals the processes whose title contains word, except for the given pids, and returns their number.
 func (s server) signalAll(word string, sig syscall.Signal, except ...int) (n int) {
 	for _, pid := range slices.DeleteFunc(s.processes(), func(pid int) bool { return slices.Contains(except, pid) }) {
 		if title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)); bytes.Contains(title, []byte(word)) &&
@@ -126,14 +129,14 @@ func (s server) signalAll(word string, sig syscall.Signal, except ...int) (n int
 func (s server) kill(ctx context.Context) error {
 	p := s.readPIDFile()
 	s.signal(syscall.SIGKILL)
-	if err := poll(ctx, func() (bool, error) { return s.signalAll("", syscall.SIGKILL) == 0, nil }); err != nil {
+	if err := poll(ctx, func() (bool, error) { return s.signalAll(anyTitle, syscall.SIGKILL) == 0, nil }); err != nil {
 		return fmt.Errorf("kill the server: %w", err)
 	}
 	// Remove the lock files. Otherwise the next server could mistake a zombie, or another process with the same pid,
 	// for a running postmaster.
 	lock := filepath.Join(p.socketDir, fmt.Sprintf(".s.PGSQL.%d.lock", p.port))
 	if content, _ := os.ReadFile(lock); bytes.HasPrefix(content, fmt.Appendf(nil, "%d\n%s\n", p.pid, s.data)) {
-		_ = os.Remove(lock) // otherwise the next start reports it
+		_ = os.Remove(lock) // if this fails, the next start reports the stale file
 	}
 	return os.RemoveAll(s.path("postmaster.pid"))
 }
@@ -141,7 +144,7 @@ func (s server) kill(ctx context.Context) error {
 // stop shuts the server down, and kills it if that takes too long.
 func (s server) stop(ctx context.Context) error {
 	s.signal(syscall.SIGINT)
-	s.signalAll("", syscall.SIGCONT)
+	s.signalAll(anyTitle, syscall.SIGCONT)
 	if s.awaitExit(ctx, stopTimeout); ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -155,7 +158,7 @@ func (s server) awaitExit(ctx context.Context, timeout time.Duration) {
 	_ = poll(ctx, func() (bool, error) { return !s.running(), nil })
 }
 
-// start starts the postmaster in its own session, and returns when it has locked the data directory.
+// start starts the postmaster in its own Unix session (setsid), and returns when it has locked the data directory.
 func (s server) start(ctx context.Context, options []string) error {
 	log, err := os.OpenFile(s.log, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
@@ -179,7 +182,8 @@ func (s server) start(ctx context.Context, options []string) error {
 	return nil
 }
 
-// Lines of the log that explain an exit. While a server runs, FATAL only ends a session.
+// These patterns match the log lines that explain an exit. crash omits FATAL, because on a running server FATAL ends
+// only one session.
 var (
 	startFailure = regexp.MustCompile(
 		`(?m)\b(?:FATAL|PANIC): +(.*)$|\bLOG: +(.* was terminated by signal .*|database system is ready.*)$`)
@@ -236,8 +240,8 @@ func stderrOf(err error) string {
 	return ""
 }
 
-// run runs one of PostgreSQL's programs, and returns its output, also if it fails. The program ends with ctx, and
-// with the agent.
+// run runs one of PostgreSQL's programs, and returns its output, also if it fails. The program is killed when ctx ends
+// or the agent exits.
 func (s server) run(ctx context.Context, program string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, filepath.Join(s.bin, program), args...)
 	var stderr bytes.Buffer

@@ -20,8 +20,8 @@ import (
 // Settings
 //
 // The agent writes its parameters to postgresql.auto.conf. The server reads that file last, wherever its other files
-// are, and however it was started. So the same code manages a server that it has created, adopted, or that an operator
-// has restarted. Other entries of the file are kept.
+// are, and however it was started. So the same code manages every server, whether the agent created it, the agent
+// adopted it, or an operator restarted it. Other entries of the file are kept.
 
 // role is the part of a server's settings that depends on its place in the shard.
 type role struct {
@@ -35,8 +35,8 @@ type role struct {
 	name, slot string // the application_name and the replication slot with which the standby streams
 }
 
-// noStandby is the rule of a standby. No connection has this name, so nothing is acknowledged before the agent has set
-// the rule of the promoted server.
+// noStandby is the synchronous_standby_names of a server while it is a standby. No connection has this name, so nothing
+// is acknowledged before the agent has set the rule of the promoted server.
 const noStandby = "cairn_fenced"
 
 // groupParameter shows role.group to standbys. It cannot start with "cairn.": the module reserves that prefix, and a
@@ -85,7 +85,7 @@ func (s *Settings) validate() error {
 }
 
 // Reload replaces the settings of the configuration file. Those of the document still take precedence. If PostgreSQL
-// rejects the result, nothing changes. For parameters that need it, standbys restart later, one at a time, and a
+// rejects the result, nothing changes. If a parameter needs a restart, the standbys restart later, one at a time, and a
 // primary at its next hand-over.
 func (a *Agent) Reload(ctx context.Context, local Settings) error {
 	if err := local.validate(); err != nil {
@@ -127,7 +127,7 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 		return err
 	}
 	for _, in := range servers {
-		in.observe(func(o *observation) { o.starts = 0 }) // the new settings may let a failing server start
+		in.updateObserved(func(o *observation) { o.starts = 0 }) // the new settings may let a failing server start
 	}
 	a.local, a.document = local, document
 	return nil
@@ -158,11 +158,11 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 }
 
 func (in *instance) isHealthy() bool {
-	return in.primary.Load() != nil || in.observe(func(*observation) {}).streaming
+	return in.primary.Load() != nil || in.lastObserved().streaming
 }
 
-// checkReload reloads the server, and returns what it rejects: a rule, or a parameter that only a library knows. If it
-// does not answer, the error is shard.ErrBusy.
+// checkReload reloads the server, and returns an error if the server rejects a pg_hba rule or the parameter of an
+// extension. checkSettings cannot detect either. If the server does not answer, the error is shard.ErrBusy.
 func (in *instance) checkReload(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
@@ -293,7 +293,7 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	}
 	if in.written = p; len(tampered) > 0 {
 		slices.Sort(tampered)
-		in.warn(aboutDrift,
+		in.warn(topicDrift,
 			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
 			strings.Join(tampered, ", "))
 	}
@@ -331,8 +331,8 @@ func quote(value string) string {
 	return "'" + strings.NewReplacer(`'`, `''`, `\`, `\\`).Replace(value) + "'"
 }
 
-// writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. The default path is in the data
-// directory. in.files is held.
+// writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. An empty path means the file in the
+// data directory. in.files is held.
 func (in *instance) writeHBA(path string) (changed bool, err error) {
 	path = cmp.Or(path, in.server.path("pg_hba.conf"))
 	old, err := os.ReadFile(path)
@@ -342,7 +342,7 @@ func (in *instance) writeHBA(path string) (changed bool, err error) {
 	rules := in.agent.hbaRules(in.agent.settings.Load())
 	// in.written is nil if the agent has replaced the files since it wrote them.
 	if found := hbaBlock.FindString(string(old)); in.written != nil && found != "" && found != in.writtenRules {
-		in.notice(aboutRules, "reverted a change of pg_hba.conf in the agent's block: "+
+		in.warnTemporarily(topicRules, "reverted a change of pg_hba.conf in the agent's block: "+
 			"add rules below it, or to pg_hba in the agent's file")
 	}
 	if changed, err = writeFile(path, rules+hbaBlock.ReplaceAllString(string(old), "")); err == nil {

@@ -56,11 +56,11 @@ func (p *primary) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
 	err := ensureSlots(ctx, conn, *p.members.Load())
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
 		p.lacksSlots.Store(true)
-		p.instance.warn(aboutSlots, "a new copy waits for its slot: %s", e.Message)
+		p.instance.warn(topicSlots, "a new copy waits for its slot: %s", e.Message)
 		return nil
 	}
 	if err == nil && p.lacksSlots.Swap(false) {
-		p.instance.warn(aboutSlots, "")
+		p.instance.clearWarning(topicSlots)
 	}
 	return err
 }
@@ -89,7 +89,7 @@ func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	if len(lost) > 0 {
-		p.instance.warn(aboutSlots,
+		p.instance.warn(topicSlots,
 			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: "+
 				"a standby is cloned again, other consumers must resynchronize",
 			strings.Join(lost, ", "))
@@ -101,12 +101,12 @@ func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 	}
 	defer p.instance.calls.Release(1)
 	if len(missing) > 0 && !p.lacksSlots.Load() {
-		p.instance.log.Warn("creating a slot again that was dropped, because a standby needs it", "slots", missing)
+		p.instance.log.Warn("creating a slot again: it was dropped, but a standby needs it", "slots", missing)
 	}
 	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
 }
 
-// logicalSlot is a logical slot that has a consistent point.
+// logicalSlot is a logical replication slot whose creation has finished.
 type logicalSlot struct {
 	Name, Plugin, Database string
 	Confirmed              uint64
@@ -122,10 +122,11 @@ func queryLogicalSlots(ctx context.Context, conn *pgx.Conn) ([]logicalSlot, erro
 		     and (pg_is_in_recovery() or wal_status <> 'lost')`)
 }
 
-// syncSlots makes the standby's slots follow the primary's. It returns the files of the slots that it lacks, by name: a
-// server loads them only when it starts.
+// syncSlots makes the standby's slots follow the primary's. For the slots that the standby lacks, it returns the
+// primary's state files by slot name. The caller must install them during a restart, because a server loads slots only
+// when it starts.
 func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files map[string][]byte, err error) {
-	if err := dropSlots(ctx, local, "true"); err != nil { // physical slots remain if this server was the primary
+	if err := dropSlots(ctx, local, "true" /* condition */); err != nil { // a former primary still has its slots
 		return nil, err
 	}
 	originals, err := queryLogicalSlots(ctx, leader)
@@ -175,9 +176,9 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 		files[o.Name] = file
 	}
 	if len(s.missingSlots) == 0 {
-		s.warn(aboutSlots, "")
+		s.clearWarning(topicSlots)
 	} else {
-		s.warn(aboutSlots, "logical slot %s is not on this standby yet, and would not survive a failover to it",
+		s.warn(topicSlots, "logical slot %s is not on this standby yet, and would not survive a failover to it",
 			strings.Join(s.missingSlots, ", "))
 	}
 	return files, nil
@@ -197,9 +198,9 @@ func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) 
 	return err
 }
 
-// followPhysicalSlots advances the standby's copies of the users' physical slots, and returns the names of those that
-// have none. It creates no copies, because it could not tell later whether one is still wanted: a slot on a standby may
-// also have another consumer.
+// followPhysicalSlots advances the standby's copies of the users' physical slots, and returns the names of the slots
+// that the standby lacks. It does not create those slots, because it could not tell later when to drop them: a slot on
+// a standby may also have another consumer.
 func followPhysicalSlots(ctx context.Context, local, leader *pgx.Conn) (missing []string, err error) {
 	var originals map[string]string
 	err = leader.QueryRow(ctx, `
@@ -243,10 +244,10 @@ func (s *standby) installSlots(files map[string][]byte) error {
 // reportLostSlots warns about the logical slots that a new primary lacks.
 func (in *instance) reportLostSlots() {
 	if len(in.missingSlots) == 0 {
-		in.warn(aboutSlots, "")
+		in.clearWarning(topicSlots)
 		return
 	}
-	in.warn(aboutSlots,
+	in.warn(topicSlots,
 		"logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer",
 		strings.Join(in.missingSlots, ", "))
 	in.missingSlots = nil

@@ -21,7 +21,7 @@ type standby struct {
 
 	receiver   int       // process ID of the WAL receiver at the last sample
 	source     source    // the leader's server, as of the last step in which the copy did not stream
-	stuckSince time.Time // since when the copy has failed to stream, although it may and the leader is ready
+	stuckSince time.Time // when the attached copy first failed to stream from a ready leader
 	replayed   uint64    // the replayed LSN at the last sample
 	replayedAt time.Time // when replayed last changed, or could not be read
 	replay     replayProgress
@@ -43,11 +43,11 @@ type source struct {
 	Group    string // shard.Copy.GroupID; empty if Managed is false, or if the leader's agent is version 0.2.0
 }
 
-// progress is the result of a step that has changed something, or waits for an event that takes milliseconds. It is
-// only reported if it persists.
-type progress string
+// inProgress is the error of a step that has not failed, but has more to do: it has changed something, or is waiting
+// for an event that takes milliseconds. It causes a warning only if it persists.
+type inProgress string
 
-func (p progress) Error() string { return string(p) }
+func (p inProgress) Error() string { return string(p) }
 
 // follow accepts the epoch, and starts the task.
 func (in *instance) follow(ctx context.Context, c shard.Copy) error {
@@ -78,19 +78,19 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 func (s *standby) run(ctx context.Context) error {
 	defer s.local.close()
 	defer s.leader.close()
-	for since, previous := time.Now(), progress(""); ; {
+	for since, previous := time.Now(), inProgress(""); ; {
 		err := s.step(ctx)
 		if _, refused := errors.AsType[refusal](err); refused || ctx.Err() != nil {
 			return err
 		}
-		if current, _ := errors.AsType[progress](err); err == nil || current != previous {
+		if current, _ := errors.AsType[inProgress](err); err == nil || current != previous {
 			since, previous = time.Now(), current
 		}
 		interval := pollInterval(since)
 		if err == nil {
 			interval = tick
 		} else if time.Since(since) > stuckAfter {
-			s.warn(aboutProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
+			s.warn(topicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
 		}
 		if err := wait(ctx, interval); err != nil {
 			return err
@@ -98,7 +98,8 @@ func (s *standby) run(ctx context.Context) error {
 	}
 }
 
-// step returns nil if the copy is whole and streams from the leader.
+// step takes the next action that the copy needs in order to stream. It returns nil if the copy is whole and streams
+// from the leader.
 func (s *standby) step(ctx context.Context) error {
 	if s.dataIsGone() && !s.state.Load().Paused {
 		return refuse("the data directory %s has disappeared", s.server.data)
@@ -115,7 +116,7 @@ func (s *standby) step(ctx context.Context) error {
 			stopErr := s.stop(ctx, "it accepts no connections")
 			return errors.Join(errors.New("the server accepts no connections"), stopErr)
 		}
-		if s.sample(ctx) {
+		if s.observeStreaming(ctx) {
 			return s.onStreaming(ctx)
 		}
 	}
@@ -132,7 +133,7 @@ func (s *standby) step(ctx context.Context) error {
 	case st.SystemID != s.source.SystemID && st.Adopted == 0: // two copies have run initdb, and the other one has won
 		return s.clone(ctx, "the leader has created another database")
 	case st.SystemID != s.source.SystemID:
-		return s.otherCluster(st.SystemID)
+		return s.refuseOtherCluster(st.SystemID)
 	case st.Attached != s.copy.Epoch:
 		return s.attach(ctx)
 	}
@@ -143,7 +144,7 @@ func (s *standby) step(ctx context.Context) error {
 func (s *standby) runServer(ctx context.Context, st *state) error {
 	var r role
 	if st.Attached == s.copy.Epoch {
-		r = role{primary: s.copy.Leader.Endpoint, name: copyName(s.copy.Replica), slot: slotName(s.copy.Replica)}
+		r = role{primary: s.copy.Leader.Endpoint, name: nonVoterName(s.copy.Replica), slot: slotName(s.copy.Replica)}
 		if st.Phase == whole {
 			r.name = voterName(s.copy.Replica, s.copy.Epoch)
 		}
@@ -158,17 +159,17 @@ func (s *standby) runServer(ctx context.Context, st *state) error {
 	}
 	if st.Rewinds > 0 && !s.lastStart.IsZero() && !s.server.running() {
 		s.log.Warn("the server has failed after a rewind", "error", s.server.exitError(startFailure))
-		return errors.Join(progress("cloning"), s.update(func(s *state) { s.Phase = partial }))
+		return errors.Join(inProgress("cloning"), s.update(func(s *state) { s.Phase = partial }))
 	}
 	return s.ensureRunning(ctx)
 }
 
-// sample reads the state of the server, and reports whether it streams the leader's timeline.
-func (s *standby) sample(ctx context.Context) bool {
+// observeStreaming records the state of the server, and reports whether it streams the leader's timeline.
+func (s *standby) observeStreaming(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	if s.state.Load().Attached != s.copy.Epoch { // a lock of the former primary lasts until the standby streams again
-		ctx, cancel = s.unlessLocked(ctx, queryTimeout)
+		ctx, cancel = s.withTimeoutOrLockWait(ctx, queryTimeout)
 		defer cancel()
 	}
 	var r struct {
@@ -176,7 +177,7 @@ func (s *standby) sample(ctx context.Context) bool {
 		Timeline                 shard.Epoch
 		Flushed, Replayed, Heard uint64
 		Receiver                 int
-		HasCopyName              bool
+		IsNonVoter               bool
 	}
 	conn, err := s.local.get(ctx)
 	if err == nil {
@@ -188,11 +189,11 @@ func (s *standby) sample(ctx context.Context) bool {
 			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false),
 			       coalesce(strpos(conninfo, 'application_name=' || $2) > 0, false)
 			from (select) one left join pg_stat_wal_receiver on true`,
-			slotName(s.copy.Replica), copyName(s.copy.Replica),
-		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.HasCopyName)
+			slotName(s.copy.Replica), nonVoterName(s.copy.Replica),
+		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.IsNonVoter)
 	}
-	// A receiver that is stopped cannot enforce its timeout, and says "streaming" after its leader has given up on it.
-	if receiver := readProcess(r.Receiver); r.Silent && receiver.isStopped() && !s.state.Load().Paused {
+	// A suspended receiver cannot enforce its timeout, and says "streaming" after its leader has given up on it.
+	if receiver := readProcess(r.Receiver); r.Silent && receiver.isSuspended() && !s.state.Load().Paused {
 		s.log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.pid)
 		receiver.terminate()
 	}
@@ -204,10 +205,10 @@ func (s *standby) sample(ctx context.Context) bool {
 	// counts as accepted only if it has received a message, or has survived since the previous sample.
 	accepted := r.Heard > 0 || r.Receiver == s.receiver
 	s.receiver = r.Receiver
-	// A copy that has just become whole is about to reconnect under its voterName. Its health check waits for that, or
-	// it would pass, fail and pass again.
-	isVoter := s.state.Load().Phase == whole && !r.HasCopyName
-	s.observe(func(o *observation) {
+	// A copy that has just become whole is about to reconnect under its voterName. Report it as streaming only after
+	// the reconnection, so that its health check does not flap.
+	isVoter := s.state.Load().Phase == whole && !r.IsNonVoter
+	s.updateObserved(func(o *observation) {
 		o.activity, o.streaming = "connecting", streaming && accepted && isVoter
 		if streaming {
 			o.healthyAt, o.starts = time.Now(), 0
@@ -242,7 +243,7 @@ func (s *standby) inspectSource(ctx context.Context) error {
 		where epoch in ($1, '') and exists (select from pg_replication_slots where slot_name = $2)`,
 		fmt.Sprint(s.copy.Epoch), slotName(s.copy.Replica))
 	if errors.Is(err, pgx.ErrNoRows) {
-		return progress("the leader is not ready")
+		return inProgress("the leader is not ready")
 	}
 	if s.source.Group != "" && s.source.Group != fmt.Sprint(s.copy.GroupID) {
 		s.source = source{}
@@ -252,7 +253,7 @@ func (s *standby) inspectSource(ctx context.Context) error {
 	return err
 }
 
-// create gets the files of a copy that has none.
+// create provides the data of a copy that has none, by adopting a running standby or by cloning the leader.
 func (s *standby) create(ctx context.Context) error {
 	if st := s.state.Load(); st.SystemID == 0 && st.Phase != partial && s.adopts && !isEmpty(s.server.data) {
 		return s.adoptStandby(ctx)
@@ -262,10 +263,11 @@ func (s *standby) create(ctx context.Context) error {
 
 // attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect:
 // it would report its own LSNs as flushed. A recovering copy is not checked: it may need the stream before it accepts
-// sessions, and it streams under its copyName, which cannot acknowledge commits. diagnose finds out if it has diverged.
+// sessions, and it streams under its nonVoterName, which cannot acknowledge commits. diagnose finds out if it has
+// diverged.
 func (s *standby) attach(ctx context.Context) error {
 	if !s.state.Load().Paused {
-		s.server.signalAll("", syscall.SIGCONT) // the new leader may need this standby for its first commit
+		s.server.signalAll(anyTitle, syscall.SIGCONT) // the new leader may need this standby for its first commit
 	}
 	if s.state.Load().Phase == whole {
 		end, err := s.localPosition(ctx)
@@ -277,12 +279,12 @@ func (s *standby) attach(ctx context.Context) error {
 		// only complete records, so one restart may make the rewind unnecessary.
 		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) &&
 			s.lastStart.Before(s.started) {
-			return errors.Join(progress("restarting"), s.stop(ctx, "its WAL may end within a record"))
+			return errors.Join(inProgress("restarting"), s.stop(ctx, "its WAL may end within a record"))
 		} else if s.diverged(at) {
 			return s.rewind(ctx, at)
 		}
 	}
-	return errors.Join(progress("connecting"), s.update(func(st *state) { st.Attached = s.copy.Epoch }))
+	return errors.Join(inProgress("connecting"), s.update(func(st *state) { st.Attached = s.copy.Epoch }))
 }
 
 // localPosition returns the end of the standby's WAL. If the WAL has diverged, it fails until the server has replayed
@@ -300,19 +302,19 @@ func (s *standby) localPosition(ctx context.Context) (walEnd, error) {
 	if s.replayed = end.replayed; end.replayed >= end.Offset {
 		return end, nil
 	}
-	before := s.server.startup()
+	before := s.server.startupProcess()
 	if err := wait(ctx, tick); err != nil {
 		return end, err
 	}
-	if now := s.server.startup(); now.pid == 0 || now.isActive() || now.work != before.work {
-		return end, progress("replaying its local WAL")
+	if now := s.server.startupProcess(); now.pid == 0 || now.isActive() || now.work != before.work {
+		return end, inProgress("replaying its local WAL")
 	}
-	return end, errors.Join(progress("restarting"), s.stop(ctx, "only a shutdown records how far it has replayed"))
+	return end, errors.Join(inProgress("restarting"), s.stop(ctx, "only a shutdown records how far it has replayed"))
 }
 
 // diverged reports whether a position lies beyond the point at which the leader's history left its timeline.
 func (s *standby) diverged(at shard.Position) bool {
-	return at.Offset > fork(s.source.History, s.source.Timeline, at.Epoch)
+	return at.Offset > forkLSN(s.source.History, s.source.Timeline, at.Epoch)
 }
 
 // diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry
@@ -322,7 +324,7 @@ func (s *standby) diagnose(ctx context.Context) error {
 		s.stuckSince = time.Now()
 	}
 	if time.Since(s.stuckSince) < stuckAfter {
-		return progress("connecting")
+		return inProgress("connecting")
 	}
 	end, err := s.localPosition(ctx)
 	switch at := end.Position; {
@@ -337,15 +339,15 @@ func (s *standby) diagnose(ctx context.Context) error {
 	case end.noSession != nil:
 		return fmt.Errorf("the agent cannot query the server: %w", end.noSession)
 	case time.Since(s.replayedAt) < stuckAfter:
-		return progress("replaying its local WAL")
+		return inProgress("replaying its local WAL")
 	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter ||
 		s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
 		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. Such an
 		// outdated target is likely if there is a timeline between the standby's own and the newest.
 		s.stuckSince = time.Time{}
-		return errors.Join(progress("restarting"), s.stop(ctx, "it does not stream"))
+		return errors.Join(inProgress("restarting"), s.stop(ctx, "it does not stream"))
 	}
-	s.leader.close() // the next step logs in again, as the receiver has to: that finds a changed password
+	s.leader.close() // force a new login at the next step, which reveals whether the password has changed
 	return fmt.Errorf("the WAL receiver does not connect: see %s", s.server.log)
 }
 
@@ -385,15 +387,15 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		// leader's earlier WAL.
 		if !s.source.Managed || at.Epoch != s.source.Timeline ||
 			at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
-			return progress("catching up")
+			return inProgress("catching up")
 		}
 		s.log.Info("the copy is complete")
 		s.clones = cloneAttempts{}
 		defer s.copy.Notify()
 		err = s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0 })
-		return errors.Join(progress("connecting"), err, s.removeOldData())
+		return errors.Join(inProgress("connecting"), err, s.removeOldData())
 	}
-	s.warn(aboutProblem, "")
+	s.clearWarning(topicProblem)
 	if s.state.Load().Unverified {
 		if err := errors.Join(s.update(func(s *state) { s.Unverified = false }), s.reconfigure()); err != nil {
 			return refusal{err}
@@ -415,7 +417,8 @@ const sqlStandbyNeedsRestart = `pending_restart and (source <> 'command line' or
 	where f.name = s.name and f.sourcefile like '%/postgresql.auto.conf'
 	      and substring(f.setting from '^\d+$')::numeric > substring(s.setting from '^\d+$')::numeric))`
 
-// upkeep repairs settings and slots, and restarts the server if they or an update of PostgreSQL need that.
+// upkeep repairs settings and slots, and restarts the server if a setting, a new logical slot or an update of
+// PostgreSQL requires a restart.
 func (s *standby) upkeep(task context.Context) error {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
 	defer cancel()
@@ -427,7 +430,7 @@ func (s *standby) upkeep(task context.Context) error {
 	if _, err := s.inspectSettings(ctx, local, when); err != nil || st.Paused {
 		return err
 	}
-	paused, err := s.keepPause(ctx)
+	paused, err := s.resumeUnlessPausedByHand(ctx)
 	if err != nil {
 		return err
 	}
@@ -442,7 +445,7 @@ func (s *standby) upkeep(task context.Context) error {
 	}
 	slots, err := s.syncSlots(ctx, local, leader)
 	if err != nil && !leader.IsClosed() && !local.IsClosed() && task.Err() == nil {
-		s.warn(aboutSlots, "logical slots may not survive a failover to this standby: %v", err)
+		s.warn(topicSlots, "logical slots may not survive a failover to this standby: %v", err)
 	}
 	if err := s.reconfigure(); err != nil {
 		return err
@@ -450,7 +453,7 @@ func (s *standby) upkeep(task context.Context) error {
 	if err := s.compareWithPrimary(ctx, local, leader); err != nil {
 		s.log.Debug("cannot compare the standby with the primary", "error", err)
 	}
-	needed := pending || len(slots) > 0 || s.server.outdated()
+	needed := pending || len(slots) > 0 || s.server.binaryReplaced()
 	if !needed {
 		s.restarts = backoff{}
 	}
@@ -459,7 +462,7 @@ func (s *standby) upkeep(task context.Context) error {
 	}
 	s.restarts.extend()     // in case the restart does not help
 	s.agent.applying.Lock() // the apply that has caused the restart may still be checking the server
-	s.observe(func(o *observation) { o.streaming = false })
+	s.updateObserved(func(o *observation) { o.streaming = false })
 	s.agent.applying.Unlock()
 	if err := s.stop(task, "settings, logical slots or an update need a restart"); err != nil {
 		return err
@@ -479,9 +482,9 @@ func (s *standby) canRestart(ctx context.Context) bool {
 	return obstacle == "" && err == nil
 }
 
-// lockRestart reports whether this standby may restart now, if it wants to. An advisory lock on the primary lets one
-// standby restart at a time, and only while all of them stream. The standby releases it at its next upkeep, when it
-// streams again.
+// lockRestart tries to take the restart lock if wanted is set, and reports whether this standby may restart now. An
+// advisory lock on the primary lets one standby restart at a time, and only while all of them stream. The standby
+// releases the lock at its next upkeep, when it streams again.
 func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool) (ok bool, err error) {
 	if s.restarting {
 		s.restarting = false

@@ -31,7 +31,7 @@ type fileSettings struct {
 	overriddenDelay bool // the agent's value replaces a recovery_min_apply_delay
 }
 
-// parameterDefaults has PostgreSQL's defaults for the parameters that the checks read, unless they are empty.
+// parameterDefaults has PostgreSQL's defaults for the parameters that the checks read. Empty defaults are omitted.
 var parameterDefaults = map[string]string{
 	"archive_mode": "off", "default_transaction_read_only": "off", "dynamic_library_path": "$libdir",
 	"max_connections": "100", "max_replication_slots": "10", "max_wal_senders": "10", "ssl": "off",
@@ -52,10 +52,10 @@ func (c *fileChecker) check(ctx context.Context, in *instance, conn *pgx.Conn, m
 		return "", err
 	}
 	if f.overriddenDelay {
-		in.warn(aboutDelay, "recovery_min_apply_delay has no effect, because every copy must be able to take over: "+
+		in.warn(topicDelay, "recovery_min_apply_delay has no effect, because every copy must be able to take over: "+
 			"remove it, and run a delayed standby outside the shard")
 	} else {
-		in.warn(aboutDelay, "")
+		in.clearWarning(topicDelay)
 	}
 	if f.errors != c.parsed {
 		if c.rejection, err = in.parseSettings(ctx, conn); err != nil {
@@ -128,7 +128,7 @@ func (in *instance) parseSettings(ctx context.Context, conn *pgx.Conn) (string, 
 	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || !exit.Exited() {
 		return "", err
 	}
-	if err := checkConfigFiles(ctx, conn); err != nil && !conn.IsClosed() { // it names the line
+	if err := checkConfigFiles(ctx, conn); err != nil && !conn.IsClosed() { // this error has the line number
 		return err.Error(), nil
 	}
 	if m := rejectedParameter.FindStringSubmatch(stderrOf(err)); m != nil {
@@ -152,7 +152,8 @@ func checkRules(ctx context.Context, conn *pgx.Conn) (problem string, err error)
 	return problem, err
 }
 
-// checkInstallation finds a removed program, and permissions of the data directory that the server refuses.
+// checkInstallation returns a message if a program of PostgreSQL is missing, or if the data directory has permissions
+// with which the server would not start.
 func (s server) checkInstallation() string {
 	for _, program := range []string{"postgres", "pg_controldata"} {
 		if path := filepath.Join(s.bin, program); !exists(path) {
@@ -185,7 +186,7 @@ func (f fileSettings) checkLibraries(s server, libDir string) string {
 	return ""
 }
 
-// checkTLS applies the server's rules for the files of TLS.
+// checkTLS checks the certificate and key files as the server does at its start, and returns the problem, or "".
 func (f fileSettings) checkTLS(s server, required bool) string {
 	if !f.isOn("ssl") {
 		if required {
@@ -215,7 +216,7 @@ func (f fileSettings) checkTLS(s server, required bool) string {
 	return ""
 }
 
-// checkKeyPair returns an error if the key does not match the certificate. It lets pass what only OpenSSL can check: an
+// checkKeyPair returns an error if the key does not match the certificate. It accepts what only OpenSSL can check: an
 // encrypted key, or an algorithm that Go lacks.
 func checkKeyPair(certificate, key []byte) error {
 	if block, _ := pem.Decode(certificate); block != nil {
@@ -253,7 +254,8 @@ func (f fileSettings) checkReplication(members []shard.Member, userSlots int) st
 	return ""
 }
 
-// shortfalls returns the parameters by which a server with these settings would offer less than the primary does.
+// shortfalls returns the parameters in which these settings are weaker than the primary's, such as a lower
+// max_connections, or ssl turned off.
 func (f fileSettings) shortfalls(primary fileSettings) (names []string) {
 	library := func(path string) string { return strings.TrimSuffix(filepath.Base(path), ".so") }
 	lacksLibrary := slices.ContainsFunc(primary.list("shared_preload_libraries"), func(theirs string) bool {
@@ -283,7 +285,7 @@ func (f fileSettings) shortfalls(primary fileSettings) (names []string) {
 	return names
 }
 
-// resolve returns the file that a path in the server's settings names.
+// resolve makes a path from the server's settings absolute. Relative paths start at the data directory.
 func (s server) resolve(path string) string {
 	if filepath.IsAbs(path) {
 		return path

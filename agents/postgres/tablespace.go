@@ -29,7 +29,8 @@ import (
 //	data.cairn-old     LOCATION/SHARD.cairn-old/PG_15_202209061
 //
 // state.Tablespaces lists these directories, so that they are known after the data directory was deleted. The agent
-// deletes nothing else in a location, and never creates one: it may be a volume that is not mounted.
+// deletes nothing else in a location, and never creates a location, because a missing location may be a volume that is
+// not mounted.
 
 // tablespace is a tablespace of the leader.
 type tablespace struct {
@@ -71,7 +72,7 @@ func (s server) tablespaceDirs() (dirs []string) {
 	return dirs
 }
 
-// sharesTablespace reports whether another server that runs on this machine uses a version directory.
+// sharesTablespace reports whether the version directory dir is in use by another server on this machine.
 func (s server) sharesTablespace(dir string) bool {
 	same := func(a, b string) bool {
 		x, errX := os.Stat(a)
@@ -132,7 +133,8 @@ func (in *instance) removeOwned(matches func(dir string) bool) error {
 	return in.update(func(s *state) { s.setOwnedDirs(kept) })
 }
 
-// removeSibling deletes the directory beside the data directory that has a suffix, and its tablespaces.
+// removeSibling deletes the sibling of the data directory with the given suffix, such as data.cairn-old, and its
+// tablespaces.
 func (in *instance) removeSibling(suffix string) error {
 	return errors.Join(os.RemoveAll(in.server.realPath()+suffix),
 		in.removeOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
@@ -193,9 +195,12 @@ func (in *instance) stageTablespaces(all []tablespace) (options []string, _ erro
 	return options, nil
 }
 
-// vacateTablespaces clears the version directories of a stopped server out of their locations. If suffix is not empty,
-// the directories that pg_tblspc links to are moved to their siblingDir, and the data directory stays usable. All other
-// version directories of the copy are deleted.
+// keepNothing is the suffix that makes vacateTablespaces delete all version directories.
+const keepNothing = ""
+
+// vacateTablespaces clears the version directories of a stopped server out of their locations. Unless suffix is
+// keepNothing, the directories that pg_tblspc links to are moved to their siblingDir, and the data directory stays
+// usable. All other version directories of the copy are deleted.
 func (in *instance) vacateTablespaces(suffix string) error {
 	version := in.server.versionDir()
 	for _, l := range in.server.tablespaceLinks() {
@@ -203,7 +208,7 @@ func (in *instance) vacateTablespaces(suffix string) error {
 		var err error
 		switch {
 		case !exists(dir) || strings.HasSuffix(l.location, oldSuffix) || in.server.sharesTablespace(dir):
-		case suffix == "":
+		case suffix == keepNothing:
 			err = in.recordOwnedDir(dir)
 		case suffix == oldSuffix:
 			err = errors.Join(os.MkdirAll(aside, 0o700), in.recordOwnedDir(aside), l.move(version, aside))

@@ -18,7 +18,8 @@ import (
 // the primary's agent first: it sends the location to a Unix socket, and gets tablespaceAccepted or a refusal.
 
 const (
-	// tablespaceParameter names that socket. See groupParameter for its prefix.
+	// tablespaceParameter is the server parameter with the path of that socket. groupParameter explains why the prefix
+	// is not "cairn.".
 	tablespaceParameter = "cairn_agent.tablespace_check"
 	tablespaceAccepted  = "ok"
 )
@@ -31,7 +32,7 @@ func (in *instance) moduleSocket() string {
 
 // serveTablespaceChecks answers the module until ctx ends.
 func (in *instance) serveTablespaceChecks(ctx context.Context) {
-	_ = os.Remove(in.moduleSocket()) // Listen reports a file that remains
+	_ = os.Remove(in.moduleSocket()) // if this fails, ListenUnix returns an error
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: in.moduleSocket()})
 	if err != nil {
 		in.log.Warn("cannot check new tablespaces, so they are refused", "error", err)
@@ -113,7 +114,8 @@ func (in *instance) checkLocationOn(ctx context.Context, endpoint, location, mar
 	case used:
 		return errors.New("the directory has files of another tablespace")
 	}
-	// The server changes the mode of the directory, which only its owner may do. SQL has no function for the owner.
+	// The server changes the mode of the directory, which only its owner may do. No SQL function returns a file's
+	// owner, so run "test -O" through COPY TO PROGRAM.
 	_, err = conn.Exec(ctx, command)
 	if hasCode(err, programFailed) {
 		return errors.New("the directory does not belong to the user of the server")

@@ -21,14 +21,15 @@ import (
 // A running server hides many faults: it keeps the settings that it has loaded, and the connections that it has. The
 // faults would appear only at the next failover. So the agent keeps looking for them. An obstacle would make a takeover
 // fail, and Cairn refuses a hand-over because of it. A risk lets a takeover succeed but do harm, and only raises an
-// alert. A check that gets no answer changes nothing.
+// alert. If the server does not answer a check, the previous result stays.
 
 // riskTopics are the warnings that set shard.Status.AtRisk.
 var riskTopics = []topic{
-	aboutDisk, aboutSettings, aboutUnreadable, aboutPassword, aboutArchive, aboutPeers, aboutDifferences, aboutStopped,
+	topicDisk, topicSettings, topicUnreadable, topicPassword, topicArchive, topicPeers, topicDifferences, topicStopped,
 }
 
-// inspector runs the checks beside the task of a copy. It has its own session, so a check that waits delays nothing.
+// inspector runs the checks beside the task of a copy. It has its own session, so a blocked check does not delay the
+// task.
 type inspector struct {
 	*instance
 	copy    shard.Copy
@@ -37,9 +38,9 @@ type inspector struct {
 
 	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
 
-	inspected   bool // checkReplay has succeeded at least once
-	probedAt    time.Time
-	unreachable bool // the last probe of the standbys has failed
+	replayChecked bool // checkReplay has succeeded at least once
+	probedAt      time.Time
+	unreachable   bool // the last probe of the standbys has failed
 }
 
 // inspectRegularly runs until ctx ends. It also tells Cairn when the result changes.
@@ -48,7 +49,7 @@ func (in *instance) inspectRegularly(ctx context.Context, c shard.Copy) {
 	i.local.open = in.connectWithLockTimeout
 	defer i.local.close()
 	if c.Leader.Replica == c.Replica {
-		in.warn(aboutDifferences, "")
+		in.clearWarning(topicDifferences)
 		go in.serveTablespaceChecks(ctx)
 	}
 	for last := in.status(); wait(ctx, upkeepInterval) == nil; {
@@ -93,14 +94,14 @@ func (i *inspector) inspect(task context.Context) error {
 }
 
 func (in *instance) setObstacle(obstacle string) {
-	in.observe(func(o *observation) { o.Obstacle = obstacle })
+	in.updateObserved(func(o *observation) { o.Obstacle = obstacle })
 	switch {
 	case obstacle == "":
-		in.warn(aboutObstacle, "")
+		in.clearWarning(topicObstacle)
 	case in.state.Load().Primary:
-		in.warn(aboutObstacle, "could not return as a standby: %s", obstacle)
+		in.warn(topicObstacle, "could not return as a standby: %s", obstacle)
 	default:
-		in.warn(aboutObstacle, "cannot take over: %s", obstacle)
+		in.warn(topicObstacle, "cannot take over: %s", obstacle)
 	}
 }
 
@@ -137,7 +138,8 @@ func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 	return "", nil
 }
 
-// repeatReload reloads a server that has not loaded its role, because its files had an error at that time.
+// repeatReload reloads the server again if its replication settings differ from the files. That happens if the files
+// had an error at the previous reload.
 func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 	var outdated bool
 	err := conn.QueryRow(ctx, `
@@ -168,11 +170,11 @@ func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
 		}
 	}
 	if waiting > archiveOverdue || failing && waiting > 0 {
-		i.warn(aboutArchive, "archive_command fails or is too slow, "+
+		i.warn(topicArchive, "archive_command fails or is too slow, "+
 			"so a failover would leave a gap in the archive: see %s",
 			i.server.log)
 	} else {
-		i.warn(aboutArchive, "")
+		i.clearWarning(topicArchive)
 	}
 	return nil
 }
@@ -182,7 +184,7 @@ func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
 func (i *inspector) probeStandbys(ctx context.Context) {
 	p := i.primary.Load()
 	if p == nil {
-		i.warn(aboutPeers, "")
+		i.clearWarning(topicPeers)
 		return
 	} else if time.Since(i.probedAt) < peerProbeInterval {
 		return
@@ -195,13 +197,13 @@ func (i *inspector) probeStandbys(ctx context.Context) {
 			continue
 		}
 		if conn, err := i.connectPeer(ctx, m.Endpoint); err != nil {
-			problem = fmt.Sprintf("could not follow the standby at %s after a failover: %v", m.Endpoint, err)
+			problem = fmt.Sprintf("would be unable to follow the standby at %s after a failover: %v", m.Endpoint, err)
 		} else {
-			_ = conn.Close(ctx) // it has done its job
+			_ = conn.Close(ctx) // only the login was being tested
 		}
 	}
 	if ctx.Err() == nil && (problem == "" || i.unreachable) {
-		i.warn(aboutPeers, "%s", problem)
+		i.setWarning(topicPeers, problem)
 	}
 	i.unreachable = problem != ""
 }
@@ -235,6 +237,6 @@ func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Con
 		risks = append(risks, fmt.Sprintf("the physical slot %s would not survive a failover to this standby: "+
 			"run select pg_create_physical_replication_slot('%[1]s', true) here too, or drop the slot", name))
 	}
-	s.warn(aboutDifferences, "%s", strings.Join(risks, "; "))
+	s.setWarning(topicDifferences, strings.Join(risks, "; "))
 	return nil
 }

@@ -22,9 +22,10 @@ import (
 // first record.
 const placeholder = "1\t0/1\tunused timeline\n"
 
-// fork returns the LSN up to which a server on timeline `current`, with the given history file, has the WAL of another
-// timeline. It returns 0 if that timeline is not an ancestor.
-func fork(history string, current, timeline shard.Epoch) uint64 {
+// forkLSN returns the LSN at which the history of the timeline `current` branches off from `timeline`. history is the
+// content of current's history file. The result is 0 if `timeline` is not an ancestor, and the maximum LSN if both
+// timelines are the same.
+func forkLSN(history string, current, timeline shard.Epoch) uint64 {
 	if timeline == current {
 		return ^uint64(0)
 	}

@@ -60,7 +60,7 @@ func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 func TestFork(t *testing.T) {
 	const history = "1\t0/3000060\tno recovery target specified\n\n# comment\n4\t1/A0\tno recovery target specified\n"
 	for timeline, want := range map[shard.Epoch]uint64{1: 0x3000060, 2: 0, 4: 1<<32 | 0xA0, 6: ^uint64(0), 7: 0} {
-		if got := fork(history, 6, timeline); got != want {
+		if got := forkLSN(history, 6, timeline); got != want {
 			t.Errorf("timeline %d: got %X, want %X", timeline, got, want)
 		}
 	}

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// prepareYield shortens the shutdown and the promotion, and checks the successor, while the primary still serves.
+// prepareYield runs while the primary still serves. It checks the successor, writes a checkpoint, and waits for the
+// successor to replay it, so that the shutdown and the promotion will be short.
 func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	successor, err := p.instance.connectPeer(ctx, to.Endpoint)
 	if err != nil {
@@ -29,7 +30,7 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 		return err
 	}
 	p.instance.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
-	archived, cancel := context.WithTimeout(ctx, archivePatience)
+	archived, cancel := context.WithTimeout(ctx, archiveWait)
 	defer cancel()
 	_ = poll(archived, func() (bool, error) { return !p.instance.server.archiving(), nil })
 	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
@@ -105,7 +106,7 @@ func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, e
 func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Position, err error) {
 	server := p.instance.server
 	server.signal(syscall.SIGINT)
-	server.signalAll("", syscall.SIGCONT) // the watchdog may have frozen it
+	server.signalAll(anyTitle, syscall.SIGCONT) // the watchdog may have frozen it
 	successor, err := p.instance.connectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return at, err
@@ -113,7 +114,7 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 	defer successor.Close(ctx)
 	var control map[string]string
 	for done := false; !done; {
-		server.awaitExit(ctx, shutdownPatience)
+		server.awaitExit(ctx, shutdownGrace)
 		exited := !server.running()
 		if control, err = server.controlData(ctx); err != nil {
 			return at, fmt.Errorf("the shutdown has not completed: %w", err)

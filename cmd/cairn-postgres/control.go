@@ -21,8 +21,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres"
 )
 
-// This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only its user and root
-// can open.
+// This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only the agent's user
+// and root can open.
 
 var errNoAgent = errors.New("no agent is running")
 
@@ -128,12 +128,12 @@ func newReload() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "reload FILE",
 		Short: "Apply the parameters and pg_hba of the file to this node's servers",
-		Long: `Apply the parameters and pg_hba of the file to this node's servers. ` +
-			`Those from cairn config rollout still take precedence. If PostgreSQL rejects
-them, nothing changes. Other keys of the file take effect when the agent restarts.
+		Long: `Apply the keys parameters and pg_hba in FILE to this node's servers. Settings
+from "cairn config rollout" still take precedence. If PostgreSQL rejects the new
+settings, nothing changes. The other keys take effect when the agent restarts.
 
-For parameters that need a restart, the standbys restart one at a time. ` +
-			`A primary restarts when it hands over: cairn shard transfer.`,
+If a parameter needs a restart, the standbys restart one at a time. A primary
+restarts at its next hand-over, which you can start with "cairn shard transfer".`,
 	}, func(ctx context.Context, cfg postgres.Config) error {
 		if err := control(ctx, cfg, "/settings", cfg.Settings, nil); err != nil {
 			return err
@@ -147,9 +147,11 @@ func newRelease() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "release FILE",
 		Short: "Hand this node's servers back, without a restart",
-		Long: `Hand this node's servers back to you, without a restart. ` +
-			`Replication continues, but nothing fences or fails over any more. Pause the shards first,
-release them on every node, and then drop the group: that deletes no data.`,
+		Long: `Hand this node's servers back to you, without a restart. Replication continues,
+but Cairn no longer fences the servers or fails over.
+
+Pause the shards first, release them on every node, and then drop the group.
+Dropping a group does not delete the data of released servers.`,
 		Example: `  cairn shard pause pg/0
   cairn-postgres release /etc/cairn/postgres.yaml    # on every node
   cairn shard-group drop pg --yes-delete-all-of pg --force`,
@@ -166,14 +168,15 @@ func newStop() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "stop FILE",
 		Short: "Stop the agent and its servers",
-		Long: `Stop the agent and its servers, and return when they have exited. ` +
-			`Stop cairn start --postgres first: it hands over the primaries, and would start a new agent.
+		Long: `Stop the agent and its servers, and return when they have exited. Stop the Cairn
+node first, so that it hands over its primaries and does not start a new agent.
 
-The agent outlives its node, and so keeps its version. ` +
-			`As the node's --restart-command, this lets cairn upgrade start and cairn restart replace it.`,
+The agent keeps running when its node restarts, so upgrading the node does not
+upgrade the agent. Pass this command as the node's --restart-command to make
+"cairn upgrade start" and "cairn restart" replace the agent too.`,
 		Example: `  cairn-postgres stop /etc/cairn/postgres.yaml
-  cairn start --store /var/lib/cairn --postgres /etc/cairn/postgres.yaml ` +
-			`--restart-command 'cairn-postgres stop /etc/cairn/postgres.yaml'`,
+  cairn start --store /var/lib/cairn --postgres /etc/cairn/postgres.yaml \
+    --restart-command 'cairn-postgres stop /etc/cairn/postgres.yaml'`,
 	}, func(ctx context.Context, cfg postgres.Config) error {
 		// Other errors are ignored, because the agent may exit before it has answered.
 		if err := control(ctx, cfg, "/stop", nil, nil); errors.Is(err, errNoAgent) {

@@ -30,10 +30,9 @@ func main() {
 	root := &cobra.Command{
 		Use:   "cairn-postgres",
 		Short: "Run PostgreSQL under Cairn",
-		Long: `cairn-postgres creates, promotes, fences and repairs the PostgreSQL servers of one node, as Cairn decides. ` +
-			`cairn start --postgres FILE runs it.
-
-FILE is YAML:
+		Long: `cairn-postgres is the agent that creates, promotes, fences and repairs the
+PostgreSQL servers of one node, as Cairn decides. "cairn start --postgres FILE"
+starts the agent. FILE is YAML:
 
   directory: /var/lib/cairn-postgres
   listen: db1:5432
@@ -70,7 +69,8 @@ func withConfig(c *cobra.Command, run func(context.Context, postgres.Config) err
 	return c
 }
 
-// newDescribe returns the command with which cairn start reads the configuration.
+// newDescribe returns the hidden command that "cairn start" runs to check the configuration file, and to learn the
+// agent's group, socket and endpoint.
 func newDescribe() *cobra.Command {
 	c := &cobra.Command{Use: "describe FILE", Hidden: true}
 	return withConfig(c, func(ctx context.Context, cfg postgres.Config) error {
@@ -92,9 +92,9 @@ func newInstallModule() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "install-module",
 		Short: "Build and install the server module that fences a former primary",
-		Long: `Build the server module for each installed version of PostgreSQL, ` +
-			`and install it in that version's library directory. It needs a C compiler and
-the server's headers. Agents that start afterwards use it.`,
+		Long: `Build the server module for each installed version of PostgreSQL, and install it
+in that version's library directory. The build needs a C compiler and the
+server's headers. Agents that start afterwards use the module.`,
 		Example: `  apt-get install gcc libkrb5-dev postgresql-server-dev-all
   cairn-postgres install-module
   cairn-postgres install-module --bin-dir /opt/pg18/bin --output ./cairn.so`,
@@ -103,7 +103,7 @@ the server's headers. Agents that start afterwards use it.`,
 	dirs := c.Flags().StringSlice("bin-dir", postgres.BinDirs(),
 		"build for the PostgreSQL whose programs are in `DIR` (default: all installed versions)")
 	c.Flags().Lookup("bin-dir").DefValue = "[]" // the help becomes a man page, which must not depend on this machine
-	output := c.Flags().String("output", "", "write the module for the last version to `FILE` instead")
+	output := c.Flags().String("output", "", "build only for the last --bin-dir, and write the module to `FILE`")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if len(*dirs) == 0 {
 			return errors.New("PostgreSQL was not found: install it, or use --bin-dir")

@@ -30,11 +30,12 @@ func newRun() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "run FILE",
 		Short: "Run the agent",
-		Long: `Run the agent until it receives SIGTERM. It then hands over what it leads, and stops its servers. ` +
-			`If it is killed, its standbys continue.
+		Long: `Run the agent until it receives SIGTERM. The agent then hands over the shards
+that it leads, and stops its servers. If the agent is killed, its standbys keep
+running.
 
-cairn start --postgres FILE runs this command whenever no agent is running. ` +
-			`Run it yourself to have a supervisor such as systemd do that.`,
+"cairn start --postgres FILE" runs this command whenever no agent is running.
+Use it directly only if a supervisor such as systemd should manage the agent.`,
 	}, run)
 }
 
@@ -123,7 +124,7 @@ func lockDirectory(cfg postgres.Config) (*os.File, error) {
 		return nil, errors.Join(fmt.Errorf("another agent is running in %s", cfg.Directory), f.Close())
 	}
 	pid := fmt.Appendln(nil, os.Getpid())
-	if _, err := f.WriteAt(pid, 0); err != nil { // not truncated first: that could fail on a full disk
+	if _, err := f.WriteAt(pid, 0); err != nil { // overwrite in place, which works even on a full disk
 		return nil, errors.Join(err, f.Close())
 	}
 	return f, f.Truncate(int64(len(pid)))
