@@ -66,7 +66,8 @@ type WatchRecorder struct {
 	partial       int64 // revision of which only a fragment was received; 0 if none
 }
 
-// NewWatchRecorder returns a recorder for a request with start revision from.
+// NewWatchRecorder returns a recorder for a request that starts at the revision `from`, or at the current revision if
+// that is 0.
 func NewWatchRecorder(from int64) *WatchRecorder {
 	return &WatchRecorder{startRevision: from, keys: make(map[string]uint64)}
 }
@@ -124,8 +125,8 @@ func (f *WatchRecorder) Received() int64 { return f.resp.Events }
 // Next returns the lowest revision of which events may still be missing; 0 if the watch was not created.
 func (f *WatchRecorder) Next() int64 { return f.resp.Next }
 
-// Reached reports whether the watch has reached an end condition of the request other than the time limit. A watch
-// never ends in the middle of a revision.
+// IsDone reports whether the watch has reached an end condition of the request other than the time limit. A watch never
+// ends in the middle of a revision.
 func (f *WatchRecorder) Reached(req *followpb.FollowRequest) bool {
 	return f.partial == 0 && (req.UntilEvents > 0 && f.resp.Events >= req.UntilEvents ||
 		req.UntilRevision > 0 && f.resp.Next > req.UntilRevision)
@@ -208,7 +209,7 @@ func (f *WatchRecorder) writeVersion(kv *mvccpb.KeyValue, rev int64, lease bool)
 
 // FollowMessages decodes the log of a response.
 func FollowMessages(resp *followpb.FollowResponse) ([]FollowMessage, error) {
-	r := &followReader{log: resp.Log}
+	r := &watchLogReader{log: resp.Log}
 	for _, k := range resp.Keys {
 		r.keys = append(r.keys, string(k))
 	}
@@ -222,7 +223,7 @@ func FollowMessages(resp *followpb.FollowResponse) ([]FollowMessage, error) {
 	return out, nil
 }
 
-type followReader struct {
+type watchLogReader struct {
 	log      []byte
 	keys     []string
 	lastTime time.Duration
@@ -230,11 +231,11 @@ type followReader struct {
 	err      error
 }
 
-var errFollowLog = errors.New("invalid log of a watch")
+var errWatchLog = errors.New("invalid log of a watch")
 
-func (r *followReader) fail() { r.log, r.err = nil, errFollowLog }
+func (r *watchLogReader) fail() { r.log, r.err = nil, errWatchLog }
 
-func (r *followReader) uint() uint64 {
+func (r *watchLogReader) uint() uint64 {
 	v, n := binary.Uvarint(r.log)
 	if n <= 0 {
 		r.fail()
@@ -244,7 +245,7 @@ func (r *followReader) uint() uint64 {
 	return v
 }
 
-func (r *followReader) int() int64 {
+func (r *watchLogReader) int() int64 {
 	v, n := binary.Varint(r.log)
 	if n <= 0 {
 		r.fail()
@@ -254,12 +255,12 @@ func (r *followReader) int() int64 {
 	return v
 }
 
-func (r *followReader) revision() int64 {
+func (r *watchLogReader) revision() int64 {
 	r.rev += r.int()
 	return r.rev
 }
 
-func (r *followReader) message() FollowMessage {
+func (r *watchLogReader) message() FollowMessage {
 	m := FollowMessage{Kind: FollowKind(r.uint())}
 	r.lastTime += time.Duration(r.int()) * time.Microsecond
 	m.At, m.Revision = r.lastTime, r.revision()
@@ -282,7 +283,7 @@ func (r *followReader) message() FollowMessage {
 	return m
 }
 
-func (r *followReader) event() (e FollowEvent) {
+func (r *watchLogReader) event() (e FollowEvent) {
 	i := r.uint()
 	if i >= uint64(len(r.keys)) {
 		r.fail()
@@ -298,7 +299,7 @@ func (r *followReader) event() (e FollowEvent) {
 	return e
 }
 
-func (r *followReader) version(rev int64, lease bool) FollowVersion {
+func (r *watchLogReader) version(rev int64, lease bool) FollowVersion {
 	v := FollowVersion{Revision: rev, Create: rev - r.int(), Version: r.int()}
 	if lease {
 		v.Lease = r.int()

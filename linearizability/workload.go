@@ -7,7 +7,7 @@ import (
 )
 
 // Workload generates the requests of all clients of a run in one keyspace. It is a stepped state machine: a driver asks
-// for a client's next request, executes it and reports the outcome. It starts no goroutines, does not block, and draws
+// for a client's next request, executes it and reports the outcome. It starts no goroutines, does not block, and takes
 // random numbers only from the given source, so a run can be replayed. It is not safe for concurrent use.
 type Workload interface {
 	// Setup returns requests that are executed in order before the clients start. Each must succeed.
@@ -29,8 +29,8 @@ type Kind struct {
 	// About describes the workload, and the violations that it can find, in one line.
 	About string
 	New   func(prefix string, size int) Workload
-	// SplitKey returns the split key nearest to key that the workload's checkers allow. It is nil if the workload needs
-	// a keyspace with a single range.
+	// SplitKey adjusts a proposed split key, so that the split does not separate keys that the workload's checkers need
+	// in one range. It is nil if the workload needs a keyspace with a single range.
 	SplitKey func(key []byte) []byte
 	// CrossesRanges marks a workload with transactions over several ranges.
 	CrossesRanges bool

@@ -15,7 +15,7 @@ func All(prefix string) []linearizability.Checker {
 
 // AllMultiRange is like All, for a keyspace with many ranges, whose revisions are independent. If perKey is set, only
 // revisions of the same key are compared. Otherwise revisions are compared within each group, which consists of the
-// keys that are equal up to the last slash.
+// keys that are equal up to the last slash, such as a/1 and a/2.
 func AllMultiRange(prefix string, perKey bool) []linearizability.Checker {
 	return []linearizability.Checker{RevisionsMultiRange(prefix, perKey), PhantomWrites(prefix), LostWrites(prefix)}
 }

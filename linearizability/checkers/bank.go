@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Balance returns the number in a value of the form "number#sequence".
+// ParseNumber returns the number in a value of the form "number#sequence": a balance or a counter.
 func Balance(value []byte) (int, error) {
 	n, _, _ := strings.Cut(string(value), "#")
 	return strconv.Atoi(n)

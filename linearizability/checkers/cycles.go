@@ -20,8 +20,8 @@ import (
 // The checker also finds reads of failed writes (G1a), reads of a part of an operation's appends (G1b), and lost
 // updates.
 //
-// An operation without a response has no end, even if its effect was seen. Reads that may be stale are not ordered by
-// real time. Use Lists as well: this checker ignores reads that contradict each other.
+// An operation without a response counts as still running, even if its effect was seen. Reads that may be stale are not
+// ordered by real time. Use Lists as well: this checker ignores reads that contradict each other.
 func Cycles(prefix string) linearizability.Checker {
 	return linearizability.Checker{
 		Name: cyclesName,
@@ -110,7 +110,7 @@ func (a *listHistory) directAnomalies() (found []linearizability.Violation) {
 	return found
 }
 
-// endsWith reports whether an operation has put a list that ends with an element.
+// endsWith reports whether t has written a value of the list whose last element is e.
 func (t *txn) endsWith(list int32, e []byte) bool {
 	return slices.ContainsFunc(t.puts, func(p listPut) bool {
 		_, last := cutLast(p.value)
@@ -166,12 +166,12 @@ func (a *listHistory) realTime(g *digraph) {
 	var events []event
 	for i := range a.txns {
 		t := &a.txns[i]
-		if !t.executed || !t.current {
+		if !t.executed || !t.mustBeCurrent {
 			continue
 		}
-		events = append(events, event{t.op.Invoked, int64(i), true})
+		events = append(events, event{at: t.op.Invoked, txn: int64(i), begins: true})
 		if t.op.Returned != 0 {
-			events = append(events, event{t.op.Returned, int64(i), false})
+			events = append(events, event{at: t.op.Returned, txn: int64(i)})
 		}
 	}
 	slices.SortFunc(events, func(x, y event) int { return cmp.Compare(x.at, y.at) })

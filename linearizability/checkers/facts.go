@@ -37,12 +37,12 @@ type write struct {
 
 // readResult is the result of a read of [key, end) at a revision.
 type readResult struct {
-	key, end string
-	rev      int64 // revision of the response's header, or the older one that was requested
-	kvs      []*mvccpb.KeyValue
-	complete bool // kvs has all keys of the span: there was no limit or filter
-	current  bool // the read must return the newest state
-	op       *linearizability.Op
+	key, end      string
+	rev           int64 // revision of the response's header, or the older one that was requested
+	kvs           []*mvccpb.KeyValue
+	complete      bool // kvs has all keys of the span: there was no limit or filter
+	mustBeCurrent bool // the read must return the newest state
+	op            *linearizability.Op
 }
 
 // gather collects the facts about keys with a prefix.
@@ -150,12 +150,12 @@ func (f *facts) addRequest(op *linearizability.Op, req, resp proto.Message, rev 
 			return
 		}
 		s := readResult{
-			key:     string(r.Key),
-			end:     string(r.RangeEnd),
-			rev:     rev,
-			kvs:     got.GetKvs(),
-			op:      op,
-			current: r.Revision == 0 && !r.Serializable,
+			key:           string(r.Key),
+			end:           string(r.RangeEnd),
+			rev:           rev,
+			kvs:           got.GetKvs(),
+			op:            op,
+			mustBeCurrent: r.Revision == 0 && !r.Serializable,
 		}
 		if r.Revision > 0 {
 			s.rev = r.Revision

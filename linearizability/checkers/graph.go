@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// graph orders operations by given reasons and by real time. A valid order exists if the graph has no cycle.
+// graph records which operations must precede which others, because of the caller's edges or because of real time. A
+// valid order exists if the graph has no cycle.
 type graph struct {
 	ops    []*linearizability.Op
 	nodeOf map[*linearizability.Op]int

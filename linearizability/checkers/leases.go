@@ -16,10 +16,11 @@ import (
 //   - After a grant or keep-alive, a lease exists for its TTL, by the driver's clock, unless a client revokes it.
 //     So do its keys, unless a client deletes them.
 //   - A lease that has ended does not exist again, and no key can be attached to it.
-//   - When a lease has ended, its keys are deleted. In a keyspace with many ranges, the range of a key may reject new
-//     keys earlier; existing ones are deleted within detachTimeout.
+//   - When a lease has ended, its keys are deleted. In a keyspace with many ranges, the ranges may start to reject
+//     new keys for the lease before they have deleted its existing keys, which may take up to detachTimeout.
 //
-// manyRanges must be set for a keyspace with many ranges. Without a clock the first guarantee is not checked.
+// manyRanges must be set for a keyspace with many ranges. If the history has no timestamps, the first guarantee is not
+// checked.
 func Leases(prefix string, manyRanges bool) linearizability.Checker {
 	return linearizability.Checker{Name: "leases", Check: func(h *linearizability.History) []linearizability.Violation {
 		l := &leases{
@@ -120,28 +121,31 @@ func (l *leases) addLeaseOp(op *linearizability.Op) {
 		if ok {
 			l.addTTL(op, req.ID, op.Response.(*pb.LeaseKeepAliveResponse).TTL)
 		} else if refused {
-			l.addTTL(op, req.ID, 0)
+			l.addTTL(op, req.ID, leaseEnded)
 		}
 	case *pb.LeaseTimeToLiveRequest:
 		if ok && op.Response.(*pb.LeaseTimeToLiveResponse).TTL < 0 || refused {
-			l.addTTL(op, req.ID, 0)
+			l.addTTL(op, req.ID, leaseEnded)
 		}
 	case *pb.LeaseRevokeRequest:
 		if refused {
-			l.addTTL(op, req.ID, 0)
+			l.addTTL(op, req.ID, leaseEnded)
 		} else if x := l.byID[req.ID]; x != nil && op.Outcome != linearizability.Failed {
 			x.revokes = append(x.revokes, op)
 		}
 	case *pb.TxnRequest:
 		for _, o := range req.Success {
 			if p := o.GetRequestPut(); p != nil && p.Lease != 0 && refused {
-				l.addTTL(op, p.Lease, 0)
+				l.addTTL(op, p.Lease, leaseEnded)
 			}
 		}
 	}
 }
 
-// addTTL adds the TTL of a lease in a response; 0 means that the lease has ended. Requests that started before the end
+// leaseEnded is the TTL of a lease that no longer exists.
+const leaseEnded = 0
+
+// addTTL records the TTL that a response reports for a lease. Requests that started before the end
 // of the grant prove nothing.
 func (l *leases) addTTL(op *linearizability.Op, id, ttl int64) {
 	x := l.byID[id]
@@ -237,7 +241,7 @@ func (l *leases) checkRead(op *linearizability.Op, r rangeRead) {
 			continue
 		}
 		for _, k := range incarnations {
-			// Only the oldest key was requested, and another one is older.
+			// A read that asks only for the oldest key does not show the newer keys.
 			hidden := r.resp.GetMore() && k.createRevision > first
 			if k.put.Returned < op.Invoked && createRevisions[key] != k.createRevision && !hidden {
 				l.addMissingKey(k, key, op)

@@ -102,8 +102,8 @@ func (p *partition) search() porcupine.CheckResult {
 	return searchWith(linearTimeout, p.unseen...)
 }
 
-// explainedByRevisions reports whether the order of revisions explains all responses: each write, then the reads of its
-// state. This usually succeeds, for any number of clients, and needs no search.
+// explainedByRevisions reports whether the order of revisions explains all responses: each write is followed by the
+// reads at its revision. This usually succeeds, for any number of clients, and needs no search.
 func (p *partition) explainedByRevisions() bool {
 	type place struct {
 		op    porcupine.Operation
@@ -247,7 +247,7 @@ func firstKey(req proto.Message) string {
 	return ""
 }
 
-// shrink returns the last operations of the shortest prefix without a valid order.
+// shrink finds the shortest prefix of the history that has no valid order, and returns its last few operations.
 func (p *partition) shrink() (out []*linearizability.Op) {
 	ops := slices.Concat(p.ops, p.unseen)
 	slices.SortFunc(ops, func(a, b porcupine.Operation) int { return int(a.Call - b.Call) })

@@ -16,8 +16,8 @@ import (
 
 // Appends to lists reveal the order of operations. Each element is appended once, so a list in a response shows exactly
 // the appends before the read, in order. This is the idea of Elle (Kingsbury and Alvaro, Inferring Isolation Anomalies
-// from Experimental Observations, VLDB 2020). Here an append is a put of the longer list with comparisons, which count
-// as reads if they succeed.
+// from Experimental Observations, VLDB 2020). etcd has no append, so a client uses a transaction that checks that the
+// list is unchanged and puts the longer list. A successful comparison counts as a read.
 
 // listHistory contains the lists of a history, and the writes and reads of each operation.
 type listHistory struct {
@@ -47,12 +47,12 @@ type list struct {
 
 // txn is one operation on lists.
 type txn struct {
-	op           *linearizability.Op
-	executed     bool // the operation has a response, or another operation saw its effect
-	current      bool // the operation must see the newest state, so real time orders it
-	observations []observation
-	spans        []span
-	puts         []listPut
+	op            *linearizability.Op
+	executed      bool // the operation has a response, or another operation saw its effect
+	mustBeCurrent bool // the operation must see the newest state, so real time orders it
+	observations  []observation
+	spans         []span
+	puts          []listPut
 }
 
 // observation is a state of a list that an operation saw. A read gives the value. A successful comparison may give only
@@ -63,10 +63,11 @@ type observation struct {
 	mod   int64 // if above 0, the value must be looked up in list.mods
 }
 
-// span is a read of all lists in [key, end). Lists without an observation did not exist.
+// span is a read of all lists in [key, end). A list in the span that the read did not return did not exist at that
+// time.
 type span struct {
 	key, end []byte
-	from, to int // indexes of its observations
+	from, to int // the read returned txn.observations[from:to]
 }
 
 // listPut is a put of a longer list.
@@ -99,11 +100,11 @@ func gatherLists(h *linearizability.History, prefix string) *listHistory {
 
 // addOp adds an operation.
 func (a *listHistory) addOp(op *linearizability.Op) {
-	t := txn{op: op, executed: op.Outcome == linearizability.OK, current: true}
+	t := txn{op: op, executed: op.Outcome == linearizability.OK, mustBeCurrent: true}
 	switch r := op.Request.(type) {
 	case *pb.RangeRequest:
 		if t.executed {
-			t.current = r.Revision == 0 && !r.Serializable
+			t.mustBeCurrent = r.Revision == 0 && !r.Serializable
 		}
 		a.addRequest(&t, r, op.Response)
 	case *pb.PutRequest, *pb.DeleteRangeRequest:
@@ -175,7 +176,7 @@ func (a *listHistory) addTransaction(t *txn, r *pb.TxnRequest) {
 	}
 }
 
-// addRequest adds a request, possibly of a transaction.
+// addRequest adds a single request, or one request of a transaction, to t. resp is needed only for reads.
 func (a *listHistory) addRequest(t *txn, req, resp proto.Message) {
 	switch r := req.(type) {
 	case *pb.PutRequest:

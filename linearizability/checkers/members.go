@@ -78,7 +78,7 @@ func (m *members) addNodes(op *linearizability.Op, resp *clusterpb.ListNodesResp
 		r := n.Record
 		listed[r.NodeId] = true
 		m.addRecord(op, r)
-		if isFinal(r) {
+		if hasLeft(r) {
 			continue
 		}
 		if other, taken := addresses[r.Address]; taken {
@@ -95,13 +95,13 @@ func (m *members) addNodes(op *linearizability.Op, resp *clusterpb.ListNodesResp
 	}
 }
 
-func isFinal(r *metapb.NodeRecord) bool {
+func hasLeft(r *metapb.NodeRecord) bool {
 	return r.State == metapb.NodeState_NODE_STATE_LEFT || r.State == metapb.NodeState_NODE_STATE_REPLACED
 }
 
 // mustNotServe reports whether the node of a record must not serve.
 func mustNotServe(r *metapb.NodeRecord) bool {
-	return isFinal(r) || r.State == metapb.NodeState_NODE_STATE_FAILED
+	return hasLeft(r) || r.State == metapb.NodeState_NODE_STATE_FAILED
 }
 
 // addRecord adds the record of a node.
@@ -142,7 +142,7 @@ func stateText(r *metapb.NodeRecord) string {
 }
 
 func nodeText(r *metapb.NodeRecord) string {
-	return fmt.Sprintf("%s at %s, start %d, epoch %d, cordoned %t, draining %t",
+	return fmt.Sprintf("%s at %s, incarnation %d, epoch %d, cordoned %t, draining %t",
 		stateText(r), r.Address, r.Incarnation, r.Epoch, r.Cordoned, r.Draining)
 }
 
@@ -164,7 +164,7 @@ func (m *members) checkSuccessor(
 	if r.Incarnation < old.Incarnation {
 		report("the incarnation changed from %d to %d", old.Incarnation, r.Incarnation)
 	}
-	if isFinal(old) && r.State != old.State {
+	if hasLeft(old) && r.State != old.State {
 		report("it returned from %s, which is final, to %s", stateText(old), stateText(r))
 	}
 	if mustNotServe(r) && r.State != old.State && r.Epoch == old.Epoch {

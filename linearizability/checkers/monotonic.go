@@ -35,7 +35,7 @@ func Monotonic(prefix string) linearizability.Checker {
 				for _, kv := range s.kvs {
 					n, _ := Balance(kv.Value)
 					w := clientKey{s.op.Client, string(kv.Key)}
-					if before := clients[w]; s.current && n < before.count {
+					if before := clients[w]; s.mustBeCurrent && n < before.count {
 						add(fmt.Sprintf("client %d reads %q as %d after %d", s.op.Client, kv.Key, n, before.count),
 							before.op, s.op)
 					}

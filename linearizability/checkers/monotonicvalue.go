@@ -28,7 +28,8 @@ func (g *monotonicValue[T]) observe(number uint64, value T, op *linearizability.
 	}
 }
 
-// newestBefore returns the largest number in a response before a moment.
+// newestBefore returns the response with the largest number among those that returned before moment, which is an event
+// counter such as Op.Invoked.
 func (g *monotonicValue[T]) newestBefore(moment int64) (newest observedValue[T], ok bool) {
 	if g == nil {
 		return newest, false

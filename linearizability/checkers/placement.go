@@ -22,7 +22,8 @@ import (
 //   - The range that a node reports for a key contains the key, and belongs to the same keyspace.
 //   - A node that serves a linearizable read as the leader has a replica, and knows a descriptor at least as new as
 //     that in the index.
-//   - At the end ranges cover each keyspace once, and each node with a replica in the index serves.
+//   - After the faults have healed, the ranges cover each keyspace exactly once, and every replica that the index
+//     lists serves reads.
 func Placement() linearizability.Checker {
 	return linearizability.Checker{
 		Name: "placement",

@@ -39,7 +39,7 @@ func Set(prefix string) linearizability.Checker {
 						add(fmt.Sprintf("%q is in the set before its addition started", key), a, s.op)
 					}
 				}
-				if !s.current || !s.complete {
+				if !s.mustBeCurrent || !s.complete {
 					continue
 				}
 				for key, a := range adds {

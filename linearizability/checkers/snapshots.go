@@ -13,10 +13,10 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Snapshots checks reads of many keys, and writes without deletions:
-//   - They are strictly serializable: in some order, consistent with real time, each read returns the latest writes of
-//     all its keys. Revisions order the writes of each key, so all dependencies are known, and an order exists if they
-//     have no cycle.
+// Snapshots checks a history of multi-key reads and of puts. The history must not contain deletions.
+//   - The operations are strictly serializable: in some order, consistent with real time, each read returns the
+//     latest writes of all its keys. Revisions order the writes of each key, so all dependencies are known, and an
+//     order exists if they have no cycle.
 //   - Reads at the same revision return the same result, including the read whose response had that revision. So all
 //     pages are consistent.
 //   - The revisions of a key never decrease, and a successful comparison refers to the previous write.
@@ -131,7 +131,7 @@ func (s *snapshots) addReads() {
 		x := &s.facts.reads[i]
 		origin := x.op
 		switch {
-		case x.current:
+		case x.mustBeCurrent:
 			currentReads[x.rev] = append(currentReads[x.rev], x)
 			s.graph.node(x.op)
 		default:
@@ -191,7 +191,8 @@ func (s *snapshots) addDependencies(op *linearizability.Op, key string, mod int6
 	}
 }
 
-// checkKnownRevisions checks that no read at a revision from a previous response was rejected as a future revision.
+// checkKnownRevisions checks that no read was rejected with "future revision". The workload reads only at revisions
+// that an earlier response has returned.
 func (s *snapshots) checkKnownRevisions(h *linearizability.History) {
 	for _, op := range h.Ops {
 		if r, ok := op.Request.(*pb.RangeRequest); ok && r.Revision > 0 && op.Outcome == linearizability.Failed &&
@@ -201,8 +202,9 @@ func (s *snapshots) checkKnownRevisions(h *linearizability.History) {
 	}
 }
 
-// revisionsPerKey compares the revisions of each key's operations with real time. They never decrease, and after a
-// multi-range read all of its ranges have at least its revision. Reads at older revisions are skipped.
+// revisionsPerKey compares the revisions of each key's operations with real time. The revisions must never decrease. A
+// multi-range read counts for every key in its span, so later operations on those keys must have at least the read's
+// revision. Reads at older revisions are skipped.
 func revisionsPerKey(h *linearizability.History, prefix string) (found []linearizability.Violation) {
 	byKey := map[string]*linearizability.History{}
 	for _, op := range h.Ops {

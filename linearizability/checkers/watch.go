@@ -12,14 +12,14 @@ import (
 type watchCheck struct {
 	*watches
 	*watchLog
-	startRevision int64               // first revision of the watch; 0 if unknown
-	lastRevision  int64               // highest revision of an event
-	partial       bool                // the last response was a fragment of revision lastRevision
-	progress      int64               // highest revision of a progress notification
-	header        int64               // highest revision of a response
-	received      map[change]bool     // received events with keys of the workload
-	current       map[change]struct{} // received keys of revision lastRevision, to find duplicates
-	reportedKinds map[string]bool     // kinds of errors that were reported: only the first of each kind is reported
+	startRevision    int64               // first revision of the watch; 0 if unknown
+	lastRevision     int64               // highest revision of an event
+	partial          bool                // the last response was a fragment of revision lastRevision
+	progress         int64               // highest revision of a progress notification
+	headerRevision   int64               // highest revision of a response
+	received         map[change]bool     // received events with keys of the workload
+	lastRevisionKeys map[change]struct{} // received keys of revision lastRevision, to find duplicates
+	reportedKinds    map[string]bool     // kinds of errors that were reported: only the first of each kind is reported
 }
 
 // change identifies a change of a key.
@@ -38,12 +38,12 @@ func (o *watchCheck) report(kind, format string, args ...any) {
 // checkWatch checks a watch.
 func (w *watches) checkWatch(f *watchLog) {
 	o := &watchCheck{
-		watches:       w,
-		watchLog:      f,
-		startRevision: f.req.StartRevision,
-		received:      map[change]bool{},
-		current:       map[change]struct{}{},
-		reportedKinds: map[string]bool{},
+		watches:          w,
+		watchLog:         f,
+		startRevision:    f.req.StartRevision,
+		received:         map[change]bool{},
+		lastRevisionKeys: map[change]struct{}{},
+		reportedKinds:    map[string]bool{},
 	}
 	for i := range f.msgs {
 		m := &f.msgs[i]
@@ -70,15 +70,15 @@ func (w *watches) checkWatch(f *watchLog) {
 }
 
 // checkMonotonic checks that the revisions of responses do not decrease, and that no progress notification is below the
-// received events or the start revision, since a client would resume there.
+// received events or the start revision, since a client that resumed from such a notification would get old events.
 func (o *watchCheck) checkMonotonic(m *linearizability.FollowMessage) {
 	if m.Kind == linearizability.Compacted {
 		return // the revision of a compaction is not the progress of the watch
 	}
-	if m.Revision < o.header {
-		o.report("revision decreases", "a response at revision %d follows one at %d", m.Revision, o.header)
+	if m.Revision < o.headerRevision {
+		o.report("revision decreases", "a response at revision %d follows one at %d", m.Revision, o.headerRevision)
 	}
-	o.header = max(o.header, m.Revision)
+	o.headerRevision = max(o.headerRevision, m.Revision)
 	if at := max(o.lastRevision, o.startRevision-1); m.Kind == linearizability.Progress && m.Revision < at {
 		o.report("progress decreases", "a notification of revision %d follows revision %d", m.Revision, at)
 	}
@@ -119,7 +119,7 @@ func (o *watchCheck) checkResponse(m *linearizability.FollowMessage) {
 // checkOrder checks the revision of an event. first is set for the first event of a response.
 func (o *watchCheck) checkOrder(e *linearizability.FollowEvent, first bool) {
 	c := change{e.Key, e.Revision}
-	switch _, twice := o.current[c]; {
+	switch _, twice := o.lastRevisionKeys[c]; {
 	case e.Revision < o.startRevision:
 		o.report("not resumable", "started at revision %d, but received %v", o.startRevision, e)
 	case twice || o.received[c]:
@@ -133,9 +133,9 @@ func (o *watchCheck) checkOrder(e *linearizability.FollowEvent, first bool) {
 	}
 	if e.Revision > o.lastRevision {
 		o.lastRevision = e.Revision
-		clear(o.current)
+		clear(o.lastRevisionKeys)
 	}
-	o.current[c] = struct{}{}
+	o.lastRevisionKeys[c] = struct{}{}
 }
 
 // checkEvent checks the content of an event.
@@ -143,7 +143,7 @@ func (o *watchCheck) checkEvent(e *linearizability.FollowEvent) {
 	switch {
 	case !o.containsKey(e.Key):
 		o.report("outside of the span", "%v", e)
-	case o.filtered(e.Deleted):
+	case o.filtersOut(e.Deleted):
 		o.report("not filtered", "%v", e)
 	case e.Prev != nil && !o.req.PrevKv:
 		o.report("not requested", "the previous version of %v", e)
@@ -152,7 +152,7 @@ func (o *watchCheck) checkEvent(e *linearizability.FollowEvent) {
 		return
 	}
 	o.received[change{e.Key, e.Revision}] = true
-	i, ok := o.version(e.Key, e.Revision)
+	i, ok := o.findVersion(e.Key, e.Revision)
 	if !ok {
 		return // impossible: gather has added all events
 	}
@@ -191,10 +191,10 @@ func (o *watchCheck) checkPrevKV(e *linearizability.FollowEvent, i int) {
 	case e.Prev != nil &&
 		(previous == nil || previous.rev != e.Prev.Revision || previous.deleted || previous.value != e.Prev.Value):
 		o.report("prev_kv", "%v: the previous version was %v", e, previous)
-	case e.Prev != nil || o.compacted(e.Revision, o.op): // the previous version may have been compacted
+	case e.Prev != nil || o.mayBeCompacted(e.Revision, o.op): // the previous version may have been compacted
 	case !createsKey:
 		o.report("prev_kv", "%v has no previous version", e)
-	case previous != nil && !previous.deleted && !o.mayHaveDeleted(e.Key, 0, o.op):
+	case previous != nil && !previous.deleted && !o.mayHaveDeleted(e.Key, anyRevision, o.op):
 		o.report("prev_kv", "%v was sent as a creation, but the previous version was %v", e, previous)
 	}
 }
@@ -203,7 +203,7 @@ func (o *watchCheck) checkPrevKV(e *linearizability.FollowEvent, i int) {
 func (o *watchCheck) checkCompacted(m *linearizability.FollowMessage) {
 	at := max(o.startRevision, o.lastRevision, o.progress+1)
 	switch {
-	case !o.compacted(m.Revision, o.op):
+	case !o.mayBeCompacted(m.Revision, o.op):
 		o.report("not compacted", "history before revision %d was reported as compacted, but no client compacted it",
 			m.Revision)
 	case at >= m.Revision && o.startRevision > 0:
@@ -226,12 +226,12 @@ func (o *watchCheck) checkMissing() {
 		if !o.containsKey(key) {
 			break
 		}
-		i, _ := o.version(key, o.startRevision)
+		i, _ := o.findVersion(key, o.startRevision)
 		for _, v := range o.versions[key][i:] {
 			if v.rev > end {
 				break
 			}
-			if !o.filtered(v.deleted) && !o.received[change{key, v.rev}] {
+			if !o.filtersOut(v.deleted) && !o.received[change{key, v.rev}] {
 				kind := "not reliable"
 				if v.rev > o.lastRevision {
 					kind = "early progress"
@@ -256,6 +256,6 @@ func (o *watchCheck) containsKey(key string) bool {
 	return key >= string(o.req.Key) && (end == "" || key < end)
 }
 
-func (o *watchCheck) filtered(deleted bool) bool {
+func (o *watchCheck) filtersOut(deleted bool) bool {
 	return deleted && o.req.NoDelete || !deleted && o.req.NoPut
 }

@@ -225,11 +225,12 @@ func (w *watches) addEvent(f *watchLog, e *linearizability.FollowEvent, into map
 	}
 	into[e.Key] = append(into[e.Key], seenVersion{e.Revision, e.Value, e.Deleted, f.op})
 	if e.Prev != nil {
-		into[e.Key] = append(into[e.Key], seenVersion{e.Prev.Revision, e.Prev.Value, false, f.op})
+		into[e.Key] = append(into[e.Key], seenVersion{rev: e.Prev.Revision, value: e.Prev.Value, op: f.op})
 	}
 }
 
-// checkSources checks that every change that only watches have seen has a possible write.
+// checkSources examines the changes that a watch has received but no response has acknowledged. A write with an unknown
+// outcome must explain each of them.
 func (w *watches) checkSources() {
 	for _, key := range w.keys {
 		for _, v := range w.versions[key] {
@@ -269,8 +270,11 @@ func returnedAt(op *linearizability.Op) int64 {
 	return op.Returned
 }
 
-// mayHaveDeleted reports whether a deletion with unknown keys may have deleted a key at revision rev, or at any
-// revision if rev is 0.
+// anyRevision makes mayHaveDeleted consider the deletions at all revisions.
+const anyRevision = 0
+
+// mayHaveDeleted reports whether a deletion with an unknown outcome or unknown keys may have deleted key at revision
+// rev. Only deletions that started before the operation seen returned are considered.
 func (w *watches) mayHaveDeleted(key string, rev int64, seen *linearizability.Op) bool {
 	return slices.ContainsFunc(w.deletions, func(x write) bool {
 		end := x.end
@@ -278,20 +282,20 @@ func (w *watches) mayHaveDeleted(key string, rev int64, seen *linearizability.Op
 			end = spanEnd([]byte(x.key), []byte(x.end))
 		}
 		return key >= x.key && (end == "" || key < end) && x.op.Invoked < returnedAt(seen) &&
-			(x.rev == 0 || rev == 0 || x.rev == rev)
+			(x.rev == 0 || rev == anyRevision || x.rev == rev)
 	})
 }
 
-// compacted reports whether a client requested a compaction at this revision or above before an operation returned. In
-// a keyspace with many ranges, a failed compaction may have taken effect in some of them.
-func (w *watches) compacted(rev int64, before *linearizability.Op) bool {
+// mayBeCompacted reports whether a client requested a compaction at this revision or above before an operation
+// returned. In a keyspace with many ranges, a failed compaction may have taken effect in some of them.
+func (w *watches) mayBeCompacted(rev int64, before *linearizability.Op) bool {
 	return slices.ContainsFunc(w.compactions, func(c *linearizability.Op) bool {
 		return c.Request.(*pb.CompactionRequest).Revision >= rev && c.Invoked < returnedAt(before)
 	})
 }
 
-// version returns the index of a key's change at a revision.
-func (w *watches) version(key string, rev int64) (int, bool) {
+// findVersion returns the index of a key's change at a revision.
+func (w *watches) findVersion(key string, rev int64) (int, bool) {
 	vs := w.versions[key]
 	i := sort.Search(len(vs), func(i int) bool { return vs[i].rev >= rev })
 	return i, i < len(vs) && vs[i].rev == rev

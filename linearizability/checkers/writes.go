@@ -87,7 +87,7 @@ func LostWrites(prefix string) linearizability.Checker {
 					mod, present := shown[key]
 					switch {
 					case present && mod >= w.rev, !present && w.deleted:
-					case !present && (mayDelete(f.possible[key], s.op) || f.mayBeDeleted(key, w.rev, &s)),
+					case !present && (mayDelete(f.possible[key], s.op) || f.spanMayBeDeleted(key, w.rev, &s)),
 						present && w.deleted && mayPut(f.possible[key], s.op):
 					default:
 						what := fmt.Sprintf("a read at revision %d misses the write of %q at revision %d",
@@ -129,8 +129,9 @@ func mayDelete(ws []write, read *linearizability.Op) bool {
 	return false
 }
 
-// mayBeDeleted reports whether a span with the key was deleted, or may have been, between a revision and a read.
-func (f *facts) mayBeDeleted(key string, after int64, s *readResult) bool {
+// spanMayBeDeleted reports whether a span that contains key may have been deleted after the given revision, and before
+// the read s.
+func (f *facts) spanMayBeDeleted(key string, after int64, s *readResult) bool {
 	for _, d := range f.spans {
 		if key >= d.key && key < d.end && d.op.Invoked < s.op.Returned &&
 			(d.rev == 0 || d.rev > after && d.rev <= s.rev) {

@@ -28,7 +28,7 @@ type Quantity struct {
 	// Limit is an upper bound, for a quantity such as a buffer that may take longer than a run to fill. If Limit is
 	// set, the quantity may grow, but no value may exceed Limit.
 	Limit float64 `json:"limit,omitempty"`
-	// Noise is the rise that does not count as growth, in addition to noiseShare.
+	// Noise is the absolute rise that Check tolerates, in addition to the relative rise noiseShare.
 	Noise  float64  `json:"noise,omitempty"`
 	Curves []*Curve `json:"curves"`
 }
@@ -41,7 +41,7 @@ const (
 	noiseShare = 0.03
 )
 
-// Add appends a point to the curve with a name, and returns the curve.
+// Add appends a point to the named curve, which it creates if necessary, and returns the curve.
 func (q *Quantity) Add(name string, at, value float64) *Curve {
 	i := slices.IndexFunc(q.Curves, func(c *Curve) bool { return c.Name == name })
 	if i < 0 {

@@ -39,6 +39,7 @@ func (s *state) find(key string) (int, bool) {
 	})
 }
 
+// put writes a key. It returns false if the state would exceed MaxKeys.
 func (s *state) put(key, value string, rev int64) bool {
 	i, ok := s.find(key)
 	if !ok {
@@ -151,7 +152,8 @@ func stepUnanswered(s state, req proto.Message, rev int64) []interface{} {
 	return []interface{}{s}
 }
 
-// writeBranch applies the writes of a branch at a revision.
+// writeBranch applies the writes of a transaction's branch at a revision. It returns false if the state would exceed
+// MaxKeys.
 func writeBranch(s *state, ops []*pb.RequestOp, rev int64) bool {
 	for _, o := range ops {
 		if p := o.GetRequestPut(); p != nil && !s.put(string(p.Key), string(p.Value), rev) {

@@ -29,7 +29,9 @@ type appends struct {
 // listsInGroup is the number of lists in a group.
 const listsInGroup = 3
 
-func newAppend(prefix string, size int) linearizability.Workload { return newAppends(prefix, size, 1) }
+func newAppend(prefix string, size int) linearizability.Workload {
+	return newAppends(prefix, size, 1 /* groups */)
+}
 
 // newSpreadAppend returns a workload with several groups. Each group must be in one range.
 func newSpreadAppend(prefix string, size int) linearizability.Workload {
@@ -40,7 +42,7 @@ func newSpreadAppend(prefix string, size int) linearizability.Workload {
 // that a split has time to hit it. Revisions are still ordered within a group, because every request includes the
 // group's first list.
 func newCrossAppend(prefix string, size int) linearizability.Workload {
-	return newAppends(prefix, cmp.Or(size, 150), 2)
+	return newAppends(prefix, cmp.Or(size, 150), 2 /* groups */)
 }
 
 // spreadGroups is the number of concurrent groups in workloads for many ranges: more than the usual number of clients,
@@ -60,17 +62,17 @@ func newAppends(prefix string, size, groups int) *appends {
 	}
 }
 
-// group draws one of the groups in use.
-func (w *appends) group(r *base.Rand) string {
+// randomGroup returns one of the groups in use.
+func (w *appends) randomGroup(r *base.Rand) string {
 	if w.groups == 1 {
-		return w.generation()
+		return w.nextPrefix()
 	}
-	return fmt.Sprintf("%s.%d", w.generation(), r.Int63n(int64(w.groups)))
+	return fmt.Sprintf("%s.%d", w.nextPrefix(), r.Int63n(int64(w.groups)))
 }
 
 // Next implements linearizability.Workload.
 func (w *appends) Next(client int, r *base.Rand) proto.Message {
-	group := w.group(r)
+	group := w.randomGroup(r)
 	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
 	if lastRead == nil || w.groups == 1 && w.lastGroup[client] != group {
@@ -82,11 +84,11 @@ func (w *appends) Next(client int, r *base.Rand) proto.Message {
 		mods[string(kv.Key)], values[string(kv.Key)] = kv.ModRevision, kv.Value
 	}
 	t := &pb.TxnRequest{Failure: []*pb.RequestOp{read(getPrefix(group + "/"))}}
-	element := w.next(client)
+	element := w.nextValue(client)
 	for i := range listsInGroup {
 		key := fmt.Sprintf("%s/%d", group, i)
 		if i == 0 || r.Int63n(2) == 0 { // some lists are only compared, and not written
-			t.Compare = append(t.Compare, unchanged(key, mods[key]))
+			t.Compare = append(t.Compare, modRevisionIs(key, mods[key]))
 			if i == 0 || r.Int63n(2) == 0 {
 				t.Success = append(t.Success,
 					put(key, append(append(append([]byte{}, values[key]...), ' '), element...)))
@@ -132,7 +134,8 @@ func (w *appends) Final() (out []proto.Message) {
 func (w *appends) Checkers() []linearizability.Checker {
 	all := checkers.All(w.prefix)
 	if w.groups > 1 {
-		all = checkers.AllMultiRange(w.prefix, false)
+		all = checkers.AllMultiRange(w.prefix, false /* perKey */)
 	}
-	return append(all, checkers.Linearizable(w.prefix, false), checkers.Lists(w.prefix), checkers.Cycles(w.prefix))
+	return append(all, checkers.Linearizable(w.prefix, false /* perKey */),
+		checkers.Lists(w.prefix), checkers.Cycles(w.prefix))
 }

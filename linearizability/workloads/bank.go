@@ -64,8 +64,8 @@ func (w *bank) Next(client int, r *base.Rand) proto.Message {
 	}
 	return &pb.TxnRequest{
 		Compare: []*pb.Compare{
-			unchanged(w.account(from), lastRead.Kvs[from].ModRevision),
-			unchanged(w.account(to), lastRead.Kvs[to].ModRevision),
+			modRevisionIs(w.account(from), lastRead.Kvs[from].ModRevision),
+			modRevisionIs(w.account(to), lastRead.Kvs[to].ModRevision),
 		},
 		Success: []*pb.RequestOp{
 			put(w.account(from), w.balance(fromBalance-amount)), put(w.account(to), w.balance(toBalance+amount)),

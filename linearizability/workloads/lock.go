@@ -15,9 +15,9 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// lock is a workload in which sessions, each with a lease, compete for locks like etcd's concurrency recipes, by the
-// create revisions of keys attached to their leases. An owner writes to a register with its fencing token. Sessions
-// keep their leases alive, pause for too long, disappear without revoking their lease, or end properly.
+// lock is a workload in which sessions, each with a lease, compete for locks as in etcd's concurrency.Mutex: each
+// session puts a key under its lease, and the oldest key owns the lock. An owner writes to a register with its fencing
+// token. Sessions keep their leases alive, pause for too long, disappear without revoking their lease, or end properly.
 type lock struct {
 	prefix      string
 	manyRanges  bool
@@ -41,8 +41,8 @@ type session struct {
 
 const locks = 2
 
-// lockTTL draws the TTL of a lease in seconds. 2 is the minimum that etcd grants.
-func lockTTL(r *base.Rand) int64 { return 2 + r.Int63n(4) }
+// randomTTL returns the TTL for a new lease, in seconds. 2 is the minimum that etcd grants.
+func randomTTL(r *base.Rand) int64 { return 2 + r.Int63n(4) }
 
 func newLock(prefix string, _ int) linearizability.Workload {
 	return &lock{prefix: prefix, sessions: map[int]*session{}}
@@ -71,7 +71,7 @@ func (w *lock) Setup() (out []proto.Message) {
 func (w *lock) Next(client int, r *base.Rand) proto.Message {
 	s := w.sessions[client]
 	if s == nil {
-		s = &session{lease: w.leaseID(r), lock: r.Int63n(locks)}
+		s = &session{lease: w.randomLeaseID(r), lock: r.Int63n(locks)}
 		s.key = fmt.Sprintf("%s%016x", w.dir(s.lock), s.lease)
 		w.sessions[client], w.leases = s, append(w.leases, s.lease)
 	}
@@ -80,7 +80,7 @@ func (w *lock) Next(client int, r *base.Rand) proto.Message {
 		s.idleTurns--
 		return nil
 	case !s.granted:
-		return &pb.LeaseGrantRequest{TTL: lockTTL(r), ID: s.lease}
+		return &pb.LeaseGrantRequest{TTL: randomTTL(r), ID: s.lease}
 	case x < 2: // the session disappears without revoking its lease
 		delete(w.sessions, client)
 		return nil
@@ -165,9 +165,10 @@ func (w *lock) acquire(s *session) *pb.TxnRequest {
 	}
 }
 
-// leaseID draws the id of a lease. In a keyspace with many ranges, the id determines the range that stores the lease.
-// Half of the ids then start with the same bytes as a lock's keys, so that the lease is stored near the lock.
-func (w *lock) leaseID(r *base.Rand) int64 {
+// randomLeaseID returns the id for a new lease. In a keyspace with many ranges, the id determines the range that stores
+// the lease. Half of the ids then start with the same bytes as a lock's keys, so that the lease is stored near the
+// lock.
+func (w *lock) randomLeaseID(r *base.Rand) int64 {
 	id := r.Uint64()>>1 | 1
 	if w.manyRanges && r.Int63n(2) == 0 {
 		near := binary.BigEndian.AppendUint64(nil, id)
@@ -252,12 +253,12 @@ func (w *lock) Checkers() []linearizability.Checker {
 	out := []linearizability.Checker{
 		checkers.PhantomWrites(w.prefix),
 		checkers.LostWrites(w.prefix + "r/"),
-		checkers.Linearizable(w.prefix+"r/", true),
+		checkers.Linearizable(w.prefix+"r/", true /* perKey */),
 		checkers.Fencing(w.prefix+"l/", w.prefix+"r/"),
 		checkers.Leases(w.prefix+"l/", w.manyRanges),
 	}
 	if w.manyRanges {
-		return append(out, checkers.RevisionsMultiRange(w.prefix, w.splitQueues))
+		return append(out, checkers.RevisionsMultiRange(w.prefix, w.splitQueues /* perKey */))
 	}
 	return append(out, checkers.Revisions(w.prefix))
 }

@@ -40,7 +40,7 @@ func newMonotonic(prefix string, size int) linearizability.Workload {
 
 // Next implements linearizability.Workload.
 func (w *monotonic) Next(client int, r *base.Rand) proto.Message {
-	group := w.generation()
+	group := w.nextPrefix()
 	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
 	if lastRead == nil || r.Int63n(3) == 0 {
@@ -57,7 +57,7 @@ func (w *monotonic) Next(client int, r *base.Rand) proto.Message {
 	w.count++
 	value := []byte(strconv.Itoa(count+1) + "#" + strconv.Itoa(w.count))
 	return &pb.TxnRequest{
-		Compare: []*pb.Compare{unchanged(key, mod)},
+		Compare: []*pb.Compare{modRevisionIs(key, mod)},
 		Success: []*pb.RequestOp{put(key, value)},
 		Failure: []*pb.RequestOp{read(get(key))},
 	}
@@ -80,5 +80,6 @@ func (w *monotonic) Final() (out []proto.Message) {
 
 // Checkers implements linearizability.Workload.
 func (w *monotonic) Checkers() []linearizability.Checker {
-	return append(checkers.All(w.prefix), checkers.Linearizable(w.prefix, false), checkers.Monotonic(w.prefix))
+	return append(checkers.All(w.prefix), checkers.Linearizable(w.prefix, false /* perKey */),
+		checkers.Monotonic(w.prefix))
 }

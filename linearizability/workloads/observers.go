@@ -104,7 +104,9 @@ func (w *placement) Next(client int, r *base.Rand) proto.Message {
 	}
 	target := w.ranges[r.Int63n(int64(len(w.ranges)))]
 	replicas := target.Descriptor_.GetReplicas()
-	ask := w.askRequest(target, replicas[r.Int63n(int64(len(replicas)))].NodeId, r.Int63n(3) == 0)
+	node := replicas[r.Int63n(int64(len(replicas)))].NodeId
+	serializable := r.Int63n(3) == 0
+	ask := w.askRequest(target, node, serializable)
 	if ask.Address == "" {
 		return &clusterpb.ListNodesRequest{}
 	}
@@ -137,7 +139,7 @@ func (w *placement) Final() []proto.Message {
 	out := []proto.Message{&clusterpb.ListRangesRequest{}}
 	for _, r := range w.ranges {
 		for _, replica := range r.Descriptor_.GetReplicas() {
-			if ask := w.askRequest(r, replica.NodeId, false); ask.Address != "" {
+			if ask := w.askRequest(r, replica.NodeId, false /* serializable */); ask.Address != "" {
 				out = append(out, ask)
 			}
 		}

@@ -43,7 +43,7 @@ func newRegister(prefix string, size int) linearizability.Workload {
 
 // Next implements linearizability.Workload.
 func (w *register) Next(client int, r *base.Rand) proto.Message {
-	key := fmt.Sprintf("%s.%d", w.generation(), r.Int63n(int64(w.keys)))
+	key := fmt.Sprintf("%s.%d", w.nextPrefix(), r.Int63n(int64(w.keys)))
 	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
 	if lastRead != nil && r.Int63n(2) == 0 {
@@ -55,7 +55,7 @@ func (w *register) Next(client int, r *base.Rand) proto.Message {
 		req.Serializable = r.Int63n(12) == 0
 		return req
 	case x < 9:
-		return &pb.PutRequest{Key: []byte(key), Value: w.next(client)}
+		return &pb.PutRequest{Key: []byte(key), Value: w.nextValue(client)}
 	default:
 		return &pb.DeleteRangeRequest{Key: []byte(key)}
 	}
@@ -64,16 +64,16 @@ func (w *register) Next(client int, r *base.Rand) proto.Message {
 // compareAndSet returns a transaction that sets a key if it is unchanged since the client read it, and otherwise reads
 // it.
 func (w *register) compareAndSet(client int, key string, lastRead *pb.RangeResponse, r *base.Rand) proto.Message {
-	c := unchanged(key, 0)
+	c := modRevisionIs(key, 0)
 	if len(lastRead.Kvs) > 0 {
-		c = unchanged(key, lastRead.Kvs[0].ModRevision)
+		c = modRevisionIs(key, lastRead.Kvs[0].ModRevision)
 		if r.Int63n(2) == 0 {
 			c.Target, c.TargetUnion = pb.Compare_VALUE, &pb.Compare_Value{Value: lastRead.Kvs[0].Value}
 		}
 	}
 	return &pb.TxnRequest{
 		Compare: []*pb.Compare{c},
-		Success: []*pb.RequestOp{put(key, w.next(client))},
+		Success: []*pb.RequestOp{put(key, w.nextValue(client))},
 		Failure: []*pb.RequestOp{read(get(key))},
 	}
 }
@@ -85,7 +85,8 @@ func (w *register) Ended(op *linearizability.Op) {
 	}
 }
 
-// Final implements linearizability.Workload. It reads each key separately, for porcupine.
+// Final implements linearizability.Workload. It reads each key separately, because the porcupine check treats each key
+// as its own partition.
 func (w *register) Final() (out []proto.Message) {
 	for g := range w.ops/w.opsPerGeneration + 1 {
 		for k := range w.keys {
@@ -98,7 +99,8 @@ func (w *register) Final() (out []proto.Message) {
 // Checkers implements linearizability.Workload.
 func (w *register) Checkers() []linearizability.Checker {
 	if w.manyRanges {
-		return append(checkers.AllMultiRange(w.prefix, true), checkers.Linearizable(w.prefix, true))
+		return append(checkers.AllMultiRange(w.prefix, true /* perKey */),
+			checkers.Linearizable(w.prefix, true /* perKey */))
 	}
-	return append(checkers.All(w.prefix), checkers.Linearizable(w.prefix, true))
+	return append(checkers.All(w.prefix), checkers.Linearizable(w.prefix, true /* perKey */))
 }

@@ -29,7 +29,7 @@ func newSet(prefix string, size int) linearizability.Workload {
 
 // Next implements linearizability.Workload.
 func (w *set) Next(client int, r *base.Rand) proto.Message {
-	g := w.generation() + "."
+	g := w.nextPrefix() + "."
 	switch x := r.Int63n(10); {
 	case x < 2:
 		return getPrefix(g)
@@ -38,7 +38,7 @@ func (w *set) Next(client int, r *base.Rand) proto.Message {
 		req.Serializable = true
 		return req
 	default:
-		v := w.next(client)
+		v := w.nextValue(client)
 		return &pb.PutRequest{Key: append([]byte(g), v...), Value: v}
 	}
 }

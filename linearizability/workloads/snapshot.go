@@ -58,7 +58,7 @@ func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
 	key := w.key(r.Int63n(int64(w.keys)))
 	switch x := r.Int63n(20); {
 	case x < 8:
-		return &pb.PutRequest{Key: []byte(key), Value: w.next(client)}
+		return &pb.PutRequest{Key: []byte(key), Value: w.nextValue(client)}
 	case x < 10:
 		return get(key)
 	case x < 15:
@@ -82,11 +82,11 @@ func (w *snapshots) txn(client int, lastRead *linearizability.Op, r *base.Rand) 
 	if r.Int63n(4) == 0 {
 		return &pb.TxnRequest{Success: reads}
 	}
-	t := &pb.TxnRequest{Success: []*pb.RequestOp{put(a, w.next(client)), put(b, w.next(client))}}
+	t := &pb.TxnRequest{Success: []*pb.RequestOp{put(a, w.nextValue(client)), put(b, w.nextValue(client))}}
 	if lastRead != nil {
 		if kvs := lastRead.Response.(*pb.RangeResponse).Kvs; len(kvs) > 0 {
 			kv := kvs[r.Int63n(int64(len(kvs)))]
-			t.Compare, t.Failure = []*pb.Compare{unchanged(string(kv.Key), kv.ModRevision)}, reads
+			t.Compare, t.Failure = []*pb.Compare{modRevisionIs(string(kv.Key), kv.ModRevision)}, reads
 		}
 	}
 	return t
@@ -108,8 +108,8 @@ func (w *snapshots) followUp(client int, lastRead *linearizability.Op, r *base.R
 		}
 		key := string(req.Key)
 		return &pb.TxnRequest{
-			Compare: []*pb.Compare{unchanged(key, mod)},
-			Success: []*pb.RequestOp{put(key, w.next(client))},
+			Compare: []*pb.Compare{modRevisionIs(key, mod)},
+			Success: []*pb.RequestOp{put(key, w.nextValue(client))},
 			Failure: []*pb.RequestOp{read(get(key))},
 		}
 	case resp.More:

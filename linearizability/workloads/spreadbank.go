@@ -28,7 +28,7 @@ func newCrossBank(prefix string, _ int) linearizability.Workload { return newBan
 func newBanks(prefix string, banks int) *spreadBank {
 	w := &spreadBank{prefix: prefix + "b/", current: map[int]int{}}
 	for i := range banks {
-		w.banks = append(w.banks, newBank(fmt.Sprintf("%s%d/", w.prefix, i), 0).(*bank))
+		w.banks = append(w.banks, newBank(fmt.Sprintf("%s%d/", w.prefix, i), 0 /* size */).(*bank))
 	}
 	return w
 }
@@ -69,7 +69,7 @@ func (w *spreadBank) Final() (out []proto.Message) {
 
 // Checkers implements linearizability.Workload.
 func (w *spreadBank) Checkers() []linearizability.Checker {
-	out := checkers.AllMultiRange(w.prefix, false)
+	out := checkers.AllMultiRange(w.prefix, false /* perKey */)
 	for _, b := range w.banks {
 		out = append(out, checkers.Bank(b.prefix, accounts, accounts*openingBalance))
 	}

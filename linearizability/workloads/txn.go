@@ -33,7 +33,7 @@ func newTxn(prefix string, size int) linearizability.Workload {
 
 // Next implements linearizability.Workload.
 func (w *txns) Next(client int, r *base.Rand) proto.Message {
-	group := w.generation()
+	group := w.nextPrefix()
 	key := func() string { return fmt.Sprintf("%s/%d", group, r.Int63n(keysInGroup)) }
 	switch x := r.Int63n(40); {
 	case x == 0 && w.newestRevision > 10:
@@ -57,7 +57,7 @@ func (w *txns) Next(client int, r *base.Rand) proto.Message {
 				*branch = append(*branch, del(k))
 			default:
 				written[k] = true
-				*branch = append(*branch, put(k, w.next(client)))
+				*branch = append(*branch, put(k, w.nextValue(client)))
 			}
 		}
 	}
@@ -65,7 +65,7 @@ func (w *txns) Next(client int, r *base.Rand) proto.Message {
 }
 
 func (w *txns) compare(key string, r *base.Rand) *pb.Compare {
-	c := unchanged(key, 0)
+	c := modRevisionIs(key, 0)
 	c.Result = []pb.Compare_CompareResult{
 		pb.Compare_EQUAL, pb.Compare_NOT_EQUAL, pb.Compare_GREATER, pb.Compare_LESS,
 	}[r.Int63n(4)]
@@ -103,5 +103,5 @@ func (w *txns) Final() (out []proto.Message) {
 
 // Checkers implements linearizability.Workload.
 func (w *txns) Checkers() []linearizability.Checker {
-	return append(checkers.All(w.prefix), checkers.Linearizable(w.prefix, false))
+	return append(checkers.All(w.prefix), checkers.Linearizable(w.prefix, false /* perKey */))
 }

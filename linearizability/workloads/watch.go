@@ -72,7 +72,7 @@ func (w *watchWorkload) write(client int, r *base.Rand) proto.Message {
 		w.compacted = max(w.compacted, w.newestRevision-1-r.Int63n(30))
 		return &pb.CompactionRequest{Revision: w.compacted}
 	case x < 9:
-		return &pb.PutRequest{Key: []byte(key(r.Int63n(watchKeys))), Value: w.values.next(client)}
+		return &pb.PutRequest{Key: []byte(key(r.Int63n(watchKeys))), Value: w.values.nextValue(client)}
 	case x < 12: // request the previous version, which tells the checker about the deletion
 		return &pb.DeleteRangeRequest{Key: []byte(key(r.Int63n(watchKeys))), PrevKv: true}
 	case x < 13:
@@ -81,7 +81,7 @@ func (w *watchWorkload) write(client int, r *base.Rand) proto.Message {
 	t := &pb.TxnRequest{}
 	first := r.Int63n(watchKeys)
 	for i := range 2 + r.Int63n(watchKeys-2) {
-		op := put(key(first+i), w.values.next(client))
+		op := put(key(first+i), w.values.nextValue(client))
 		if r.Int63n(5) == 0 {
 			op = &pb.RequestOp{
 				Request: &pb.RequestOp_RequestDeleteRange{
@@ -99,7 +99,7 @@ func (w *watchWorkload) watch(client int, r *base.Rand) proto.Message {
 	req := w.resume[client]
 	delete(w.resume, client)
 	if req == nil || r.Int63n(4) == 0 {
-		req = w.drawWatch(r)
+		req = w.randomWatch(r)
 	}
 	req = proto.CloneOf(req)
 	req.UntilEvents = []int64{1, 3, 10, 100, 1000, 0}[r.Int63n(6)]
@@ -114,8 +114,8 @@ func (w *watchWorkload) watch(client int, r *base.Rand) proto.Message {
 	return req
 }
 
-// drawWatch returns a new watch with a random span, start revision and options.
-func (w *watchWorkload) drawWatch(r *base.Rand) *followpb.FollowRequest {
+// randomWatch returns a new watch with a random span, start revision and options.
+func (w *watchWorkload) randomWatch(r *base.Rand) *followpb.FollowRequest {
 	req := &followpb.FollowRequest{
 		PrevKv:         r.Int63n(2) == 0,
 		ProgressNotify: r.Int63n(4) == 0,
@@ -197,7 +197,7 @@ func (w *watchWorkload) Final() []proto.Message {
 // Checkers implements linearizability.Workload.
 func (w *watchWorkload) Checkers() []linearizability.Checker {
 	if w.manyRanges {
-		return append(checkers.AllMultiRange(w.prefix, w.splitGroups), checkers.Watches(w.prefix))
+		return append(checkers.AllMultiRange(w.prefix, w.splitGroups /* perKey */), checkers.Watches(w.prefix))
 	}
 	return append(checkers.All(w.prefix), checkers.Watches(w.prefix))
 }

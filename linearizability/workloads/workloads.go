@@ -3,8 +3,8 @@
 // To add one, write a type that implements linearizability.Workload. All its keys must start with the given prefix.
 // Every written value must be unique, so that a read identifies the write that it has seen. All random numbers must
 // come from the source passed to Next. Replace keys by new ones before they have so many operations that a checker
-// becomes slow. Checkers must return checkers.All(prefix), a porcupine check if possible, and checks of the properties
-// that only this workload has.
+// becomes slow. The Checkers method must return checkers.All(prefix), a porcupine check if possible, and checks of the
+// properties that only this workload has.
 package workloads
 
 import (
@@ -18,7 +18,7 @@ import (
 // values generates unique values. Each value names the client that writes it.
 type values struct{ count int }
 
-func (v *values) next(client int) []byte {
+func (v *values) nextValue(client int) []byte {
 	v.count++
 	return fmt.Appendf(nil, "c%d-%d", client, v.count)
 }
@@ -30,8 +30,8 @@ type rotation struct {
 	opsPerGeneration, ops int
 }
 
-// generation returns the prefix of the current generation, and counts one operation.
-func (r *rotation) generation() string {
+// nextPrefix returns the prefix of the current generation, and counts one operation.
+func (r *rotation) nextPrefix() string {
 	r.ops++
 	return fmt.Sprintf("%s%d", r.prefix, r.ops/r.opsPerGeneration)
 }
@@ -64,8 +64,9 @@ func read(r *pb.RangeRequest) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: r}}
 }
 
-// unchanged returns a comparison that succeeds if a key still has a mod revision; 0 means that the key must not exist.
-func unchanged(key string, mod int64) *pb.Compare {
+// modRevisionIs returns a comparison that succeeds if a key has the given mod revision; 0 means that the key must not
+// exist.
+func modRevisionIs(key string, mod int64) *pb.Compare {
 	return &pb.Compare{
 		Key:         []byte(key),
 		Target:      pb.Compare_MOD,

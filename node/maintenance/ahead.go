@@ -7,15 +7,16 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Ahead returns the keyspaces in which this node leads ranges whose revisions are ahead of the clock by more than
-// maxUnreportedLead. In a sharded keyspace, revisions normally follow the microseconds since the cluster was created.
+// KeyspacesAheadOfClock returns the keyspaces whose revisions are ahead of the clock by more than maxUnreportedAhead.
+// It considers only the ranges that this node leads. In a sharded keyspace, revisions normally follow the microseconds
+// since the cluster was created.
 func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
 	now := m.cfg.UnixMicros() - m.cfg.Identity.ClusterCreatedUnixMicros
 	byKeyspace := map[base.KeyspaceID]*clusterpb.KeyspaceAhead{}
 	for _, id := range m.store.Ranges() {
 		st, ok := m.store.State(id)
-		lead := int64(m.store.Revision(id)) - now
-		if !ok || st.Role != raftgroup.Leader || lead <= maxUnreportedLead.Microseconds() {
+		aheadBy := int64(m.store.Revision(id)) - now
+		if !ok || st.Role != raftgroup.Leader || aheadBy <= maxUnreportedAhead.Microseconds() {
 			continue
 		}
 		v := m.store.View(id)
@@ -23,7 +24,7 @@ func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
 			continue
 		}
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
-		if !isClient(ks) || ks.Managed() || !desc.Splits(v.Descriptor) {
+		if !isClientKeyspace(ks) || ks.Managed() || !desc.Splits(v.Descriptor) {
 			continue
 		}
 		a := byKeyspace[ks]
@@ -32,8 +33,8 @@ func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
 			byKeyspace[ks], out = a, append(out, a)
 		}
 		a.Ranges++
-		if lead > a.LeadMicros {
-			a.RangeId, a.LeadMicros = uint64(id), lead
+		if aheadBy > a.LeadMicros {
+			a.RangeId, a.LeadMicros = uint64(id), aheadBy
 		}
 	}
 	return out

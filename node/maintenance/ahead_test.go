@@ -19,7 +19,7 @@ func TestAheadIncludesHibernatedRanges(t *testing.T) {
 		if st, _ := c.Nodes[1].Store.State(routertest.ShardedRange); st.Descriptor != nil {
 			t.Fatal("the range has not hibernated")
 		}
-		for lead, want := range map[time.Duration]int{maxUnreportedLead: 0, maxUnreportedLead + time.Second: 1} {
+		for lead, want := range map[time.Duration]int{maxUnreportedAhead: 0, maxUnreportedAhead + time.Second: 1} {
 			now := func() int64 { return revision - lead.Microseconds() }
 			m := &Maintenance{Replicas: c.replicas[1], cfg: Config{Identity: &metapb.StoreIdentity{}, UnixMicros: now}}
 			if got := m.Ahead(); len(got) != want {

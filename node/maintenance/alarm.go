@@ -99,7 +99,7 @@ func (a *Alarms) Stop() {
 func (a *Alarms) Raised() []*pb.AlarmMember { return a.cfg.List.Alarms() }
 
 // Admit returns an error if an alarm forbids a client's write, as in etcd. grows is set if the write adds data. Before
-// Admit rejects a write, it reads the alarms again if ctx allows that, so that writes succeed on all nodes as soon as
+// Admit rejects a write, it reads the alarms again unless ctx has ended, so that writes succeed on all nodes as soon as
 // an alarm is cleared.
 func (a *Alarms) Admit(ctx context.Context, grows bool) error {
 	refusal := cmp.Or(a.refusal(a.Raised(), grows), a.refusal(a.lastRead.Alarms(), grows))
@@ -247,7 +247,7 @@ func (a *Alarms) run() {
 			lastError = ""
 		} else if a.ctx.Err() == nil && err.Error() != lastError {
 			lastError = err.Error()
-			a.cfg.Logger.Warn("cannot raise the NOSPACE alarm, and rejecting writes on this node; trying again",
+			a.cfg.Logger.Warn("cannot raise the NOSPACE alarm, so only this node rejects writes; trying again",
 				"error", err)
 		}
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// confirm takes further snapshots while there are problems, and reports those that persist for as long as the index may
-// lag. It returns the last snapshot.
+// confirm takes further snapshots while there are problems, and reports the problems that appear in all checkSnapshots
+// of them. A problem that disappears was only a lag of the index. It returns the last snapshot.
 func (c *checker) confirm(ctx context.Context, first *snapshot) (*snapshot, error) {
 	snap, unresolved := first, c.problems(first)
 	for n := 1; n < checkSnapshots && (len(unresolved) > 0 || len(snap.unavailable) > 0); n++ {
@@ -57,8 +57,8 @@ func (c *checker) confirm(ctx context.Context, first *snapshot) (*snapshot, erro
 	return snap, nil
 }
 
-// checkGenerations reads the index again, and reports ranges whose generation there has decreased since the first
-// snapshot.
+// checkGenerations reads the index again, and reports ranges whose generation in the index has decreased since the
+// first snapshot.
 func (c *checker) checkGenerations(ctx context.Context, first *snapshot) error {
 	latest := &snapshot{entries: map[base.KeyspaceID][]*metapb.RangeDescriptor{}}
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {

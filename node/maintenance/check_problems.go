@@ -96,8 +96,8 @@ func (snap *snapshot) descriptors(ks base.KeyspaceID) (indexed, own []*metapb.Ra
 	return indexed, own
 }
 
-// checkTiling reports where descriptors, sorted by start key, do not cover the keyspace exactly once. source says in
-// the findings where the descriptors come from.
+// checkTiling reports where descriptors, sorted by start key, do not cover the keyspace exactly once. source starts the
+// text of each finding, for example "in the index".
 func checkTiling(s namedKeyspace, source string, ds []*metapb.RangeDescriptor) (out []problem) {
 	report := func(id uint64, here, there, what string, args ...any) {
 		out = append(out, problem{key: source + what + here + there, finding: &clusterpb.CheckFinding{
@@ -111,7 +111,7 @@ func checkTiling(s namedKeyspace, source string, ds []*metapb.RangeDescriptor) (
 		}})
 	}
 	if len(ds) == 0 {
-		report(0, "no range", "-", "%s, no range contains any key", source)
+		report(0 /* id */, "no range", "-", "%s, no range contains any key", source)
 		return out
 	}
 	if first := ds[0]; len(first.Start) > 0 {

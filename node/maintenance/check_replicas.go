@@ -43,8 +43,8 @@ func (c *checker) compareAll(ctx context.Context, snap *snapshot) {
 	_ = g.Wait() // each range reports its own errors
 }
 
-// errChanged means that the range was compacted, split or moved during the comparison. The differences so far are not
-// errors.
+// errChanged means that the range was compacted, split or moved during the comparison. The comparison must start again,
+// because its checksums are no longer comparable.
 var errChanged = errors.New(
 	"the range changed during every attempt, because it is constantly compacted, split or moved")
 
@@ -65,7 +65,7 @@ func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeD
 			sums:     map[base.NodeID]*rangepb.ChecksumResponse{},
 		}
 		if err = r.begin(ctx, d); err == nil {
-			err = r.pages(ctx)
+			err = r.comparePages(ctx)
 		}
 		if err == nil || errors.Is(err, errReported) {
 			r.finish()
@@ -169,12 +169,13 @@ func (r *comparison) exclude(node base.NodeID, err error) {
 	}
 }
 
-// pages compares the pages in order, and stops at the first difference.
-func (r *comparison) pages(ctx context.Context) error {
+// comparePages compares the replicas page by page. If a page differs, it retries with smaller pages until it has found
+// the first version that differs, and reports that version.
+func (r *comparison) comparePages(ctx context.Context) error {
 	var after *rangepb.VersionPosition
 	limit := uint64(store.ChecksumPageBytes)
 	for {
-		first, err := r.page(ctx, after, limit)
+		first, err := r.hashPage(ctx, after, limit)
 		if err != nil {
 			return err
 		}
@@ -203,8 +204,8 @@ func isCorrupt(err error) bool {
 	return errors.As(err, &corrupt) || status.Code(err) == codes.DataLoss
 }
 
-// page makes all replicas hash the same versions, and returns the response of the first.
-func (r *comparison) page(
+// hashPage makes all replicas hash the same versions, and returns the response of the first.
+func (r *comparison) hashPage(
 	ctx context.Context, after *rangepb.VersionPosition, limit uint64,
 ) (*rangepb.ChecksumResponse, error) {
 	clear(r.sums)

@@ -50,20 +50,21 @@ func (c *checker) takeSnapshot(ctx context.Context) (*snapshot, error) {
 		missing:     map[base.RangeID]*metapb.RangeDescriptor{},
 		unavailable: map[base.RangeID]unavailableRange{},
 	}
-	// Read the index before the records, so that a keyspace created meanwhile has no entries yet.
+	// Read the index before the keyspace records. In the other order, a keyspace created in between would have index
+	// entries but no record, which would look like a problem.
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
 		if err := c.readIndex(ctx, snap, index); err != nil {
 			return nil, fmt.Errorf("cannot read the range index in %s: %w", index, err)
 		}
 	}
-	if err := c.readSpaces(ctx, snap); err != nil {
+	if err := c.readKeyspaces(ctx, snap); err != nil {
 		return nil, fmt.Errorf("cannot read the keyspace records: %w", err)
 	}
 	c.askAll(ctx, snap, c.candidates(ctx, snap))
 	return snap, ctx.Err()
 }
 
-func (c *checker) readSpaces(ctx context.Context, snap *snapshot) error {
+func (c *checker) readKeyspaces(ctx context.Context, snap *snapshot) error {
 	add := func(id base.KeyspaceID, name string) {
 		if c.onlyKeyspace == "" || c.onlyKeyspace == name {
 			snap.keyspaces = append(snap.keyspaces, namedKeyspace{id, name})

@@ -21,15 +21,15 @@ import (
 // reads from a store snapshot pinned at the start, which compactions do not affect. Other nodes read their current
 // state.
 
-// Fix returns the newest revision of a keyspace. All writes up to it are complete, and every later write gets a higher
-// revision.
+// StableRevision returns the newest revision of a keyspace. All writes up to it are complete, and every later write
+// gets a higher revision.
 func (r *Replicas) Fix(ctx context.Context, ks base.KeyspaceID) (int64, error) {
 	if splits, err := r.Splits(ctx, ks); err != nil {
 		return 0, err
 	} else if splits {
 		return r.FixKeyspace(ctx, ks)
 	}
-	resp, err := r.export(ctx, ks, nil, nil, &archivepb.ExportRequest{})
+	resp, err := r.export(ctx, ks, nil /* key */, nil /* pin */, &archivepb.ExportRequest{})
 	return resp.GetRevision(), err
 }
 
@@ -57,7 +57,7 @@ func (r *Replicas) ExportPage(
 			continue
 		case resp.End:
 			if next := resp.Descriptor_.GetEnd(); len(next) > 0 {
-				// Before the first version of that key.
+				// Continue in the next range. This position sorts before all versions of its first key.
 				resp.Reached = &rangepb.VersionPosition{Key: next, Revision: math.MaxInt64}
 			}
 		}

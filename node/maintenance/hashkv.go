@@ -18,7 +18,7 @@ import (
 // HashKV hashes the versions of a keyspace that a compaction at the revision would keep; revision 0 is the newest. It
 // reads local replicas if possible.
 //
-// It uses the checksum that also compares replicas, continued from page to page and from range to range in key order.
+// It uses the same checksum as the consistency check, continued from page to page and from range to range in key order.
 // So the hash does not depend on the replicas that were read, on the bounds of ranges, or on compactions up to the
 // revision. etcd's hash, too, is the same before and after a compaction at its revision.
 func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error) {
@@ -26,9 +26,9 @@ func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int6
 	if err != nil {
 		return nil, err
 	}
-	h := &keyspaceHash{replicas: r, keyspace: ks, splits: splits, requested: max(revision, 0)}
+	h := &keyspaceHash{replicas: r, keyspace: ks, sharded: splits, requested: max(revision, 0)}
 	for h.restart(); !h.done; {
-		if err := h.page(ctx); err != nil {
+		if err := h.hashPage(ctx); err != nil {
 			return nil, err
 		}
 		if ctx.Err() != nil {
@@ -42,7 +42,7 @@ func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int6
 type keyspaceHash struct {
 	replicas  *Replicas
 	keyspace  base.KeyspaceID
-	splits    bool
+	sharded   bool
 	requested int64 // revision that the client asked for; 0: the newest
 
 	revision  int64 // revision of the hash; 0: not chosen yet
@@ -69,12 +69,12 @@ func (h *keyspaceHash) restart() {
 	h.revision, h.after, h.state, h.sum = h.requested, nil, nil, 0
 }
 
-// page hashes one page, or determines the revision first. Each page has the timeout of a request; the whole hash is
+// hashPage hashes one page, or determines the revision first. Each page has the timeout of a request; the whole hash is
 // limited only by the caller's context.
-func (h *keyspaceHash) page(ctx context.Context) error {
+func (h *keyspaceHash) hashPage(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	if h.revision == 0 && h.splits { // choose a revision that all ranges have reached
+	if h.revision == 0 && h.sharded { // choose a revision that all ranges have reached
 		fixed, err := h.replicas.FixKeyspace(ctx, h.keyspace)
 		if err != nil {
 			return err
@@ -97,8 +97,8 @@ func (h *keyspaceHash) page(ctx context.Context) error {
 	switch {
 	case err == nil:
 		return h.onResponse(resp)
-	case status.Code(err) == codes.OutOfRange && h.splits:
-		// refused if the revision is in the future
+	case status.Code(err) == codes.OutOfRange && h.sharded:
+		// The range has not reached the revision, so advance it. BumpRevision refuses a revision in the future.
 		return h.replicas.BumpRevision(ctx, h.keyspace, h.after.GetKey(), h.revision)
 	case status.Code(err) == codes.OutOfRange:
 		return rpctypes.ErrGRPCFutureRev
@@ -122,7 +122,7 @@ func (h *keyspaceHash) onResponse(resp *rangepb.ChecksumResponse) error {
 		if h.requested > 0 && h.requested < h.compacted {
 			return rpctypes.ErrGRPCCompacted
 		}
-		if h.restart(); h.revision == 0 && !h.splits {
+		if h.restart(); h.revision == 0 && !h.sharded {
 			h.revision = resp.Revision
 		}
 	}

@@ -19,11 +19,11 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// The replicas of one store can be read and repaired without a quorum. Held reads them as they are. TakeSurvey reports
-// them for a recovery plan (meta/recovery), and ApplyRecovery carries out the steps of a plan in the store of a stopped
-// node.
+// The replicas of one store can be read and repaired without a quorum. LocalReader reads them as they are. TakeSurvey
+// reports them for a recovery plan (meta/recovery), and ApplyRecovery carries out the steps of a plan in the store of a
+// stopped node.
 
-// Held reads the replicas that one store holds, as of one instant. It asks no other node, so its results may be
+// LocalReader reads the replicas that one store holds, as of one instant. It asks no other node, so its results may be
 // outdated.
 type Held struct {
 	reader   engine.Reader
@@ -32,8 +32,8 @@ type Held struct {
 
 var _ sysrecords.Reader = (*Held)(nil)
 
-// Hold reads the states of all replicas. r must be a consistent snapshot of the store. createdMicros is when the
-// cluster was created.
+// NewLocalReader reads the states of all replicas. r must be a consistent snapshot of the store. createdMicros is when
+// the cluster was created.
 func Hold(r engine.Reader, tails *store.Tails, createdMicros int64) (*Held, error) {
 	h := &Held{reader: r, replicas: map[base.KeyspaceID][]*recoverypb.Replica{}}
 	err := store.Replicas(r, tails, createdMicros, func(rep *recoverypb.Replica) error {

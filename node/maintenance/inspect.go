@@ -19,14 +19,15 @@ type Contents struct {
 	Keyspaces []Space
 }
 
-// Space describes a keyspace of a snapshot file.
+// KeyspaceContents describes a keyspace of a snapshot file.
 type Space struct {
 	*archivepb.Keyspace
 	*archivepb.KeyspaceEnd
 	Keys uint64 // live keys at the file's revision
 }
 
-// Incomplete returns the names of the keyspaces with missing spans of keys. Only a snapshot of one node has any.
+// Incomplete returns the names of the keyspaces with missing spans of keys. Keys can be missing only from a snapshot of
+// a single node's store.
 func (c *Contents) Incomplete() (names []string) {
 	for _, k := range c.Keyspaces {
 		if c.Beginning.OnlyNode != 0 && lacksSpan(k.Keyspace) {

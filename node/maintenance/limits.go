@@ -6,7 +6,7 @@ import "time"
 const (
 	// OwnHistory is how long old versions in Cairn's own keyspaces (root, meta, sys) are kept. They have no watches,
 	// and the longest reader, which pages through the index at one revision, needs minutes for a million ranges. The
-	// value is higher because each compaction scans the whole range.
+	// value is much higher than that, because each compaction scans the whole range.
 	OwnHistory = time.Hour
 	// checkParallelRanges is the number of ranges that a consistency check compares in parallel. A node may have to
 	// serve as many pages at once.
@@ -22,15 +22,17 @@ const (
 	// checkTries limits how often a check repeats a request, and how often it restarts a range that was compacted,
 	// split or moved during the comparison.
 	checkTries = 8
-	// saveAttempts limits the attempts of one step of a snapshot. They outlast an election, but not an outage.
+	// saveAttempts limits the attempts of one step of a snapshot. That is enough to ride out an election, while an
+	// outage still fails the snapshot.
 	saveAttempts = 3
 	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader. It is well
 	// below etcdctl's time-out of 5 s.
 	defragmentCatchUp = time.Second
-	// quotaInterval is the interval at which a store's size is checked. Writes of one interval may exceed the quota.
+	// quotaInterval is the interval at which a store's size is checked. A store can exceed its quota by what is written
+	// during one interval.
 	quotaInterval = 250 * time.Millisecond
-	// maxUnreportedLead is how far the revisions of a range may be ahead of the clock before Ahead reports the range. A
-	// restore with the recommended --bump-revision puts them up to 17 minutes ahead, and the clock catches up with such
-	// a lead before an operator could act.
-	maxUnreportedLead = 20 * time.Minute
+	// maxUnreportedAhead is how far the revisions of a range may be ahead of the clock before KeyspacesAheadOfClock
+	// reports the range. A restore with the recommended --bump-revision puts them up to 17 minutes ahead, and the clock
+	// catches up with them before an operator could act.
+	maxUnreportedAhead = 20 * time.Minute
 )

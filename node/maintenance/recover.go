@@ -57,13 +57,13 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 	}
 	// Check all steps first: a plan is outdated if a lost node has returned, and then the store must not reject that
 	// node.
-	if out, err := applySteps(eng, tails, id, plan, true); err != nil || dryRun {
+	if out, err := applySteps(eng, tails, id, plan, true /* dryRun */); err != nil || dryRun {
 		return out, err
 	}
 	if err := store.DeclareLost(eng, plan.LostNodes); err != nil {
 		return nil, err
 	}
-	return applySteps(eng, tails, id, plan, false)
+	return applySteps(eng, tails, id, plan, false /* dryRun */)
 }
 
 func applySteps(

@@ -16,14 +16,14 @@ import (
 
 // Replicas reads whole replicas: to hash them, and for snapshots of clients' data. Each node reads its own replicas,
 // one page per request, after they have applied everything that was committed before the request. The bytes per second
-// and the concurrency are limited, because clusters are in use meanwhile.
+// and the concurrency are limited, so that these reads do not slow down clients.
 type Replicas struct {
 	nodepb.UnimplementedReplicasServer
 	*router.Router
 	store     *store.Store
 	node      base.NodeID
-	checksums limits
-	exports   limits
+	checksums readLimiter
+	exports   readLimiter
 }
 
 var _ nodepb.ReplicasServer = (*Replicas)(nil)
@@ -32,22 +32,22 @@ var _ nodepb.ReplicasServer = (*Replicas)(nil)
 func NewReplicas(node base.NodeID, s *store.Store, rt *router.Router) *Replicas {
 	return &Replicas{
 		Router: rt, store: s, node: node,
-		checksums: newLimits("checksums of replicas", store.ChecksumsAtOnce,
+		checksums: newReadLimiter("checksums of replicas", store.ChecksumsAtOnce,
 			store.ChecksumBytesPerSecond, store.ChecksumPageBytes),
-		exports: newLimits("reads for snapshots", archive.ArchivePagesAtOnce,
+		exports: newReadLimiter("reads for snapshots", archive.ArchivePagesAtOnce,
 			archive.ArchiveBytesPerSecond, archive.ArchivePageBytes),
 	}
 }
 
-// limits limits the resources that a node spends on one purpose.
-type limits struct {
+// readLimiter limits the concurrency and the rate of one kind of bulk read: checksums or exports.
+type readLimiter struct {
 	busy  *base.Throttled // returned if a request would time out while it waits
 	slots chan struct{}
 	rate  *rate.Limiter
 }
 
-func newLimits(what string, atOnce int, bytesPerSecond rate.Limit, burst int) limits {
-	return limits{
+func newReadLimiter(what string, atOnce int, bytesPerSecond rate.Limit, burst int) readLimiter {
+	return readLimiter{
 		&base.Throttled{What: what, RetryAfter: base.ThrottleRetry},
 		make(chan struct{}, atOnce),
 		rate.NewLimiter(bytesPerSecond, burst),
@@ -55,7 +55,7 @@ func newLimits(what string, atOnce int, bytesPerSecond rate.Limit, burst int) li
 }
 
 // pace returns a function that blocks until the given number of bytes may be read.
-func (l *limits) pace(ctx context.Context) func(bytes int) error {
+func (l *readLimiter) pace(ctx context.Context) func(bytes int) error {
 	return func(bytes int) error {
 		if l.rate.WaitN(ctx, bytes) != nil {
 			return l.busy
@@ -65,7 +65,7 @@ func (l *limits) pace(ctx context.Context) func(bytes int) error {
 }
 
 // enter waits for a slot.
-func (l *limits) enter(ctx context.Context) (leave func(), err error) {
+func (l *readLimiter) enter(ctx context.Context) (leave func(), err error) {
 	select {
 	case l.slots <- struct{}{}:
 		return func() { <-l.slots }, nil
@@ -74,8 +74,8 @@ func (l *limits) enter(ctx context.Context) (leave func(), err error) {
 	}
 }
 
-// ready waits until the local replica has applied everything that is committed.
-func (r *Replicas) ready(ctx context.Context, id base.RangeID) error {
+// awaitCaughtUp waits until the local replica has applied everything that is committed.
+func (r *Replicas) awaitCaughtUp(ctx context.Context, id base.RangeID) error {
 	if !r.store.Has(id) {
 		return r.Absent(id)
 	}
@@ -86,7 +86,7 @@ func (r *Replicas) ready(ctx context.Context, id base.RangeID) error {
 // range's state.
 func (r *Replicas) Checksum(ctx context.Context, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error) {
 	id := base.RangeID(req.RangeId)
-	if err := r.ready(ctx, id); err != nil {
+	if err := r.awaitCaughtUp(ctx, id); err != nil {
 		return nil, err
 	}
 	if req.Revision > 0 {
@@ -110,7 +110,7 @@ func (r *Replicas) ChecksumAt(
 // Export implements nodepb.ReplicasServer: it returns a page of versions or leases of the local replica.
 func (r *Replicas) Export(ctx context.Context, req *archivepb.ExportRequest) (*archivepb.ExportResponse, error) {
 	id := base.RangeID(req.RangeId)
-	if err := r.ready(ctx, id); err != nil {
+	if err := r.awaitCaughtUp(ctx, id); err != nil {
 		return nil, err
 	}
 	if req.Revision > 0 {

@@ -305,7 +305,7 @@ func TestHashKVContinuesAfterMerge(t *testing.T) {
 		h := &keyspaceHash{replicas: r, keyspace: base.KeyspaceDefault, requested: 41, revision: 41}
 		must(t, h.onResponse(left))
 		for !h.done {
-			must(t, h.page(c.Context()))
+			must(t, h.hashPage(c.Context()))
 		}
 		if got := h.answer(); got.Hash != whole.Hash {
 			t.Errorf("%s: hash in two parts = %v, want %v", from, got, whole)

@@ -33,10 +33,11 @@ import (
 type RestoreConfig struct {
 	File string
 	Dir  string // directory of the new store; must be absent or empty
-	// BumpRevision is added to the revisions at the end of the file. New revisions then differ from those that clients
-	// of the original cluster saw after the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a
-	// watch from one of them fails instead of missing events. Both are as in etcdutl, except that a sharded or
-	// converted keyspace continues at the wall clock if that is higher.
+	// BumpRevision is added to the last revision of each keyspace in the file. New revisions then differ from those
+	// that clients of the original cluster saw after the snapshot. MarkCompacted marks all earlier revisions as
+	// compacted, so that a watch from one of them fails instead of missing events. Both work as in etcdutl, with one
+	// exception. The revisions of a sharded or converted keyspace are timestamps, so a bump raises them at least to the
+	// current time.
 	BumpRevision  int64
 	MarkCompacted bool
 	UnixMicros    func() int64 // wall clock; default: the machine's
@@ -116,7 +117,7 @@ func Restore(cfg RestoreConfig) (*Restored, error) {
 		return nil, err
 	}
 	defer os.RemoveAll(work) // already renamed on success
-	restored, err := fill(&cfg, work, contents)
+	restored, err := writeStore(&cfg, work, contents)
 	if err != nil {
 		return nil, err
 	}
@@ -147,8 +148,9 @@ func PlaceSnapshot(work, path string) error {
 	return platform.SyncDir(filepath.Dir(filepath.Clean(path)))
 }
 
-// fill writes the store. The identity, which makes the store valid, is written last.
-func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err error) {
+// writeStore fills a new store in dir from the snapshot file. The identity, which makes the store valid, is written
+// last.
+func writeStore(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err error) {
 	eng, err := engine.OpenPebble(engine.PebbleConfig{
 		Dir:        dir,
 		CacheBytes: engine.BlockCacheBytes,
@@ -228,7 +230,8 @@ func (r *restorer) keyspace(k *archivepb.Keyspace) error {
 	return nil
 }
 
-// checkID validates a keyspace's id. Keyspaces keep their ids, which clients that hash their data may depend on.
+// checkID validates a keyspace's id. Keyspaces keep their ids, because clients that hash their data may depend on the
+// ids.
 func (r *restorer) checkID(k *archivepb.Keyspace) error {
 	number := r.keyspaceID.Number()
 	if number < base.FirstFreeID || r.keyspaceID.Single() != k.Single ||
@@ -304,7 +307,7 @@ func (r *restorer) attachKey(id int64, key []byte) error {
 	return r.commit()
 }
 
-// restoreBatchBytes limits a batch, for the sake of memory and of the engine.
+// restoreBatchBytes limits the size of a write batch, so that a restore needs little memory.
 const restoreBatchBytes = 1 << 20
 
 func (r *restorer) set(key, value []byte) error {
@@ -351,7 +354,7 @@ func (r *restorer) endKeyspace(e *archivepb.KeyspaceEnd) error {
 
 // finish writes the keyspace records, and then the identity.
 func (r *restorer) finish() error {
-	sys, err := r.records()
+	sys, err := r.writeKeyspaceRecords()
 	if err != nil {
 		return err
 	}
@@ -368,8 +371,8 @@ func (r *restorer) finish() error {
 	return store.BootstrapRanges(r.eng, r.id, nil, r.ranges)
 }
 
-// records writes the keyspace records to `sys`, and returns its new counters.
-func (r *restorer) records() (eval.Counters, error) {
+// writeKeyspaceRecords writes the keyspace records to `sys`, and returns its new counters.
+func (r *restorer) writeKeyspaceRecords() (eval.Counters, error) {
 	env := eval.Env{
 		Keyspace:  base.KeyspaceSys,
 		Counters:  eval.FirstCounters(),

@@ -86,7 +86,7 @@ func NewRetention(cfg RetentionConfig) (*Retention, error) {
 	if cfg.Policy.Mode == retention.Off {
 		return r, nil
 	}
-	return r, r.addPolicy(cfg.Policy, isClient)
+	return r, r.addPolicy(cfg.Policy, isClientKeyspace)
 }
 
 func (r *Retention) addPolicy(p retention.Policy, includes func(base.KeyspaceID) bool) error {
@@ -98,9 +98,9 @@ func (r *Retention) addPolicy(p retention.Policy, includes func(base.KeyspaceID)
 	return nil
 }
 
-func isClient(ks base.KeyspaceID) bool { return ks >= base.KeyspaceDefault }
+func isClientKeyspace(ks base.KeyspaceID) bool { return ks >= base.KeyspaceDefault }
 
-func isInternal(ks base.KeyspaceID) bool { return !isClient(ks) }
+func isInternal(ks base.KeyspaceID) bool { return !isClientKeyspace(ks) }
 
 // Start starts a loop per policy.
 func (r *Retention) Start() {
@@ -129,14 +129,15 @@ func (r *Retention) run(h history) {
 	}
 }
 
-// ranges returns the ranges of the selected keyspaces that this node leads. It also returns the followers whose
-// revisions are not timestamps, because the keeper has to remember when such a range reached each revision. If only
-// leaders remembered that, a range whose leader changes once per retention period would never be compacted.
+// ranges returns the ranges of the selected keyspaces that this node leads. It also returns the ranges that this node
+// only follows, if their revisions are not timestamps, because the keeper has to remember when such a range reached
+// each revision. If only leaders remembered that, a range whose leader changes once per retention period would never be
+// compacted.
 func (r *Retention) ranges(includes func(base.KeyspaceID) bool, micros int64) (out []retention.Range) {
 	for _, id := range r.cfg.Store.Ranges() {
 		st, ok := r.cfg.Store.State(id)
-		follower, known := st.LeaderNode != r.cfg.Node, base.KeyspaceID(st.Descriptor.GetKeyspaceId())
-		if !ok || follower && (!includes(known) || known.Managed()) {
+		follower, keyspace := st.LeaderNode != r.cfg.Node, base.KeyspaceID(st.Descriptor.GetKeyspaceId())
+		if !ok || follower && (!includes(keyspace) || keyspace.Managed()) {
 			continue
 		}
 		v := r.cfg.Store.View(id)

@@ -19,8 +19,8 @@ import (
 
 // BackupCluster provides the data for a snapshot.
 type BackupCluster interface {
-	// Fix returns the newest revision of a keyspace. All writes up to it are visible, and no more can follow at or
-	// below it.
+	// StableRevision returns the newest revision of a keyspace. All writes up to it are visible, and no more can follow
+	// at or below it.
 	Fix(ctx context.Context, ks base.KeyspaceID) (int64, error)
 	// Descriptor returns the current descriptor of the range that holds key.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
@@ -58,7 +58,7 @@ type keyspaceAt struct {
 // sharded keyspaces are based on the time since the original cluster was created, also in the restored cluster. A lease
 // gets its full TTL again once the new cluster has a leader.
 func Save(ctx context.Context, src *Source, w io.Writer) error {
-	spaces, err := fixRevisions(ctx, src)
+	spaces, err := chooseRevisions(ctx, src)
 	if err != nil {
 		return err
 	}
@@ -76,8 +76,8 @@ func Save(ctx context.Context, src *Source, w io.Writer) error {
 	return out.Close()
 }
 
-// fixRevisions fixes the revisions of all keyspaces, at about the same time.
-func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
+// chooseRevisions chooses the revision at which each keyspace is saved, for all keyspaces at about the same time.
+func chooseRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	spaces := []keyspaceAt{{id: base.KeyspaceDefault, name: base.KeyspaceDefault.String()}}
 	var records []*metapb.KeyspaceRecord
 	err := runStep(ctx, func(ctx context.Context) (err error) {
@@ -111,8 +111,8 @@ func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 }
 
 // runStep runs a step with the time-out of a request. Only the client limits the duration of the whole snapshot. A step
-// changes nothing that a client can see, so it is repeated if the leader of a range fails meanwhile, or if changes of
-// leaders use up its time on slow links.
+// changes nothing that a client can see, so it is repeated if the leader of a range fails meanwhile, or if the step
+// times out, which leader changes can cause on slow links.
 func runStep(ctx context.Context, step func(context.Context) error) error {
 	for attempts := 1; ; attempts++ {
 		attempt, cancel := context.WithTimeout(ctx, base.RequestTimeout)
@@ -140,10 +140,10 @@ func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, o
 		return err
 	}
 	x := &keyspaceSaver{cluster: c, keyspace: k, pin: pin, out: out, compacted: -1}
-	if err := x.leases(ctx); err != nil {
+	if err := x.saveLeases(ctx); err != nil {
 		return err
 	}
-	if err := x.versions(ctx); err != nil {
+	if err := x.saveVersions(ctx); err != nil {
 		return err
 	}
 	return out.EndKeyspace(base.Revision(x.compacted))
@@ -158,8 +158,8 @@ type keyspaceSaver struct {
 	compacted int64 // highest compacted revision seen
 }
 
-// page reads the page after req.After, or the first page if req.After is nil.
-func (x *keyspaceSaver) page(
+// readPage reads the page after req.After, or the first page if req.After is nil.
+func (x *keyspaceSaver) readPage(
 	ctx context.Context, req *archivepb.ExportRequest,
 ) (page *archivepb.ExportResponse, err error) {
 	req.Revision = x.keyspace.revision
@@ -174,13 +174,13 @@ func (x *keyspaceSaver) page(
 	return page, err
 }
 
-// leases writes the leases of all ranges, each once: they are read in order of their ids, by which they are stored. A
-// lease granted or revoked after the revision may or may not be included. Both are safe: a newer lease has no keys in
-// the snapshot, and restorer.attachKey handles the keys of a missing lease.
-func (x *keyspaceSaver) leases(ctx context.Context) error {
+// saveLeases writes the leases of all ranges. It pages through them in the order of their ids, so no lease is written
+// twice. A lease granted or revoked after the revision may or may not be included. Both are safe: a newer lease has no
+// keys in the snapshot, and restorer.attachKey handles the keys of a missing lease.
+func (x *keyspaceSaver) saveLeases(ctx context.Context) error {
 	req := &archivepb.ExportRequest{Leases: true}
 	for {
-		page, err := x.page(ctx, req)
+		page, err := x.readPage(ctx, req)
 		if err != nil {
 			return err
 		}
@@ -199,11 +199,11 @@ func (x *keyspaceSaver) leases(ctx context.Context) error {
 	}
 }
 
-// versions writes the versions of all keys.
-func (x *keyspaceSaver) versions(ctx context.Context) error {
+// saveVersions writes the versions of all keys.
+func (x *keyspaceSaver) saveVersions(ctx context.Context) error {
 	req := &archivepb.ExportRequest{}
 	for {
-		page, err := x.page(ctx, req)
+		page, err := x.readPage(ctx, req)
 		if err != nil {
 			return err
 		}

@@ -45,7 +45,7 @@ func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archi
 				return err
 			}
 		}
-		if err := saveHeld(ctx, r, k, replicas, out); err != nil {
+		if err := saveLocalKeyspace(ctx, r, k, replicas, out); err != nil {
 			return fmt.Errorf("keyspace %s: %w", k.Name, err)
 		}
 	}
@@ -54,7 +54,7 @@ func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archi
 
 // SaveStopped is SaveHeld for the store of a stopped node. writer is the version recorded in the file.
 func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
-	eng, id, err := OpenStopped(dir, true, nil)
+	eng, id, err := OpenStopped(dir, true /* readOnly */, nil /* log */)
 	if err != nil {
 		return err
 	}
@@ -108,7 +108,7 @@ func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, erro
 // listedReplicas limits the list of a keyspace's replicas, which must fit into a block of the file.
 const listedReplicas = 10_000
 
-func saveHeld(
+func saveLocalKeyspace(
 	ctx context.Context, r engine.Reader, k *archivepb.Keyspace, replicas []*recoverypb.Replica, out *archive.Writer,
 ) error {
 	views := make([]apply.View, len(replicas))
@@ -139,19 +139,19 @@ func saveHeld(
 		return err
 	}
 	for i := range views {
-		if err := heldLeases(r, base.RangeID(views[i].Descriptor.RangeId), out); err != nil {
+		if err := saveLocalLeases(r, base.RangeID(views[i].Descriptor.RangeId), out); err != nil {
 			return err
 		}
 	}
 	for i := range views {
-		if err := heldVersions(ctx, r, &views[i], out); err != nil {
+		if err := saveLocalVersions(ctx, r, &views[i], out); err != nil {
 			return err
 		}
 	}
 	return out.EndKeyspace(compacted)
 }
 
-func heldLeases(r engine.Reader, id base.RangeID, out *archive.Writer) error {
+func saveLocalLeases(r engine.Reader, id base.RangeID, out *archive.Writer) error {
 	for from := int64(0); ; {
 		leases, next, err := store.ExportLeases(r, id, from)
 		if err != nil {
@@ -169,7 +169,7 @@ func heldLeases(r engine.Reader, id base.RangeID, out *archive.Writer) error {
 	}
 }
 
-func heldVersions(ctx context.Context, r engine.Reader, v *apply.View, out *archive.Writer) error {
+func saveLocalVersions(ctx context.Context, r engine.Reader, v *apply.View, out *archive.Writer) error {
 	page := apply.Page{
 		Revision:  v.Counters.Revision,
 		Compacted: v.Counters.Compacted,

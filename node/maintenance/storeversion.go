@@ -41,7 +41,7 @@ func isTooOld(r engine.Reader) (bool, error) {
 	if err != nil || id.GetClusterId() == 0 || id.ClusterVersion != "" {
 		return false, err
 	}
-	held, err := Hold(r, nil, id.ClusterCreatedUnixMicros)
+	held, err := Hold(r, nil /* tails */, id.ClusterCreatedUnixMicros)
 	if err != nil {
 		return false, err
 	}
@@ -49,7 +49,7 @@ func isTooOld(r engine.Reader) (bool, error) {
 		return hasOldRecords(held)
 	}
 	if len(held.Keyspaces()) > 0 {
-		return true, nil // nothing shows the version, and a node usually learns it before it gets replicas
+		return true, nil // a newer node would normally have recorded the version before it got replicas
 	}
 	book, err := store.ReadAddressBook(r)
 	return slices.ContainsFunc(book.Nodes, runsOldRelease), err
@@ -58,7 +58,7 @@ func isTooOld(r engine.Reader) (bool, error) {
 // hasOldRecords reports whether `sys` shows a cluster that is too old. A new cluster gets its version together with the
 // record of its first node.
 func hasOldRecords(held *Held) (bool, error) {
-	ctx := context.Background() // Held never waits
+	ctx := context.Background() // a LocalReader never waits
 	version, err := sysrecords.ClusterVersion(ctx, held)
 	if err != nil {
 		return false, err

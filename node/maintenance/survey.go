@@ -62,7 +62,8 @@ func TakeSurvey(
 	return s, err
 }
 
-// addUnapplied adds the index entries and keyspace records that are only in a log. A recovery applies them, too.
+// addUnapplied adds the index entries and keyspace records that are in a Raft log but not applied yet, because a
+// recovery will apply them.
 func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) error {
 	for _, replica := range s.Replicas {
 		if base.KeyspaceID(replica.Descriptor_.KeyspaceId) > base.KeyspaceSys {
@@ -82,7 +83,7 @@ func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) err
 	return nil
 }
 
-// Parts cuts a survey into messages of a bounded size.
+// SplitSurvey cuts a survey into messages of a bounded size.
 func Parts(s *recoverypb.Survey) []*recoverypb.Survey {
 	parts := []*recoverypb.Survey{
 		{ClusterId: s.ClusterId, NodeId: s.NodeId, StoreUuid: s.StoreUuid, Nodes: s.Nodes, Keyspaces: s.Keyspaces},
@@ -125,7 +126,7 @@ func OpenStopped(dir string, readOnly bool, log *slog.Logger) (engine.Engine, *m
 
 // SurveyStopped reports what the store of a stopped node holds.
 func SurveyStopped(ctx context.Context, dir string, log *slog.Logger) (*recoverypb.Survey, error) {
-	eng, id, err := OpenStopped(dir, true, log)
+	eng, id, err := OpenStopped(dir, true /* readOnly */, log)
 	if err != nil {
 		return nil, err
 	}

@@ -19,7 +19,10 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// newcomer is a node that requests a record or a change of its record, with all inputs of the decision.
+// noNodeID stands for the id of a node that has not been admitted yet.
+const noNodeID = 0
+
+// newcomer is a node that asks to join or announces itself, together with all that a member needs to answer it.
 type newcomer struct {
 	node        *metapb.NodeRecord
 	lineage     *metapb.Lineage // the starts of its store; only their count if the node has sent no lineage
@@ -63,7 +66,7 @@ func newNewcomer(node *metapb.NodeRecord, l *metapb.Lineage, member *metapb.Stor
 // mayReturn reports whether the node may run again under its record, because it has neither left nor been replaced.
 func mayReturn(n *metapb.NodeRecord) bool { return !liveness.IsFinal(n.State) }
 
-// admit decides on a node that requests an id. It is a pure function.
+// admit decides whether a node may join, and returns the records to write. It is a pure function.
 func admit(t *nodeTable, n *newcomer) (*change, error) {
 	// Admit no node until this member has its own record. The new node would not learn this member's key, and could
 	// never connect to it.
@@ -97,18 +100,18 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 	if len(n.node.PublicKey) > 0 && slices.ContainsFunc(t.nodes, hasSameKey) {
 		return nil, Refusef("another node has this store's key: start with an empty store directory")
 	}
-	former, err := n.takeAddress(t, 0)
+	former, err := n.takeAddress(t, noNodeID)
 	if err != nil {
 		return nil, err
 	}
-	if n, err = n.withFinalName(t, 0, former); err != nil {
+	if n, err = n.withFinalName(t, noNodeID, former); err != nil {
 		return nil, err
 	}
 	rec := n.newRecord(t.nextID(), metapb.NodeState_NODE_STATE_JOINING, fmt.Sprintf("admitted by %s", n.member))
 	return &change{record: rec, needsWrite: true, assignsIdentity: true, former: former}, nil
 }
 
-// announce decides on a member that announces itself. It is a pure function.
+// announce decides whether to accept a member's announcement, and returns the records to write. It is a pure function.
 func announce(t *nodeTable, n *newcomer) (*change, error) {
 	old := t.byID(n.node.NodeId)
 	if old == nil {
@@ -130,7 +133,7 @@ func announce(t *nodeTable, n *newcomer) (*change, error) {
 			return nil, err
 		}
 	}
-	n, err := n.withFinalName(t, n.node.NodeId, nil)
+	n, err := n.withFinalName(t, n.node.NodeId, nil /* retired */)
 	if err != nil {
 		return nil, err
 	}
@@ -193,7 +196,7 @@ func announceFounder(t *nodeTable, n *newcomer) (*change, error) {
 	if err != nil {
 		return nil, err
 	}
-	if n, err = n.withFinalName(t, sysrecords.FounderID, nil); err != nil {
+	if n, err = n.withFinalName(t, sysrecords.FounderID, nil /* retired */); err != nil {
 		return nil, err
 	}
 	rec := n.newRecord(sysrecords.FounderID, metapb.NodeState_NODE_STATE_ACTIVE, "created the cluster")
@@ -211,7 +214,8 @@ func (n *newcomer) checkReturn(rec *metapb.NodeRecord) error {
 	return nil
 }
 
-// OldCopy returns the error for a node whose store lacks a start that source has recorded.
+// OutdatedStoreError returns the refusal for a node that runs on an old copy of its store. missing describes a start of
+// the node that the store does not remember, and source names the node or cluster that has recorded that start.
 func OldCopy(node base.NodeID, missing error, source string) error {
 	var m *lineage.Missing
 	if errors.As(missing, &m) && m.Start.DeclaredLost {
@@ -226,7 +230,7 @@ func OldCopy(node base.NodeID, missing error, source string) error {
 		node, missing, source)
 }
 
-// Ended returns the error for a node that has left or was replaced, and nil for any other record.
+// RemovedError returns the error for a node that has left or was replaced, and nil for any other record.
 func Ended(rec *metapb.NodeRecord) error {
 	switch rec.State {
 	case metapb.NodeState_NODE_STATE_REPLACED:
@@ -240,11 +244,11 @@ func Ended(rec *metapb.NodeRecord) error {
 }
 
 // takeAddress checks that the node may use its address. It returns the updated record of the node that held the address
-// before, or nil. self is the node's own id, or 0 if it has none yet.
+// before, or nil. self is the node's own id, or noNodeID.
 //
-// The probe of the address proves that the former holder is down or elsewhere. A known store then takes the address
-// over, so nodes may swap addresses. A new store may be there by mistake, in place of the holder's store, so an
-// operator has to confirm it.
+// The probe of the address proves that the former holder is down or elsewhere. An existing member may then take the
+// address over, so that nodes can swap addresses. A new store needs --replace-lost, because the holder may just have
+// been started with the wrong directory.
 func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRecord, err error) {
 	address := n.node.Address
 	if errors.Is(n.probeErr, errSilent) {
@@ -279,7 +283,7 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 	switch {
 	case holder == nil:
 		return nil, nil
-	case self != 0:
+	case self != noNodeID:
 		former = proto.CloneOf(holder.record)
 		former.Address = "" // until it announces its current address
 		former.Generation++

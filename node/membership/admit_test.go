@@ -122,7 +122,7 @@ func TestNoNodeJoinsBeforeFounderHasRecord(t *testing.T) {
 	n := newNewcomer(node, nil, &metapb.StoreIdentity{ClusterId: 1, NodeId: sysrecords.FounderID}, 1)
 	n.answer = &clusterpb.IdentityResponse{StoreUuid: node.StoreUuid}
 	table := &nodeTable{last: sysrecords.FounderID}
-	if _, err := admit(table, n); err == nil || isFinal(err) {
+	if _, err := admit(table, n); err == nil || isRefused(err) {
 		t.Errorf("before the founder's announcement: got error %v, want one after which the node tries again", err)
 	}
 	table.nodes = []versionedRecord{{record: &metapb.NodeRecord{NodeId: sysrecords.FounderID}}}

@@ -19,7 +19,7 @@ import (
 type LocalAnnounce func(context.Context, *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error)
 
 // AnnounceSelf reports the start of this node to the cluster: its address, incarnation and version. It tries the
-// addresses of --join, those of the address book, and then the local registrar, and retries until a member has recorded
+// addresses in --join, those of the address book, and then the local registrar, and retries until a member has recorded
 // the start. book returns the current address book.
 //
 // A *Refused error is final. Call AnnounceSelf after Run has returned; it blocks as long as the cluster has no
@@ -42,13 +42,13 @@ func (j *Joiner) AnnounceSelf(
 	pause := newBackoff(j.cfg.RetryMin, j.cfg.RetryMax)
 	logged := ""
 	for {
-		resp, err := j.announceRound(ctx, j.announceTo(found, book()), req, local)
+		resp, err := j.announceRound(ctx, j.announceAddresses(found, book()), req, local)
 		switch {
 		case err == nil:
 			j.announced.Store(true)
 			j.cfg.Logger.Info("announced to the cluster", "node", id.NodeId, "nodes", len(resp.Nodes))
 			return resp, nil
-		case isFinal(err):
+		case isRefused(err):
 			return nil, err
 		case err.Error() != logged:
 			j.cfg.Logger.Info("cannot announce this node to the cluster; trying again", "reason", err)
@@ -63,18 +63,19 @@ func (j *Joiner) AnnounceSelf(
 	}
 }
 
-// Seek probes the addresses of --join for nodes of this cluster, calls JoinConfig.Found for each, and returns their
-// addresses. It is for members that may already serve requests, so it logs errors instead of returning them.
+// Seek probes the addresses in --join for nodes of this cluster, calls JoinConfig.OnMemberFound for each, and returns
+// their addresses. It is for members that may already serve requests, so it logs errors instead of returning them.
 func (j *Joiner) Seek(ctx context.Context) (found []string) {
 	found, err := j.findMembers(ctx)
 	if err != nil && ctx.Err() == nil {
-		j.cfg.Logger.Warn("cannot find members at the addresses of --join", "error", err)
+		j.cfg.Logger.Warn("cannot find members at the addresses in --join", "error", err)
 	}
 	return found
 }
 
-// findMembers returns an error if a configured address belongs to another cluster, because then either the store or the
-// address is wrong. An address resolved from a name only causes a warning, because DNS may be stale.
+// findMembers returns the addresses in --join at which members of this cluster answer. It returns an error if a
+// configured address belongs to another cluster, because then either the store or the address is wrong. An address
+// resolved from a name only causes a warning, because DNS may be stale.
 func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 	if !j.isMember() {
 		return nil, ErrNotInitialised
@@ -90,19 +91,19 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 			j.cfg.Found(m.id)
 			continue
 		}
-		refusal := Refusef("this store belongs to %s of cluster %x, but %s of {join} belongs to cluster %x: "+
+		refusal := Refusef("this store belongs to %s of cluster %x, but %s, listed in {join}, belongs to cluster %x: "+
 			"start the node with the addresses of its own cluster, or with an empty store directory",
 			base.NodeID(id.NodeId), id.ClusterId, m.address, m.id.ClusterId)
 		if !m.resolved {
 			return nil, refusal
 		}
-		j.cfg.Logger.Warn("a name of --join resolves to another cluster", "reason", refusal)
+		j.cfg.Logger.Warn("a name in --join resolves to another cluster", "reason", refusal)
 	}
 	// A secure node of another cluster does not tell its identity, so it looks like one that has not joined yet.
 	if j.wasMember && len(found) == 0 && len(seen.rejected) > 0 {
 		j.warnRejected.Do(func() {
 			j.cfg.Logger.Warn(
-				"the nodes of --join are not in this store's cluster: they belong to another one, or have not joined yet",
+				"the nodes in --join are not in this store's cluster: they belong to another one, or have not joined yet",
 				"cluster", fmt.Sprintf("%x", id.ClusterId), "reason", joinErrors(seen.rejected, ", "),
 				"remedy",
 				"if this store was created by mistake, stop the node, and start it with an empty store directory")
@@ -111,9 +112,9 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 	return found, nil
 }
 
-// announceTo returns the addresses to try: first those where members were just found, then those of the address book,
-// each in random order.
-func (j *Joiner) announceTo(found []string, book []*metapb.NodeRecord) []string {
+// announceAddresses returns the addresses to try: first those where members were just found, then those of the address
+// book, each in random order.
+func (j *Joiner) announceAddresses(found []string, book []*metapb.NodeRecord) []string {
 	var fromBook []string
 	for _, n := range book {
 		if mayReturn(n) && !bytes.Equal(n.StoreUuid, j.uuid) && !slices.Contains(found, n.Address) {
@@ -137,7 +138,7 @@ func (j *Joiner) announceRound(
 		ctx, cancel := context.WithTimeout(ctx, j.cfg.CallTimeout)
 		defer cancel()
 		resp, err := call(ctx, req)
-		if err == nil || isFinal(err) {
+		if err == nil || isRefused(err) {
 			return resp, err
 		}
 		errs = append(errs, fmt.Errorf("%s: %w", where, err))
@@ -156,8 +157,8 @@ func (j *Joiner) announceRound(
 	return nil, errors.Join(errs...)
 }
 
-// announceAt announces to the node at the address if it belongs to this cluster. Otherwise it returns a retryable
-// error, because an old address may have been reassigned.
+// announceAt returns a function that sends the announcement to address. If the node there is not in this cluster, the
+// function returns a retryable error, because an old address may have been reassigned.
 func (j *Joiner) announceAt(address string) LocalAnnounce {
 	return func(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 		conn, err := j.cfg.Dial(address)
@@ -169,7 +170,7 @@ func (j *Joiner) announceAt(address string) LocalAnnounce {
 		defer cancel()
 		id, err := identify(probeCtx, conn)
 		if err != nil {
-			return nil, errors.New(err.Error())
+			return nil, errors.New(err.Error()) // drop the type, so that a stranger's refusal is not final
 		}
 		if id.ClusterId != req.ClusterId {
 			return nil, fmt.Errorf("the node is not part of cluster %x", req.ClusterId)

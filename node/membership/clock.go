@@ -17,13 +17,13 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Clock is the node's wall clock, corrected by the clocks of the other nodes. Members reads those clocks periodically.
-// It is safe for concurrent use.
+// Clock is the node's wall clock, corrected by the clocks of the other nodes. Members.watchClocks reads those clocks
+// periodically. A Clock is safe for concurrent use.
 type Clock struct {
 	machine     func() int64 // in Unix microseconds
 	now         func() base.Instant
 	clusterTime atomic.Pointer[liveness.ClusterTime]
-	mu          sync.Mutex // held while known is replaced
+	mu          sync.Mutex // held while clusterTime is replaced
 }
 
 // NewClock returns a Clock for the machine's wall clock and its monotonic one.
@@ -67,11 +67,11 @@ func (m *Members) ReadClock(context.Context, *nodepb.ReadClockRequest) (*nodepb.
 	return m.cfg.Clock.Read(), nil
 }
 
-// watchClocks compares the clocks periodically, and more often while no majority is known.
+// watchClocks compares the clocks periodically, and more often while no majority of the clocks agrees.
 func (m *Members) watchClocks() {
 	wrong := false
 	for retry := clockRetry; ; retry = min(2*retry, clockInterval) {
-		m.compareClocks(m.ctx, false)
+		m.compareClocks(m.ctx, false /* untilKnown */)
 		if offset := m.cfg.Clock.Offset(); wrong != (offset != 0) {
 			wrong = !wrong
 			logClock(m.cfg.Logger, offset)
@@ -103,7 +103,7 @@ func logClock(log *slog.Logger, offset time.Duration) {
 func (m *Members) settleClock(ctx context.Context) {
 	known := &m.cfg.Clock.clusterTime
 	if !known.Load().Known() {
-		m.compareClocks(ctx, true)
+		m.compareClocks(ctx, true /* untilKnown */)
 	}
 	if !known.Load().Known() {
 		m.cfg.Clock.observe(liveness.ClockRound{})
@@ -148,7 +148,8 @@ func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
 				round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.arrival))
 			}
 		}
-		// This also leaves out a node of release 0.2, which answers Unimplemented and does not count for the majority.
+		// A node of release 0.2 answers Unimplemented. It counts neither as silent nor as a clock, so it does not
+		// affect the majority.
 		round.Silent--
 		clock.observe(round)
 	}

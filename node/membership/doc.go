@@ -9,9 +9,9 @@
 //
 // # Joining
 //
-// Joiner is the side of the joining node: it bootstraps a cluster on an operator's request (Init), bootstraps one
-// together with an expected number of nodes, or asks the addresses of --join until a member admits it. Registrar is the
-// side of the members: it allocates node ids and maintains the node records in `sys`.
+// Joiner runs on the joining node: it bootstraps a cluster on an operator's request (Init), bootstraps one together
+// with an expected number of nodes, or asks the addresses in --join until a member admits it. Registrar runs on the
+// members: it allocates node ids and maintains the node records in `sys`.
 //
 // # At most one cluster
 //

@@ -19,7 +19,7 @@ type Refused struct {
 
 func (e *Refused) Error() string { return e.Reason }
 
-// Describe returns the message with the given names of settings.
+// Describe returns the message, and uses name to spell each setting in it, for example as a flag.
 func (e *Refused) Describe(name base.SettingNamer) string {
 	if e.message == nil {
 		return e.Reason
@@ -66,7 +66,7 @@ const joiningText = "this node is still joining its cluster"
 
 func (e *Joining) Error() string { return joiningText + ": " + e.Reason }
 
-// Describe returns the message with the given names of settings.
+// Describe returns the message, and uses name to spell each setting in it, for example as a flag.
 func (e *Joining) Describe(name base.SettingNamer) string {
 	if e.message == nil {
 		return e.Error()
@@ -113,7 +113,7 @@ func fromWire(err error) error {
 	return errors.New(s.Message())
 }
 
-func isFinal(err error) bool {
+func isRefused(err error) bool {
 	var refused *Refused
 	return errors.As(err, &refused)
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// record records a change of a node's health. reason may be empty.
-func (m *Monitor) record(node uint64, what, reason string) {
+// recordEvent records a change of a node's health. reason may be empty.
+func (m *Monitor) recordEvent(node uint64, what, reason string) {
 	message := strings.TrimSuffix(fmt.Sprintf("%s %s: %s", base.NodeID(node), what, reason), ": ")
 	m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, PeerNodeId: node, Message: message})
 }
@@ -25,9 +25,9 @@ func (m *Monitor) recordSlow(before, current []*metapb.NodeHealth) []*metapb.Nod
 	}
 	for _, h := range current {
 		if slow := h.Slow != ""; slow && !wasSlow[h.NodeId] {
-			m.record(h.NodeId, "is slow", h.Slow)
+			m.recordEvent(h.NodeId, "is slow", h.Slow)
 		} else if !slow && wasSlow[h.NodeId] {
-			m.record(h.NodeId, "is no longer slow", "")
+			m.recordEvent(h.NodeId, "is no longer slow", "" /* reason */)
 		}
 	}
 	return current

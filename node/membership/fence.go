@@ -16,8 +16,8 @@ import (
 
 // Fence decides whether this node may serve clients. A node does not serve before the cluster has registered its start.
 // If it learns of a higher epoch than its own, it stops serving until it has announced itself again. A node that was
-// removed or replaced never serves again. The replicas of a fenced node keep running: what Raft allows them to do is
-// safe, and they are removed like any others.
+// removed or replaced never serves again. The replicas of a fenced node keep running, because Raft alone keeps them
+// safe. They are removed in the usual way.
 //
 // The clients are those of Cairn's API. The database's shards do not consult the Fence: their leaders depend only on
 // their leases.
@@ -50,7 +50,7 @@ type FenceHost interface {
 	// SetEpoch stores the epoch before the node serves under it.
 	SetEpoch(epoch uint64) error
 	// AnnounceSelf announces this node to the cluster until it is registered, and returns the record. A *Refused is
-	// final. A *base.Fenced says why the node must not serve yet, and is followed by another call.
+	// final. A *base.Fenced explains why the node must not serve yet; the Fence then calls AnnounceSelf again.
 	AnnounceSelf(context.Context) (*metapb.NodeRecord, error)
 	// OnServing is called when the node starts or stops serving, OnFinal when it will never serve again. Neither may
 	// block or call the Fence.
@@ -131,7 +131,7 @@ func (f *Fence) Run(ctx context.Context) {
 		case ctx.Err() != nil:
 			return
 		case errors.As(err, &refused):
-			f.end(refused, false)
+			f.closePermanently(refused, false /* drain */)
 			return
 		case errors.As(err, &notYet):
 			f.postpone(notYet.Reason)
@@ -146,12 +146,12 @@ func (f *Fence) Run(ctx context.Context) {
 	}
 }
 
-// postpone gives clients another reason why the node does not serve, and lets it announce itself again.
+// postpone keeps the fence closed, updates the reason that clients see, and schedules another announcement.
 func (f *Fence) postpone(reason string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if b := f.closed.Load(); b != nil && !f.ended && b.err.Reason != reason {
-		f.replace(newBarrier(reason))
+		f.swapBarrier(newBarrier(reason))
 		f.cfg.Logger.Warn("node does not serve yet", "node", f.cfg.Node, "reason", reason)
 	}
 	f.requestAnnounce()
@@ -177,7 +177,7 @@ func (f *Fence) onAdmitted(r *metapb.NodeRecord) error {
 		f.requestAnnounce() // the node was declared failed again meanwhile
 		return nil
 	}
-	if !f.replace(nil) {
+	if !f.swapBarrier(nil) {
 		return nil // the node was serving already
 	}
 	f.cfg.Host.OnServing(true)
@@ -191,7 +191,7 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 		return
 	}
 	if liveness.IsFinal(r.State) {
-		f.end(Ended(r), r.Decommissioned)
+		f.closePermanently(Ended(r), r.Decommissioned)
 		return
 	}
 	f.mu.Lock()
@@ -212,8 +212,8 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 	f.requestAnnounce()
 }
 
-// Reannounce makes the node announce itself while it continues to serve. It is called when no node answers, because
-// this node may have been removed.
+// Reannounce makes the node announce itself while it continues to serve. It is called when heartbeats go unanswered: if
+// this node was removed, the announcement reveals that.
 func (f *Fence) Reannounce() {
 	f.forceAnnounce.Store(true)
 	f.requestAnnounce()
@@ -221,13 +221,13 @@ func (f *Fence) Reannounce() {
 
 // close stops serving. mu must be held.
 func (f *Fence) close(b *barrier) {
-	f.replace(b)
+	f.swapBarrier(b)
 	f.cfg.Host.OnServing(false)
 	f.cfg.Logger.Warn("node stopped serving", "node", f.cfg.Node, "reason", b.err.Reason)
 }
 
-// replace replaces the barrier, which may be nil, and reports whether there was one before. mu must be held.
-func (f *Fence) replace(b *barrier) bool {
+// swapBarrier installs a barrier, which may be nil, and reports whether there was one before. mu must be held.
+func (f *Fence) swapBarrier(b *barrier) bool {
 	before := f.closed.Swap(b)
 	if before != nil && before.lifted != nil {
 		close(before.lifted)
@@ -242,8 +242,8 @@ func (f *Fence) requestAnnounce() {
 	}
 }
 
-// end stops serving permanently. With drain, a node that serves does so until its clients have gone elsewhere.
-func (f *Fence) end(reason error, drain bool) {
+// closePermanently stops serving for good. If drain is set, the node first lets its clients finish their requests.
+func (f *Fence) closePermanently(reason error, drain bool) {
 	f.mu.Lock()
 	alreadyEnded := f.ended
 	f.ended = true

@@ -17,7 +17,8 @@ import (
 // serve only once each of the first ranges has a second voter. They do not wait for a third voter: a quorum is two
 // disks in both cases, and the third founder may have failed.
 
-// awaitSecondVoters returns nil if this node may serve, or a *base.Fenced after foundingPatience. Only Run calls it.
+// awaitSecondVoters makes a founder wait until each of the first ranges has a second voter. It returns a *base.Fenced
+// if that takes longer than foundingTimeout. Only Run calls it.
 func (m *Members) awaitSecondVoters(ctx context.Context) error {
 	if m.replicated {
 		return nil
@@ -26,7 +27,7 @@ func (m *Members) awaitSecondVoters(ctx context.Context) error {
 		return err
 	}
 	m.founding.Store(true)
-	deadline := time.Now().Add(foundingPatience)
+	deadline := time.Now().Add(foundingTimeout)
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
 		for m.lacksSecondVoter(ctx, ks) {
 			if time.Now().After(deadline) {
@@ -63,7 +64,7 @@ func (m *Members) lacksSecondVoter(ctx context.Context, ks base.KeyspaceID) bool
 	if d := m.router.Where(ks, nil).Range; d != nil && !hasOnlyFirstVoter(d) {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, foundingPatience)
+	ctx, cancel := context.WithTimeout(ctx, foundingTimeout)
 	defer cancel()
 	if d, err := m.router.Descriptor(ctx, ks, nil); err != nil || !hasOnlyFirstVoter(d) {
 		return false
@@ -77,7 +78,8 @@ func (m *Members) lacksSecondVoter(ctx context.Context, ks base.KeyspaceID) bool
 	return placement.Replicas > 1
 }
 
-// hasOnlyFirstVoter reports whether the node that created the cluster is a quorum of a range that was never recovered.
+// hasOnlyFirstVoter reports whether the node that created the cluster is a quorum of the range on its own. It is false
+// for a range that has been through a recovery.
 func hasOnlyFirstVoter(d *metapb.RangeDescriptor) bool {
 	return d.Recovery == 0 && desc.HasQuorum(d, func(n base.NodeID) bool { return n == sysrecords.FounderID })
 }

@@ -69,12 +69,13 @@ func (c *GossipConfig) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Gossip spreads what each node reports about itself: its address, its version and its record. It uses the support
-// class of the transport, a few hundred bytes now and then, also between nodes that share no range, and while no range
-// has a leader. So once one node knows the address of another, soon all do, wherever that node has moved.
+// Gossip spreads what each node reports about itself: its address, its version and its record. It sends a few hundred
+// bytes now and then, in the traffic class transport.Support. It works even between nodes that share no range, and
+// while no range has a leader. So once one node knows the address of another, soon all do, wherever that node has
+// moved.
 //
-// A node owns its entry and versions it by its incarnation, and within that by a counter. The newest version wins, so
-// neither the path nor the number of deliveries matters. Other nodes forward entries unchanged.
+// A node owns its entry and versions it with the pair (incarnation, counter). The newest version wins, so neither the
+// path nor the number of deliveries matters. Other nodes forward entries unchanged.
 //
 // The messages, and the answers to them:
 //
@@ -167,7 +168,7 @@ func (g *Gossip) Meet(id base.NodeID) {
 
 // Handle receives a frame from another node. It returns an error if the frame is invalid.
 func (g *Gossip) Handle(from base.NodeID, frame *rangepb.Gossip) error {
-	if err := check(frame); err != nil {
+	if err := validateFrame(frame); err != nil {
 		return fmt.Errorf("gossip from %s: %w", from, err)
 	}
 	select {
@@ -194,7 +195,7 @@ func (g *Gossip) run() {
 				timer.Reset(g.cfg.UrgentInterval)
 			}
 		case id := <-g.meet:
-			g.open(id, false)
+			g.startExchange(id, false /* urgent */)
 		case <-g.ctx.Done():
 			return
 		}
@@ -231,13 +232,13 @@ func (g *Gossip) round() time.Duration {
 	urgent := g.state.urgentFrames > 0
 	g.mu.Unlock()
 	live, all := g.others()
-	for _, id := range draw(g.rand, partners(g.cfg.Node, live), gossipFanout) {
-		if !g.open(id, urgent) && len(all) > 0 {
-			g.open(draw(g.rand, all, 1)[0], urgent)
+	for _, id := range pickRandom(g.rand, partners(g.cfg.Node, live), gossipFanout) {
+		if !g.startExchange(id, urgent) && len(all) > 0 {
+			g.startExchange(pickRandom(g.rand, all, 1)[0], urgent)
 		}
 	}
 	if len(live) == 0 && len(all) > 0 {
-		g.open(draw(g.rand, all, 1)[0], urgent)
+		g.startExchange(pickRandom(g.rand, all, 1)[0], urgent)
 	}
 	if len(all) > 0 && time.Since(g.lastHeard) > g.cfg.Silence {
 		g.seek()
@@ -266,10 +267,11 @@ func (g *Gossip) others() (live, all []base.NodeID) {
 	return live, all
 }
 
-// open starts an exchange with a node. It returns false if the transport knows that the node cannot be reached.
-func (g *Gossip) open(id base.NodeID, urgent bool) (reached bool) {
+// startExchange starts an exchange with a node. It returns false if the transport knows that the node cannot be
+// reached.
+func (g *Gossip) startExchange(id base.NodeID, urgent bool) (reached bool) {
 	g.mu.Lock()
-	frame := g.state.open(urgent)
+	frame := g.state.firstFrame(urgent)
 	g.mu.Unlock()
 	if !g.send(id, frame) {
 		return false
@@ -315,7 +317,7 @@ func (g *Gossip) seek() {
 		return
 	}
 	g.lastHeard = time.Now() // so that the next call comes only after another cfg.Silence
-	g.cfg.Logger.Debug("no gossip received for a while: probing the addresses of --join")
+	g.cfg.Logger.Debug("no gossip received for a while: probing the addresses in --join")
 	g.wg.Go(func() {
 		defer func() { <-g.seeks }()
 		g.cfg.Host.Seek(g.ctx)

@@ -9,9 +9,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// check returns an error if a frame from another node is invalid. The whole frame is dropped: its sender has another
-// version, or is broken, and valid entries arrive by other paths.
-func check(g *rangepb.Gossip) error {
+// validateFrame returns an error if a frame from another node is invalid. The whole frame is dropped: its sender has
+// another version, or is broken, and valid entries arrive by other paths.
+func validateFrame(g *rangepb.Gossip) error {
 	if len(g.Digest) > gossipDigest || len(g.Wants) > gossipDigest {
 		return fmt.Errorf("%d versions and %d wanted nodes exceed the limit of %d",
 			len(g.Digest), len(g.Wants), gossipDigest)

@@ -49,7 +49,7 @@ func FuzzGossip(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		g := &rangepb.Gossip{}
-		if proto.Unmarshal(b, g) != nil || check(g) != nil {
+		if proto.Unmarshal(b, g) != nil || validateFrame(g) != nil {
 			return
 		}
 		s := newAnnounced(1, 1)
@@ -69,6 +69,6 @@ func FuzzGossip(f *testing.F) {
 		if answer != nil {
 			checkFrame(t, answer)
 		}
-		checkFrame(t, s.open(false))
+		checkFrame(t, s.firstFrame(false))
 	})
 }

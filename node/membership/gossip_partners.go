@@ -21,8 +21,8 @@ func partners(self base.NodeID, nodes []base.NodeID) (out []base.NodeID) {
 	return slices.Compact(out)
 }
 
-// draw returns n random nodes.
-func draw(r *base.Rand, nodes []base.NodeID, n int) []base.NodeID {
+// pickRandom returns n random nodes.
+func pickRandom(r *base.Rand, nodes []base.NodeID, n int) []base.NodeID {
 	nodes = slices.Clone(nodes)
 	n = min(n, len(nodes))
 	for i := range n {

@@ -20,7 +20,7 @@ type state struct {
 	own     *rangepb.GossipEntry
 	entries map[base.NodeID]*rangepb.GossipEntry // including own
 	gone    map[base.NodeID]bool                 // nodes that can never return: their entries are dropped
-	news    map[base.NodeID]int                  // number of frames that still have to carry the entry unasked
+	news    map[base.NodeID]int                  // for each changed entry, how many more times to push it
 	// urgentFrames is the number of frames that are still to be sent at the short interval, because a node is new, has
 	// moved or has changed.
 	urgentFrames int
@@ -81,9 +81,9 @@ func (s *state) forget(id base.NodeID) {
 	}
 }
 
-// open returns the first frame of an exchange; call markSent if it was sent. If urgent is set, the frame has the
+// firstFrame returns the first frame of an exchange; call markSent if it was sent. If urgent is set, the frame has the
 // changed entries but no checksum, because the checksums of all nodes differ while a change spreads.
-func (s *state) open(urgent bool) *rangepb.Gossip {
+func (s *state) firstFrame(urgent bool) *rangepb.Gossip {
 	g := &rangepb.Gossip{}
 	if !urgent {
 		g.Sum = s.sum
@@ -91,14 +91,14 @@ func (s *state) open(urgent bool) *rangepb.Gossip {
 	s.urgentFrames = max(0, s.urgentFrames-1)
 	size := 0
 	for _, id := range slices.Sorted(maps.Keys(s.news)) {
-		if !add(g, s.entries[id], &size) {
+		if !addIfFits(g, s.entries[id], &size) {
 			break
 		}
 	}
 	return g
 }
 
-// markSent records that a frame from open was sent.
+// markSent records that a frame from firstFrame was sent.
 func (s *state) markSent(g *rangepb.Gossip) {
 	for _, e := range g.Entries {
 		id := base.NodeID(e.Version.NodeId)
@@ -118,9 +118,9 @@ func (s *state) receive(g *rangepb.Gossip) (answer *rangepb.Gossip, news []*rang
 	}
 	answer = &rangepb.Gossip{}
 	size := 0
-	s.compare(g, answer, &size)
+	s.answerDigest(g, answer, &size)
 	for _, id := range g.Wants {
-		if e := s.entries[base.NodeID(id)]; e != nil && !add(answer, e, &size) {
+		if e := s.entries[base.NodeID(id)]; e != nil && !addIfFits(answer, e, &size) {
 			break
 		}
 	}
@@ -146,8 +146,8 @@ func (s *state) isNews(e *rangepb.GossipEntry) bool {
 	return compareVersions(e.Version, old.Version) > 0
 }
 
-// compare answers a digest with the entries that its sender lacks, and the IDs of those that are missing here.
-func (s *state) compare(g, answer *rangepb.Gossip, size *int) {
+// answerDigest answers a digest with the entries that its sender lacks, and the IDs of those that are missing here.
+func (s *state) answerDigest(g, answer *rangepb.Gossip, size *int) {
 	if g.DigestTo == 0 {
 		return
 	}
@@ -165,7 +165,7 @@ func (s *state) compare(g, answer *rangepb.Gossip, size *int) {
 		if uint64(id) < g.DigestFrom || uint64(id) > g.DigestTo {
 			continue
 		}
-		if v := theirs[id]; (v == nil || compareVersions(e.Version, v) > 0) && !add(answer, e, size) {
+		if v := theirs[id]; (v == nil || compareVersions(e.Version, v) > 0) && !addIfFits(answer, e, size) {
 			return
 		}
 	}
@@ -194,8 +194,8 @@ func (s *state) addDigest(answer *rangepb.Gossip) {
 
 func (s *state) ids() []base.NodeID { return slices.Sorted(maps.Keys(s.entries)) }
 
-// add adds an entry to a frame if there is room. The first entry always fits.
-func add(g *rangepb.Gossip, e *rangepb.GossipEntry, size *int) bool {
+// addIfFits adds an entry to a frame if there is room. The first entry always fits.
+func addIfFits(g *rangepb.Gossip, e *rangepb.GossipEntry, size *int) bool {
 	n := proto.Size(e)
 	if *size > 0 && *size+n > gossipFrameBytes {
 		return false

@@ -27,7 +27,7 @@ func newAnnounced(id base.NodeID, inc base.Incarnation) *state {
 
 // exchange delivers a frame from a to b, and all answers. It returns the number of frames.
 func exchange(t interface{ Fatalf(string, ...any) }, a, b *state, hurry bool) (frames int) {
-	g := a.open(hurry)
+	g := a.firstFrame(hurry)
 	a.markSent(g)
 	for to, from := b, a; g != nil; to, from = from, to {
 		if frames++; frames > 4 {
@@ -41,7 +41,7 @@ func exchange(t interface{ Fatalf(string, ...any) }, a, b *state, hurry bool) (f
 
 // checkFrame fails for a frame that another node would refuse.
 func checkFrame(t interface{ Fatalf(string, ...any) }, g *rangepb.Gossip) {
-	if err := check(g); err != nil {
+	if err := validateFrame(g); err != nil {
 		t.Fatalf("sent frame is invalid: %v", err)
 	}
 	if n := proto.Size(g); n > gossipFrameBytes+gossipEntryBytes+gossipDigest*40 {
@@ -83,7 +83,7 @@ func TestExchangeSizes(t *testing.T) {
 	if n := exchange(t, a, b, false); n != 1 {
 		t.Errorf("exchange of equal states: got %d frames, want 1", n)
 	}
-	if n := proto.Size(a.open(false)); n > 16 {
+	if n := proto.Size(a.firstFrame(false)); n > 16 {
 		t.Errorf("frame for equal states: got %d bytes, want at most 16", n)
 	}
 	// News is sent unasked, and not answered.
@@ -178,7 +178,7 @@ func TestGossipConverges(t *testing.T) {
 				starts[i]++
 				nodes[i] = newAnnounced(base.NodeID(i+1), starts[i])
 			case 2:
-				g := nodes[i].open(rapid.Bool().Draw(t, "hurry"))
+				g := nodes[i].firstFrame(rapid.Bool().Draw(t, "hurry"))
 				nodes[i].markSent(g)
 				send(g)
 			default: // any frame arrives at any node, possibly again
@@ -199,7 +199,7 @@ func TestGossipConverges(t *testing.T) {
 			}
 		}
 		for _, s := range nodes {
-			if s.sum != nodes[0].sum || len(s.entries) != n || s.quiet().open(false).Entries != nil {
+			if s.sum != nodes[0].sum || len(s.entries) != n || s.quiet().firstFrame(false).Entries != nil {
 				t.Fatalf("entries: got %v on n%d, want those of n1: %v", s.entries, s.self, nodes[0].entries)
 			}
 			for _, o := range nodes {

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// gRPC reports a failed handshake only as text, so this file observes the error below gRPC.
+// gRPC reports a failed handshake only as text, so this file wraps the credentials to capture the original error.
 
 // handshakeObserver wraps the credentials of one connection.
 type handshakeObserver struct {

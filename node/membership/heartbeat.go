@@ -9,9 +9,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// beat sends a heartbeat about every interval, each with a timeout. Jitter keeps many nodes from sending theirs at the
-// same time.
-func (m *Monitor) beat() {
+// heartbeatLoop sends a heartbeat about every interval, each with a timeout. Jitter keeps many nodes from sending
+// theirs at the same time.
+func (m *Monitor) heartbeatLoop() {
 	rand := base.NewRand(uint64(m.cfg.Incarnation)<<32 ^ uint64(m.cfg.Node))
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -57,7 +57,8 @@ func (m *Monitor) beat() {
 
 // sendHeartbeat sends a heartbeat and keeps the answer.
 func (m *Monitor) sendHeartbeat(seq uint64, load *metapb.NodeLoad) error {
-	// On slow links, the search for the leader may take several round trips each time.
+	// Allow twice the duration of the previous heartbeat, because on slow links finding the leader may take longer than
+	// the usual timeout.
 	ctx, cancel := context.WithTimeout(m.ctx, max(base.HeartbeatTimeout, min(2*m.lastBeatTook, m.cfg.Table.Window)))
 	defer cancel()
 	defer func(start base.Instant) { m.lastBeatTook = m.cfg.Now().Sub(start) }(m.cfg.Now())

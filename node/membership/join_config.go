@@ -21,7 +21,7 @@ type Store interface {
 	// Consent returns the candidate that this node has consented to, or nil.
 	Consent() (*clusterpb.ConsentRequest, error)
 	SetConsent(*clusterpb.ConsentRequest) error
-	// Found founds a new cluster whose only member is self: it writes the identity and the initial ranges.
+	// Found creates a new cluster whose only member is self: it writes the identity and the initial ranges.
 	Found(id *metapb.StoreIdentity, self *metapb.NodeRecord) error
 	// Adopt writes the identity and the address book that a member returned when it admitted this node.
 	Adopt(id *metapb.StoreIdentity, book *metapb.AddressBook) error
@@ -42,7 +42,7 @@ type JoinConfig struct {
 	Expect int
 	// ReplaceLost confirms that the store that had this node's address is permanently lost. Its record is retired.
 	ReplaceLost bool
-	// Found is called for each other node of this cluster that answers at an address. It may be nil.
+	// OnMemberFound is called for each other node of this cluster that answers at an address. It may be nil.
 	Found func(*clusterpb.IdentityResponse)
 
 	UnixMicros         func() int64 // wall clock; nil: that of the machine

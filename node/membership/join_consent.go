@@ -25,7 +25,7 @@ func (j *Joiner) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*c
 	if err := CheckAddress(req.CandidateAddress); err != nil {
 		return nil, Refusef("candidate: address: %v", err)
 	}
-	reason, former, err := j.decide(req, nil)
+	reason, former, err := j.decide(req, nil /* released */)
 	if err == nil && former != nil {
 		if reason = j.askRelease(ctx, former, req); reason == "" {
 			// The consent may have changed since the release; then decide returns another former candidate.
@@ -113,7 +113,7 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting *
 	if n := len(seen.waiting) + 1; n < j.cfg.Expect {
 		return seen.describe(fmt.Errorf("found %d of %d expected nodes", n, j.cfg.Expect)), nil
 	}
-	held, _, err := j.candidacy()
+	held, _, err := j.currentConsent()
 	if err != nil {
 		return nil, err
 	}
@@ -158,7 +158,7 @@ func (j *Joiner) campaign(
 	// Campaign with the stored consent, which has Init set if an operator has run init here earlier. This node then
 	// refuses all candidates without Init, so if its own request lacked Init, no candidate would ever collect every
 	// consent.
-	me, consentWrites, err := j.candidacy()
+	me, consentWrites, err := j.currentConsent()
 	if err != nil || !j.isSelf(me) {
 		return errLostCandidacy.Error(), err
 	}
@@ -211,8 +211,8 @@ func (j *Joiner) isSelf(c *clusterpb.ConsentRequest) bool {
 	return c != nil && bytes.Equal(c.CandidateStoreUuid, j.uuid)
 }
 
-// candidacy returns the current consent, and the number of consents written since the start.
-func (j *Joiner) candidacy() (held *clusterpb.ConsentRequest, consentWrites uint64, err error) {
+// currentConsent returns the current consent, and the number of consents written since the start.
+func (j *Joiner) currentConsent() (held *clusterpb.ConsentRequest, consentWrites uint64, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if held, err = j.cfg.Store.Consent(); err != nil {

@@ -33,8 +33,7 @@ const (
 	srvPrefix = "srv:"
 )
 
-// source is an element of --join. name is empty for an address. A name with a port is resolved to addresses, one
-// without to SRV records.
+// source is an element of --join. name is empty for an address. port is set for dns:NAME:PORT, and empty for srv:NAME.
 type source struct{ text, name, port string }
 
 func parseSource(text string) (source, error) {
@@ -61,7 +60,7 @@ func parseSource(text string) (source, error) {
 	return source{}, CheckAddress(text)
 }
 
-// CheckSources returns all problems of the elements of --join, and of the number of nodes expected through them.
+// CheckSources validates --join and --bootstrap-expect, and returns all problems.
 func CheckSources(sources []string, expect int) (errs []error) {
 	names := false
 	for _, text := range sources {
@@ -128,21 +127,21 @@ func loopback(host string) bool {
 	return ip.IsLoopback() || host == "localhost" || strings.HasSuffix(host, ".localhost")
 }
 
-// place is an address to probe.
-type place struct {
+// joinAddress is an address to probe.
+type joinAddress struct {
 	address  string
 	resolved bool // resolved from a name: DNS may be stale, so the address may have been reassigned
 }
 
 // discover resolves --join to a list of distinct addresses. A name that does not resolve is reported in unreachable. If
 // there are too many resolved addresses to probe, it returns a random subset.
-func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []error) {
+func (j *Joiner) discover(ctx context.Context) (places []joinAddress, unreachable []error) {
 	found := make([][]string, len(j.sources))
 	failed := make([]error, len(j.sources))
 	var g errgroup.Group
 	for i, s := range j.sources {
 		if s.name == "" {
-			places = append(places, place{address: s.text})
+			places = append(places, joinAddress{address: s.text})
 			continue
 		}
 		g.Go(func() error {
@@ -151,20 +150,21 @@ func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []er
 		})
 	}
 	_ = g.Wait() // errors are in failed
-	var resolved []place
+	var resolved []joinAddress
 	for i, s := range j.sources {
 		if err := failed[i]; err != nil {
 			unreachable = append(unreachable, fmt.Errorf("%s: %w", s.text, err))
 		}
 		for _, a := range found[i] {
-			if p := (place{a, true}); !slices.Contains(resolved, p) && !slices.Contains(places, place{address: a}) {
+			p := joinAddress{address: a, resolved: true}
+			if !slices.Contains(resolved, p) && !slices.Contains(places, joinAddress{address: a}) {
 				resolved = append(resolved, p)
 			}
 		}
 	}
 	mrand.Shuffle(len(resolved), func(i, j int) { resolved[i], resolved[j] = resolved[j], resolved[i] })
 	resolved = resolved[:min(len(resolved), max(0, maxJoinAddresses-len(places)))]
-	slices.SortFunc(resolved, func(p, q place) int { return cmp.Compare(p.address, q.address) })
+	slices.SortFunc(resolved, func(p, q joinAddress) int { return cmp.Compare(p.address, q.address) })
 	return append(places, resolved...), unreachable
 }
 

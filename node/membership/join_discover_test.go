@@ -210,7 +210,7 @@ func TestInconsistentDNSFoundsOneCluster(t *testing.T) {
 				show(i, r.IntN(len(ms)+1))
 				select {
 				case <-queried:
-				case <-ms[i].joiner.entered: // it sends no more queries
+				case <-ms[i].joiner.joined: // it sends no more queries
 				}
 			}
 			for i := range ms {
@@ -351,7 +351,7 @@ func TestProbedAddressesAreLimited(t *testing.T) {
 	drawn := make(map[string]bool)
 	for range 20 {
 		places, silent := e.discover(t.Context())
-		if len(places) != maxJoinAddresses || places[0] != (place{address: "10.0.0.7:7400"}) {
+		if len(places) != maxJoinAddresses || places[0] != (joinAddress{address: "10.0.0.7:7400"}) {
 			t.Fatalf("got %d addresses, the first being %v; want %d, beginning with the one that was given",
 				len(places), places[0], maxJoinAddresses)
 		}

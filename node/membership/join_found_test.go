@@ -111,7 +111,7 @@ func TestInitDuringFounding(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range 1 + round%3 {
 			wg.Go(func() {
-				if _, err := ms[2-i].init(); err != nil && !isFinal(err) {
+				if _, err := ms[2-i].init(); err != nil && !isRefused(err) {
 					t.Errorf("Init: got error %v, want none or a refusal", err)
 				}
 			})
@@ -182,7 +182,7 @@ func contains(err error, text string) bool { return strings.Contains(err.Error()
 
 func wantRefused(t *testing.T, err error, text string) {
 	t.Helper()
-	if !isFinal(err) || !strings.Contains(err.Error(), text) {
+	if !isRefused(err) || !strings.Contains(err.Error(), text) {
 		t.Errorf("got error %v, want a refusal with %q", err, text)
 	}
 }

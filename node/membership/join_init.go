@@ -8,8 +8,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Init bootstraps a new cluster with this node as its first member, on an operator's request. All reachable nodes of
-// --join must consent; for unreachable ones the operator is responsible. Init can be repeated after a crash.
+// Init bootstraps a new cluster with this node as its first member, on an operator's request. All reachable nodes in
+// --join must consent. The operator must ensure that no unreachable node has created, or will create, a cluster. Init
+// can be repeated after a crash.
 func (j *Joiner) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 	if err := j.acquireTurn(ctx); err != nil {
 		return nil, err
@@ -20,7 +21,7 @@ func (j *Joiner) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 		return nil, Refusef("%s is already %s of cluster %x: nothing to initialize",
 			j.cfg.Self.Address, base.NodeID(id.NodeId), id.ClusterId)
 	}
-	seen, err := j.probeAll(ctx, 0)
+	seen, err := j.probeAll(ctx, noCluster)
 	if err != nil {
 		return nil, err
 	}
@@ -30,8 +31,9 @@ func (j *Joiner) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 	if len(seen.members) > 0 {
 		m := seen.members[0]
 		return nil,
-			Refusef("%s of {join} is already part of cluster %x, so this node joins that cluster automatically: "+
-				"to create another cluster, start this node without that address",
+			Refusef(
+				"%s, listed in {join}, is already part of cluster %x, so this node joins that cluster automatically: "+
+					"to create another cluster, start this node without that address",
 				m, m.id.ClusterId)
 	}
 	refusal, err := j.campaign(ctx, &clusterpb.ConsentRequest{

@@ -19,8 +19,8 @@ import (
 
 // peer is a node that was asked, and its reply.
 type peer struct {
-	place // the probed address, which may differ from the advertised one
-	id    *clusterpb.IdentityResponse
+	joinAddress // the probed address, which may differ from the advertised one
+	id          *clusterpb.IdentityResponse
 }
 
 // survey is the result of one round of probes.
@@ -34,8 +34,11 @@ type survey struct {
 	conflict error // why no cluster can be chosen at the moment, for example because names resolve to two of them
 }
 
-// probeAll probes all addresses of --join. After a reply from a member of ownCluster, it waits only briefly for the
-// others. If ownCluster is 0, it waits for all of them.
+// noCluster is the cluster id of a node that is not a member yet.
+const noCluster = 0
+
+// probeAll probes all addresses in --join. After a reply from a member of ownCluster, it waits only briefly for the
+// others. With noCluster, it waits for all of them.
 func (j *Joiner) probeAll(ctx context.Context, ownCluster uint64) (*survey, error) {
 	type answer struct {
 		id  *clusterpb.IdentityResponse
@@ -52,7 +55,8 @@ func (j *Joiner) probeAll(ctx context.Context, ownCluster uint64) (*survey, erro
 			defer cancel()
 			id, err := probe(ctx, j.cfg.Dial, p.address)
 			answers[i] = answer{id, err}
-			if err == nil && ownCluster != 0 && id.ClusterId == ownCluster && !bytes.Equal(id.StoreUuid, j.uuid) {
+			if err == nil && ownCluster != noCluster && id.ClusterId == ownCluster &&
+				!bytes.Equal(id.StoreUuid, j.uuid) {
 				time.AfterFunc(joinProbeGrace, cancelProbes)
 			}
 			return nil
@@ -68,7 +72,7 @@ func (j *Joiner) probeAll(ctx context.Context, ownCluster uint64) (*survey, erro
 			s.addFailure(p.address, err)
 			continue
 		}
-		if err := j.classify(s, &peer{place: p, id: answers[i].id}); err != nil {
+		if err := j.classify(s, &peer{joinAddress: p, id: answers[i].id}); err != nil {
 			return nil, err
 		}
 	}
@@ -125,7 +129,7 @@ func (s *survey) addFailure(address string, err error) {
 }
 
 // describe returns why the node is not a member yet: the given reasons and the failed probes. There must be at least
-// one.
+// one reason or failed probe.
 func (s *survey) describe(reasons ...error) *Joining {
 	if len(s.rejected) > 0 {
 		reasons = append(reasons, base.SettingErrorf("refused by %w (if the cluster does not exist yet, "+

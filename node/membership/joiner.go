@@ -40,7 +40,7 @@ type Joiner struct {
 	// candidate has lost its own consent.
 	consentWrites uint64
 	outcome       *Outcome
-	entered       chan struct{} // closed when outcome is set
+	joined        chan struct{} // closed when outcome is set
 
 	waiting      atomic.Pointer[Joining] // why the last round did not make this node a member
 	announced    atomic.Bool             // the cluster has recorded this start
@@ -63,7 +63,7 @@ func NewJoiner(cfg JoinConfig) (*Joiner, error) {
 		return nil, fmt.Errorf("join: %w", err)
 	}
 	id := cfg.Store.Identity()
-	j := &Joiner{cfg: cfg, uuid: id.StoreUuid, turn: make(chan struct{}, 1), entered: make(chan struct{})}
+	j := &Joiner{cfg: cfg, uuid: id.StoreUuid, turn: make(chan struct{}, 1), joined: make(chan struct{})}
 	for _, text := range cfg.Addresses {
 		s, err := parseSource(text)
 		if err != nil {
@@ -73,7 +73,7 @@ func NewJoiner(cfg JoinConfig) (*Joiner, error) {
 	}
 	if id.ClusterId != 0 {
 		j.outcome, j.wasMember = &Outcome{Identity: id}, true
-		close(j.entered)
+		close(j.joined)
 	}
 	return j, nil
 }
@@ -81,7 +81,7 @@ func NewJoiner(cfg JoinConfig) (*Joiner, error) {
 // Run blocks until the node is a member of a cluster. It returns at once if the store already belongs to one. A
 // *Refused error is final: an operator must change the configuration.
 func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
-	idle := j.idle()
+	idle := j.waitsForInit()
 	pause := newBackoff(j.cfg.RetryMin, j.cfg.RetryMax)
 	logged := ""
 	switch {
@@ -114,7 +114,7 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 			again = time.After(pause.next())
 		}
 		select {
-		case <-j.entered:
+		case <-j.joined:
 			return j.outcome, nil
 		case <-ctx.Done():
 			return nil, ctx.Err()
@@ -123,13 +123,13 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 	}
 }
 
-// idle reports whether the node has no address to ask and waits for an operator.
-func (j *Joiner) idle() bool { return len(j.cfg.Addresses) == 0 && j.cfg.Expect == 0 }
+// waitsForInit reports whether the node has no address to ask and waits for an operator.
+func (j *Joiner) waitsForInit() bool { return len(j.cfg.Addresses) == 0 && j.cfg.Expect == 0 }
 
-// NotMember returns why this node is not a member yet: *Joining if it is looking for a cluster, ErrNotInitialised if it
-// waits for cairn init.
+// NotMember returns why this node is not a member yet: *Joining if it is looking for a cluster, ErrNotInitialised
+// if it waits for cairn init.
 func (j *Joiner) NotMember() error {
-	if j.idle() && !j.isMember() {
+	if j.waitsForInit() && !j.isMember() {
 		return ErrNotInitialised
 	}
 	if waiting := j.waiting.Load(); waiting != nil {
@@ -148,7 +148,7 @@ func (j *Joiner) round(ctx context.Context) (waiting *Joining, err error) {
 	if j.isMember() {
 		return nil, nil
 	}
-	seen, err := j.probeAll(ctx, 0)
+	seen, err := j.probeAll(ctx, noCluster)
 	if err != nil {
 		return nil, err
 	}
@@ -158,7 +158,7 @@ func (j *Joiner) round(ctx context.Context) (waiting *Joining, err error) {
 	case len(seen.members) > 0:
 		return j.joinVia(ctx, seen.members)
 	case j.cfg.Expect != 1 && len(j.sources) > 0 && seen.self == len(j.sources) && !j.hasNames():
-		return nil, Refusef("all addresses of {join} lead to this node: use the addresses of other nodes, "+
+		return nil, Refusef("all addresses in {join} lead to this node: use the addresses of other nodes, "+
 			"or omit {join} and run cairn init --host %s to create a new cluster", j.cfg.Self.Address)
 	case j.cfg.Expect > 0:
 		return j.bootstrapExpected(ctx, seen)
@@ -166,7 +166,7 @@ func (j *Joiner) round(ctx context.Context) (waiting *Joining, err error) {
 		return seen.describe(), nil
 	}
 	return seen.describe(
-		base.SettingErrorf("no node of {join} is part of a cluster yet (run cairn init on one of them)")), nil
+		base.SettingErrorf("no node in {join} is part of a cluster yet (run cairn init on one of them)")), nil
 }
 
 // joinVia asks the members in random order until one admits this node.
@@ -177,7 +177,7 @@ func (j *Joiner) joinVia(ctx context.Context, members []*peer) (waiting *Joining
 		if err == nil {
 			return nil, j.adopt(resp, m)
 		}
-		if isFinal(err) {
+		if isRefused(err) {
 			return nil, err
 		}
 		waiting = joiningf("%s (%s) did not admit this node: %w", m.address, base.NodeID(m.id.NodeId), err)
@@ -221,12 +221,12 @@ func (j *Joiner) adopt(resp *clusterpb.JoinResponse, via *peer) error {
 	}
 	j.cfg.Logger.Info("joined a cluster", "cluster", fmt.Sprintf("%x", id.ClusterId),
 		"node", id.NodeId, "via", via.address)
-	j.enter(&Outcome{Identity: id, Nodes: resp.Nodes, Root: resp.Root})
+	j.becomeMember(&Outcome{Identity: id, Nodes: resp.Nodes, Root: resp.Root})
 	return nil
 }
 
-// createCluster creates a new cluster if this node still consents to itself, and has written no consent since
-// j.consentWrites had the value consentWrites.
+// createCluster creates a new cluster if this node has consented to itself throughout the campaign. consentWrites is
+// the value that j.consentWrites had when the campaign started.
 func (j *Joiner) createCluster(consentWrites uint64, unixMicros int64) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -249,14 +249,14 @@ func (j *Joiner) createCluster(consentWrites uint64, unixMicros int64) error {
 		return fmt.Errorf("join: write the new cluster's data: %w", err)
 	}
 	j.cfg.Logger.Info("created a new cluster", "cluster", fmt.Sprintf("%x", id.ClusterId), "node", id.NodeId)
-	j.enter(&Outcome{Identity: id, Nodes: []*metapb.NodeRecord{self}})
+	j.becomeMember(&Outcome{Identity: id, Nodes: []*metapb.NodeRecord{self}})
 	return nil
 }
 
-// enter publishes the outcome and unblocks Run. The caller holds mu.
-func (j *Joiner) enter(o *Outcome) {
+// becomeMember publishes the outcome and unblocks Run. The caller holds mu.
+func (j *Joiner) becomeMember(o *Outcome) {
 	j.outcome = o
-	close(j.entered)
+	close(j.joined)
 }
 
 // hasNames reports whether --join has names, which may resolve to other nodes later.
@@ -266,7 +266,7 @@ func (j *Joiner) hasNames() bool {
 
 func (j *Joiner) isMember() bool {
 	select {
-	case <-j.entered:
+	case <-j.joined:
 		return true
 	default:
 		return false

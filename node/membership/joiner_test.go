@@ -111,7 +111,7 @@ func TestJoinOnlyItself(t *testing.T) {
 	m := newWorld(t).machines(1)[0]
 	m.cfg = JoinConfig{Addresses: []string{m.address, m.address}}
 	m.start()
-	wantRefused(t, m.wait().err, "all addresses of --join lead to this node")
+	wantRefused(t, m.wait().err, "all addresses in --join lead to this node")
 }
 
 func TestJoinTwoClusters(t *testing.T) {
@@ -130,7 +130,7 @@ func TestStoreOfAnotherClusterIsRefused(t *testing.T) {
 	a[1].start()
 	a[1].mustEnter()
 	_, err := a[1].announce()
-	wantRefused(t, err, "of --join belongs to cluster")
+	wantRefused(t, err, "listed in --join, belongs to cluster")
 
 	// A member of the other cluster refuses the node, too.
 	_, err = b.registrar.Announce(t.Context(), &clusterpb.AnnounceRequest{ClusterId: a[0].store.id.ClusterId,
@@ -242,7 +242,7 @@ func TestSilentAddressIsProbedAgain(t *testing.T) {
 	first := w.cluster(1)[0]
 	paused := w.newcomer(first) // its kernel accepts connections, but it does not serve yet
 	self := &metapb.NodeRecord{Address: paused.address, Version: "0.1.0", StoreUuid: paused.store.id.StoreUuid}
-	if _, err := first.registrar.Join(t.Context(), &clusterpb.JoinRequest{Node: self}); err == nil || isFinal(err) {
+	if _, err := first.registrar.Join(t.Context(), &clusterpb.JoinRequest{Node: self}); err == nil || isRefused(err) {
 		t.Fatalf("while the node is paused: got %v, want an error after which it tries again", err)
 	}
 	paused.start()

@@ -19,17 +19,17 @@ const (
 	joinProbeGrace = 250 * time.Millisecond
 	// joinCallTimeout limits a Join or Announce call, in which the member probes the address and commits to `sys`.
 	joinCallTimeout = joinProbeTimeout + base.RequestTimeout
-	// joinRetryMin and joinRetryMax limit the pause between rounds over the join list. A new cluster starts quickly,
-	// and one that waits for its operator costs nothing.
+	// joinRetryMin and joinRetryMax limit the pause between rounds over the join list. The short first pause lets a new
+	// cluster start quickly. The long pause keeps a node cheap while it waits for an operator.
 	joinRetryMin = 100 * time.Millisecond
 	joinRetryMax = 2 * time.Second
-	// announceTries limits the other nodes contacted in one round of announcing, before the node tries itself. They are
-	// chosen at random each time, so that many dead addresses do not delay the start.
+	// announceTries limits the other nodes contacted in one round of announcing, before the node falls back to its own
+	// Registrar. The nodes are chosen at random each time, so that many dead addresses do not delay the start.
 	announceTries = 8
-	// foundingPatience is how long a founder waits for second voters, which usually takes less than a second, before it
+	// foundingTimeout is how long a founder waits for second voters, which usually takes less than a second, before it
 	// reports the wait and announces itself again. It checks every foundingPoll.
-	foundingPatience = 3 * time.Second
-	foundingPoll     = 20 * time.Millisecond
+	foundingTimeout = 3 * time.Second
+	foundingPoll    = 20 * time.Millisecond
 	// diagnosisTimeout limits a connection attempt that only determines why a node does not respond. On a working
 	// network it takes a few round trips.
 	diagnosisTimeout = time.Second
@@ -62,7 +62,8 @@ const (
 	// gossipInbox limits the queued gossip frames. Further ones are dropped; a later checksum reveals what is missing.
 	gossipInbox = 64
 	// smallCluster is the number of nodes up to which each heartbeat response contains the health of all nodes, some
-	// hundred bytes each. In larger clusters, a node gets that only for fullHealthFor after it has last needed it.
+	// hundred bytes each. In larger clusters, a response lists only the nodes with a problem, unless the receiver has
+	// called WantAllHealth within the last fullHealthFor.
 	smallCluster  = 16
 	fullHealthFor = 15 * time.Second
 	// loadSizesInterval is the interval at which a node measures the size of its data and its disk usage.
@@ -70,8 +71,8 @@ const (
 	// normalHalfLife is the half-life of the moving average of the normal write latency, to which the current latency
 	// is compared. It is many times the duration of a move.
 	normalHalfLife = 10 * time.Minute
-	// normalWindow is the window that limits the normal write latency: it is never above the slowest measurement of
-	// that time.
+	// normalWindow caps the estimate of the normal write latency, which never exceeds the slowest reading within the
+	// last normalWindow.
 	normalWindow = time.Minute
 	// HealthStep is the interval at which the leader of `sys` evaluates heartbeats: a quarter of their interval.
 	HealthStep = 250 * time.Millisecond

@@ -259,10 +259,11 @@ func (m *Members) LearnRecords(records ...*metapb.NodeRecord) {
 	}
 }
 
-// MayServe returns why clients must not be served now, or nil.
+// CheckServing returns why clients must not be served now, or nil.
 func (m *Members) MayServe() error { return m.fence.Check() }
 
-// MayTakeReplicas is like MayServe, for new replicas. A founder takes them before it serves.
+// CheckAcceptsReplicas returns why this node must not accept new replicas now, or nil. A founder accepts replicas even
+// before it serves, because it waits for the first ranges to be replicated.
 func (m *Members) MayTakeReplicas() error {
 	if m.founding.Load() {
 		return nil
@@ -282,7 +283,7 @@ func (m *Members) Health() (nodes []*metapb.NodeHealth, reporter base.NodeID, ag
 	return m.monitor.Health()
 }
 
-// WantAllHealth is Monitor.WantAllHealth.
+// WantAllHealth makes the next results of Health cover all nodes; see Monitor.WantAllHealth.
 func (m *Members) WantAllHealth(wait time.Duration) { m.monitor.WantAllHealth(wait) }
 
 // Down reports whether the cluster suspects that another node has failed, as far as this node knows.
@@ -326,7 +327,8 @@ func (m *Members) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cluste
 	return resp, err
 }
 
-// Announce records the announcement of another node. It rejects the stores that the transport would reject.
+// Announce records the announcement of another node. Like the transport, it rejects a node that runs on an old copy of
+// its store.
 func (m *Members) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 	id := base.NodeID(req.GetNode().GetNodeId())
 	if err := m.disk.Starts.Admit(id, req.Lineage); err != nil {
@@ -500,8 +502,8 @@ func (m *Members) DrainClients(done func()) {
 // OwnRecord implements GossipHost.
 func (m *Members) OwnRecord() *metapb.NodeRecord { return m.Record(m.disk.Node()) }
 
-// Seek implements GossipHost. It probes the addresses of --join, and starts gossip with the nodes that answer there.
+// Seek implements GossipHost. It probes the addresses in --join, and starts gossip with the nodes that answer there.
 func (m *Members) Seek(ctx context.Context) { m.joiner.Seek(ctx) }
 
-// Meet starts gossip with a node that was found at an address of --join.
+// Meet starts gossip with a node that was found at an address in --join.
 func (m *Members) Meet(id base.NodeID) { m.gossip.Meet(id) }

@@ -19,10 +19,10 @@ import (
 )
 
 // Every node sends a heartbeat to the leader of `sys` about once a second, with its load (gauges.go) and the nodes that
-// it supports, and keeps the answer (heartbeat.go). The leader of `sys` keeps the table of meta/liveness during its
-// term, and writes changes into the nodes' records (monitor_leader.go). A node that learns that it was declared failed
-// does not serve until it has announced itself again (fence.go). Members adds the reports and targets of rollouts to
-// the same messages (members.go).
+// it supports, and keeps the answer (heartbeat.go). The leader of `sys` runs the failure detector (liveness.Table)
+// during its term, and writes changes into the nodes' records (monitor_leader.go). A node that learns that it was
+// declared failed does not serve until it has announced itself again (fence.go). Members adds the reports and targets
+// of rollouts to the same messages (members.go).
 
 // HeartbeatCluster gives a Monitor access to the cluster.
 type HeartbeatCluster interface {
@@ -103,8 +103,8 @@ func (c *MonitorConfig) Validate() error {
 	return errors.Join(append(errs, c.Table.Validate())...)
 }
 
-// Monitor sends this node's heartbeats, keeps the last answer, and steps the table while this node leads `sys`. Its
-// methods may be called from any goroutine.
+// Monitor sends this node's heartbeats, keeps the last answer, and runs the failure detector while this node leads
+// `sys`. Its methods may be called from any goroutine.
 type Monitor struct {
 	cfg  MonitorConfig
 	wake chan struct{} // capacity 1: the leadership or the records may have changed
@@ -118,9 +118,9 @@ type Monitor struct {
 	lastBeatTook time.Duration // only sendHeartbeat uses it
 	beats        struct{ answered, unanswered atomic.Uint64 }
 
-	dirty atomic.Bool // `sys` may have changed since the table read it
-	mu    sync.Mutex
-	lead  *leaderState // nil: this node does not lead `sys`
+	dirty       atomic.Bool // `sys` may have changed since the table read it
+	mu          sync.Mutex
+	leaderState *leaderState // nil: this node does not lead `sys`
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -148,9 +148,9 @@ func NewMonitor(cfg MonitorConfig) (*Monitor, error) {
 	}, nil
 }
 
-// Start starts to send heartbeats, and to step the table while this node leads `sys`.
+// Start starts to send heartbeats, and to run the failure detector while this node leads `sys`.
 func (m *Monitor) Start() {
-	m.wg.Go(m.beat)
+	m.wg.Go(m.heartbeatLoop)
 	m.wg.Go(m.run)
 	m.OnSysChanged()
 }
@@ -186,7 +186,7 @@ func (m *Monitor) Health() (nodes []*metapb.NodeHealth, reporter base.NodeID, ag
 }
 
 // WantAllHealth makes the next reports cover all nodes. Otherwise, in a large cluster, they cover only the nodes with a
-// problem, so that their size does not grow with the cluster. It waits at most for the given time until such a report
+// problem, so that their size does not grow with the cluster. It waits at most for the given time until a full report
 // has arrived, and not at all while heartbeats get no answers.
 func (m *Monitor) WantAllHealth(wait time.Duration) {
 	now := m.cfg.Now()

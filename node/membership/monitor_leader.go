@@ -29,7 +29,7 @@ type leaderState struct {
 func (m *Monitor) Heartbeat(h *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	l, err := m.table()
+	l, err := m.ensureLeaderState()
 	if err != nil {
 		return nil, err
 	}
@@ -52,24 +52,24 @@ func (m *Monitor) Heartbeat(h *metapb.HeartbeatRequest) (*metapb.HeartbeatRespon
 	return answer, nil
 }
 
-// table returns the state of this term, and creates it if necessary. It returns base.NotLeader if this node does not
-// lead `sys`. mu must be held.
-func (m *Monitor) table() (*leaderState, error) {
+// ensureLeaderState returns the state of this term, and creates it if necessary. It returns base.NotLeader if this node
+// does not lead `sys`. mu must be held.
+func (m *Monitor) ensureLeaderState() (*leaderState, error) {
 	term, leads := m.cfg.Host.LeadsSys()
 	if !leads {
-		m.lead = nil
+		m.leaderState = nil
 		return nil, &base.NotLeader{Range: base.RangeSys}
 	}
-	if m.lead == nil || m.lead.term != term {
+	if m.leaderState == nil || m.leaderState.term != term {
 		table, err := liveness.New(m.cfg.Table)
 		if err != nil {
 			return nil, err
 		}
-		m.lead = &leaderState{term: term, table: table, policy: liveness.PolicyOf(nil)}
+		m.leaderState = &leaderState{term: term, table: table, policy: liveness.PolicyOf(nil)}
 		m.dirty.Store(true)
 		m.cfg.Logger.Info("failure detector started", "term", term, "window", m.cfg.Table.Window)
 	}
-	l := m.lead
+	l := m.leaderState
 	if m.dirty.Swap(false) || !l.recordsRead {
 		if err := m.readSys(l); err != nil {
 			m.dirty.Store(true)
@@ -79,8 +79,8 @@ func (m *Monitor) table() (*leaderState, error) {
 	return l, nil
 }
 
-// readSys reads the records from this node's own replica into the table. Records that are not applied here yet are read
-// later; until then, a write that is based on an old record fails.
+// readSys reads the records from this node's own replica into the table. The replica may lag. That is safe, because a
+// transition that is based on an outdated record fails when it is written.
 func (m *Monitor) readSys(l *leaderState) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.HeartbeatTimeout)
 	defer cancel()
@@ -120,7 +120,7 @@ func readPolicy(ctx context.Context, c sysrecords.Reader) (*metapb.PolicyRecord,
 	return p, sysrecords.Decode(kv, p)
 }
 
-// run steps the table while this node leads `sys`.
+// run runs the failure detector while this node leads `sys`.
 func (m *Monitor) run() {
 	timer := time.NewTimer(m.cfg.Step)
 	defer timer.Stop()
@@ -148,7 +148,7 @@ func (m *Monitor) run() {
 func (m *Monitor) step() (leads bool, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	l, err := m.table()
+	l, err := m.ensureLeaderState()
 	var notLeader *base.NotLeader
 	if errors.As(err, &notLeader) {
 		return false, nil
@@ -203,6 +203,6 @@ func (m *Monitor) write(t *liveness.Transition) {
 		m.cfg.Logger.Log(m.ctx, level, "node state changed", "node", id, "event", t.Event,
 			"from", liveness.StateName(t.Before.State), "to", liveness.StateName(after.State),
 			"reason", t.Reason, "generation", after.Generation, "epoch", after.Epoch)
-		m.record(after.NodeId, "is "+liveness.StateName(after.State), t.Reason)
+		m.recordEvent(after.NodeId, "is "+liveness.StateName(after.State), t.Reason)
 	}
 }

@@ -57,9 +57,9 @@ func withSuffix(name, suffix string) string {
 	return name[:min(len(name), room)] + "-" + suffix
 }
 
-// withFinalName returns a copy of n with its final name. self is the node's id, or 0 if it has none yet. retired, if
-// not nil, is a record whose name becomes free. A node without a configured name keeps its recorded one; a default name
-// that is taken gets a numeric suffix.
+// withFinalName returns a copy of n with its final name. self is the node's id, or noNodeID. retired, if not nil, is a
+// record whose name becomes free. A node without a configured name keeps its recorded one; a default name that is taken
+// gets a numeric suffix.
 func (n newcomer) withFinalName(t *nodeTable, self uint64, retired *metapb.NodeRecord) (*newcomer, error) {
 	node := proto.CloneOf(n.node)
 	n.node = node

@@ -58,7 +58,7 @@ func TestNamesAreUnique(t *testing.T) {
 	} {
 		r, err := announce(ms[c.node], c.name, c.chosen)
 		switch {
-		case err != nil && (!isFinal(err) || !strings.Contains(err.Error(), c.want)):
+		case err != nil && (!isRefused(err) || !strings.Contains(err.Error(), c.want)):
 			t.Errorf("%s: got error %v, want %q", c.step, err, c.want)
 		case err == nil && r.Name != c.want:
 			t.Errorf("%s: got name %q, want %q", c.step, r.Name, c.want)

@@ -97,8 +97,8 @@ func (t *nodeTable) records() []*metapb.NodeRecord {
 	return recs
 }
 
-// after returns the records as they are after c is committed, ordered by id.
-func (t *nodeTable) after(c *change) []*metapb.NodeRecord {
+// recordsAfter returns the records as they are after c is committed, ordered by id.
+func (t *nodeTable) recordsAfter(c *change) []*metapb.NodeRecord {
 	byID := make(map[uint64]*metapb.NodeRecord)
 	for _, r := range []*metapb.NodeRecord{c.record, c.former} {
 		if r != nil {

@@ -12,14 +12,14 @@ import (
 //
 // It has two parts, each with its own order, so updates may arrive in any order:
 //
-//   - The record in `sys`. A final record wins, then the higher generation, then, for records without generations (0),
-//     the later start.
+//   - The record in `sys`. The record of a node that has left or was replaced wins. Otherwise the higher generation
+//     wins or, between records without a generation, the higher incarnation.
 //   - The address, which the node itself announces on connecting and by gossip, even while `sys` is unavailable. The
-//     later start wins. It changes no other field of the record.
+//     higher incarnation wins. The address changes no other field of the record.
 type nodeInfo struct {
-	record  *metapb.NodeRecord // nil if unknown
-	start   base.Incarnation   // 0 if the node has announced no address
-	address string             // announced by that start
+	record      *metapb.NodeRecord // nil if unknown
+	incarnation base.Incarnation   // 0 if the node has announced no address
+	address     string             // announced by that incarnation
 }
 
 // newer reports whether a supersedes b.
@@ -34,8 +34,8 @@ func newer(a, b *metapb.NodeRecord) bool {
 	return a.Incarnation > b.Incarnation
 }
 
-// withRecord merges a record of `sys`. If neither record is newer, r wins: this is how records without generations
-// change.
+// withRecord merges a record of `sys`. If neither record is newer, r wins, because records without a generation could
+// otherwise never be updated.
 func (k nodeInfo) withRecord(r *metapb.NodeRecord) nodeInfo {
 	if k.record == nil || !newer(k.record, r) {
 		k.record = r
@@ -51,17 +51,18 @@ func (k nodeInfo) withHint(r *metapb.NodeRecord) nodeInfo {
 	return k
 }
 
-// withAddress merges the address announced by a start of the node. A start has one address.
-func (k nodeInfo) withAddress(start base.Incarnation, address string) nodeInfo {
-	if start > k.start {
-		k.start, k.address = start, address
+// withAddress merges the address that an incarnation of the node has announced. The address never changes within an
+// incarnation.
+func (k nodeInfo) withAddress(incarnation base.Incarnation, address string) nodeInfo {
+	if incarnation > k.incarnation {
+		k.incarnation, k.address = incarnation, address
 	}
 	return k
 }
 
 // hasNewAddress reports whether the announced address is at least as new as that in the record.
 func (k nodeInfo) hasNewAddress() bool {
-	return k.start != 0 && (k.record == nil || uint64(k.start) >= k.record.Incarnation)
+	return k.incarnation != 0 && (k.record == nil || uint64(k.incarnation) >= k.record.Incarnation)
 }
 
 // merged returns the record with the newest address.
@@ -73,6 +74,6 @@ func (k nodeInfo) merged(id base.NodeID) *metapb.NodeRecord {
 	if k.record != nil {
 		r = proto.CloneOf(k.record)
 	}
-	r.Address, r.Incarnation = k.address, uint64(k.start)
+	r.Address, r.Incarnation = k.address, uint64(k.incarnation)
 	return r
 }

@@ -107,7 +107,7 @@ func TestNodeInfoIsIndependentOfOrder(t *testing.T) {
 		if x, y := a.merged(2), b.merged(2); !proto.Equal(x, y) {
 			t.Fatalf("got\n%v in one order, and\n%v in another", x, y)
 		}
-		if a.start != b.start || !proto.Equal(a.record, b.record) {
+		if a.incarnation != b.incarnation || !proto.Equal(a.record, b.record) {
 			t.Fatalf("got %v in one order and %v in another, which later updates would show", a, b)
 		}
 	})

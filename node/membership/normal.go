@@ -11,8 +11,8 @@ import (
 // writes take much longer than that (see the policy pause_latency).
 //
 // The estimate follows the readings slowly, so that a slow minute does not become normal. But it never exceeds the
-// slowest of the last readings, over normalWindow. Otherwise the latency while a store is filled, or while the node
-// starts, would remain normal afterwards, and moves would not pause until writes were slower still.
+// slowest of the last readings, over normalWindow. Without that cap, the high latency during a bulk load or a start
+// would count as normal long afterwards, and moves would pause too late.
 type normalLatency struct {
 	micros float64 // 0: not known yet
 	recent [normalReadings]float64

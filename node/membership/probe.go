@@ -103,6 +103,7 @@ func (j *Joiner) CheckAlone(ctx context.Context, former string) error {
 		return nil
 	}
 	return Refusef(
-		"%s is already running at %s (start %d), so this store is a copy: stop one of the two and delete its store "+
-			"directory; start new nodes with an empty one", base.NodeID(id.NodeId), former, id.Incarnation)
+		"%s is already running at %s (incarnation %d), so this store is a copy: "+
+			"stop one of the two and delete its store directory; start new nodes with an empty one",
+		base.NodeID(id.NodeId), former, id.Incarnation)
 }

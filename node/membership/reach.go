@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Unreachable returns a readable cause if err means that nothing answered at the address, and err itself otherwise.
-// gRPC's texts for connection failures are hard to read, so it dials the address once more.
+// ExplainUnreachable returns a readable cause if err means that nothing answered at the address, and err itself
+// otherwise. gRPC's texts for connection failures are hard to read, so it dials the address once more.
 func Unreachable(ctx context.Context, address string, err error) error {
 	code := status.Code(err)
 	if code != codes.Unavailable && code != codes.DeadlineExceeded {

@@ -12,9 +12,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Change updates a node's record in `sys` by compare-and-swap. decide gets the current record and returns the new one,
-// or an equal one if nothing has to change. Change calls decide again after a conflict and after an ambiguous result,
-// so decide must recognize its own earlier write. It returns the last result of decide.
+// UpdateRecord updates a node's record in `sys` by compare-and-swap. decide gets the current record and returns the new
+// one, or an equal one if nothing has to change. UpdateRecord calls decide again after a conflict and after an
+// ambiguous result, so decide must recognize its own earlier write. It returns the last result of decide.
 func Change(
 	ctx context.Context, c sysrecords.KV, id base.NodeID, decide func(*metapb.NodeRecord) (*metapb.NodeRecord, error),
 ) (*metapb.NodeRecord, error) {

@@ -159,7 +159,7 @@ func (r *Registrar) probe(ctx context.Context, address string) (*clusterpb.Ident
 	limit, cancel := context.WithTimeout(ctx, r.cfg.ProbeTimeout)
 	defer cancel()
 	id, err := probe(limit, r.cfg.Dial, address, grpc.WaitForReady(true))
-	if err == nil || isFinal(err) {
+	if err == nil || isRefused(err) {
 		return id, err
 	}
 	if cause := dialOnce(ctx, address); cause != nil && !timedOut(cause) {
@@ -168,7 +168,8 @@ func (r *Registrar) probe(ctx context.Context, address string) (*clusterpb.Ident
 	return nil, fmt.Errorf("%w (%v)", errSilent, err)
 }
 
-// errSilent is a failed probe that does not prove the address wrong: a pause or a cut link has the same effect.
+// errSilent marks a probe that got no answer. The address may still be right, because a paused process or a network
+// partition has the same effect.
 var errSilent = errors.New("no answer")
 
 // update reads the node table, calls decide, and commits the change that it returns, until a commit succeeds. It
@@ -199,7 +200,7 @@ func (r *Registrar) update(
 		var ambiguous *base.Ambiguous
 		switch {
 		case err == nil && done:
-			return t.after(c), nil
+			return t.recordsAfter(c), nil
 		case err != nil && (!errors.As(err, &ambiguous) || ctx.Err() != nil):
 			return nil, err
 		}

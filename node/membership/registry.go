@@ -101,23 +101,23 @@ func (reg *Registry) OnNodeInfo(id base.NodeID, inc base.Incarnation, address st
 // update calls add. If add reports a change, update persists the registry and calls the functions of OnChange.
 func (reg *Registry) update(add func() (fresh bool)) {
 	reg.mu.Lock()
-	var changed []func()
+	var observers []func()
 	if add() {
 		reg.save()
-		changed = reg.observers
+		observers = reg.observers
 	}
 	reg.mu.Unlock()
-	for _, f := range changed {
+	for _, f := range observers {
 		f()
 	}
 }
 
 // put replaces what is known of a node, and reports whether its merged record changed.
-func (reg *Registry) put(id base.NodeID, k nodeInfo) (fresh bool) {
+func (reg *Registry) put(id base.NodeID, k nodeInfo) (changed bool) {
 	merged := k.merged(id)
-	fresh = !proto.Equal(merged, reg.merged[id])
+	changed = !proto.Equal(merged, reg.merged[id])
 	reg.nodes[id], reg.merged[id] = k, merged
-	return fresh
+	return changed
 }
 
 // Record returns a node's newest known record of `sys`, or nil.
@@ -149,7 +149,7 @@ func (reg *Registry) save() {
 		if k.hasNewAddress() {
 			stored.Heard = append(stored.Heard, &metapb.NodeAddress{
 				NodeId:      uint64(id),
-				Incarnation: uint64(k.start),
+				Incarnation: uint64(k.incarnation),
 				Address:     k.address,
 			})
 		}

@@ -10,9 +10,10 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Witness detects, for the transport, a node that runs on an older copy of its store. Such a store lacks a start of the
-// node that others have seen: either on a connection to this node, or in the node's record in `sys`. Witness stops this
-// node if its own store is such a copy, and refuses peers whose store is one (docs/rfc/0007-store-copies.md).
+// Witness detects, for the transport, a node that runs on an older copy of its store. Such a store has no record of a
+// later start of the node, although other nodes have seen that start: either on a connection to this node, or in the
+// node's record in `sys`. Witness stops this node if its own store is such a copy, and refuses peers whose store is one
+// (docs/rfc/0007-store-copies.md).
 type Witness struct {
 	disk       *store.Disk
 	registry   *Registry
@@ -22,7 +23,8 @@ type Witness struct {
 
 var _ transport.Witness = (*Witness)(nil)
 
-// NewWitness returns a Witness. outdated stops the node at once.
+// NewWitness returns a Witness. It calls outdated if this node's own store is an old copy; outdated must stop the node
+// at once.
 func NewWitness(d *store.Disk, r *Registry, outdated func(error), log *slog.Logger) *Witness {
 	return &Witness{d, r, outdated, log}
 }
