@@ -15,13 +15,13 @@ import (
 // received. A run receives millions of events, so they are encoded compactly: revisions as differences, keys as indexes
 // into a table. An event takes about twenty bytes, most of them for its value.
 
-// FollowKind is the kind of a response to a watch.
-type FollowKind uint8
+// WatchMessageKind is the kind of a response to a watch.
+type WatchMessageKind uint8
 
 // Kinds of responses.
 const (
 	// Created confirms the creation of the watch. Revision is the revision in the response header.
-	Created FollowKind = iota + 1
+	Created WatchMessageKind = iota + 1
 	// Events carries events. Revision is the revision in the response header. If Fragment is set, the events of the
 	// last revision continue in the next response.
 	Events
@@ -31,25 +31,25 @@ const (
 	Compacted
 )
 
-// FollowMessage is one response to a watch.
-type FollowMessage struct {
-	Kind     FollowKind
+// WatchMessage is one response to a watch.
+type WatchMessage struct {
+	Kind     WatchMessageKind
 	At       time.Duration // time of receipt, by the driver's clock
 	Revision int64
 	Fragment bool
-	Events   []FollowEvent
+	Events   []WatchEvent
 }
 
-// FollowEvent is an event received by a watch.
-type FollowEvent struct {
-	FollowVersion
+// WatchEvent is an event received by a watch.
+type WatchEvent struct {
+	KeyVersion
 	Key     string
 	Deleted bool
-	Prev    *FollowVersion // nil if the response did not include the previous version
+	Prev    *KeyVersion // nil if the response did not include the previous version
 }
 
-// FollowVersion is a version of a key. For a deletion only Revision is set.
-type FollowVersion struct {
+// KeyVersion is a version of a key. For a deletion only Revision is set.
+type KeyVersion struct {
 	Revision, Create, Version, Lease int64
 	Value                            string
 }
@@ -127,7 +127,7 @@ func (f *WatchRecorder) Next() int64 { return f.resp.Next }
 
 // IsDone reports whether the watch has reached an end condition of the request other than the time limit. A watch never
 // ends in the middle of a revision.
-func (f *WatchRecorder) Reached(req *followpb.FollowRequest) bool {
+func (f *WatchRecorder) IsDone(req *followpb.FollowRequest) bool {
 	return f.partial == 0 && (req.UntilEvents > 0 && f.resp.Events >= req.UntilEvents ||
 		req.UntilRevision > 0 && f.resp.Next > req.UntilRevision)
 }
@@ -142,7 +142,7 @@ func (f *WatchRecorder) Response() *followpb.FollowResponse {
 	return &f.resp
 }
 
-func (f *WatchRecorder) begin(kind FollowKind, at time.Duration, revision int64) {
+func (f *WatchRecorder) begin(kind WatchMessageKind, at time.Duration, revision int64) {
 	f.writeUint(uint64(kind))
 	micros := at / time.Microsecond * time.Microsecond
 	f.writeInt(int64((micros - f.lastTime) / time.Microsecond))
@@ -207,13 +207,13 @@ func (f *WatchRecorder) writeVersion(kv *mvccpb.KeyValue, rev int64, lease bool)
 	f.log = append(f.log, kv.GetValue()...)
 }
 
-// FollowMessages decodes the log of a response.
-func FollowMessages(resp *followpb.FollowResponse) ([]FollowMessage, error) {
+// DecodeWatchLog decodes the log of a response.
+func DecodeWatchLog(resp *followpb.FollowResponse) ([]WatchMessage, error) {
 	r := &watchLogReader{log: resp.Log}
 	for _, k := range resp.Keys {
 		r.keys = append(r.keys, string(k))
 	}
-	var out []FollowMessage
+	var out []WatchMessage
 	for len(r.log) > 0 && r.err == nil {
 		out = append(out, r.message())
 	}
@@ -260,8 +260,8 @@ func (r *watchLogReader) revision() int64 {
 	return r.rev
 }
 
-func (r *watchLogReader) message() FollowMessage {
-	m := FollowMessage{Kind: FollowKind(r.uint())}
+func (r *watchLogReader) message() WatchMessage {
+	m := WatchMessage{Kind: WatchMessageKind(r.uint())}
 	r.lastTime += time.Duration(r.int()) * time.Microsecond
 	m.At, m.Revision = r.lastTime, r.revision()
 	switch m.Kind {
@@ -273,7 +273,7 @@ func (r *watchLogReader) message() FollowMessage {
 			r.fail()
 			return m
 		}
-		m.Events = make([]FollowEvent, 0, n)
+		m.Events = make([]WatchEvent, 0, n)
 		for range n {
 			m.Events = append(m.Events, r.event())
 		}
@@ -283,7 +283,7 @@ func (r *watchLogReader) message() FollowMessage {
 	return m
 }
 
-func (r *watchLogReader) event() (e FollowEvent) {
+func (r *watchLogReader) event() (e WatchEvent) {
 	i := r.uint()
 	if i >= uint64(len(r.keys)) {
 		r.fail()
@@ -291,7 +291,7 @@ func (r *watchLogReader) event() (e FollowEvent) {
 	}
 	flags := r.uint()
 	e.Key, e.Deleted = r.keys[i], flags&flagDeleted != 0
-	e.FollowVersion = r.version(r.revision(), flags&flagLease != 0)
+	e.KeyVersion = r.version(r.revision(), flags&flagLease != 0)
 	if flags&flagPrev != 0 {
 		prev := r.version(e.Revision-r.int(), flags&flagPrevLease != 0)
 		e.Prev = &prev
@@ -299,8 +299,8 @@ func (r *watchLogReader) event() (e FollowEvent) {
 	return e
 }
 
-func (r *watchLogReader) version(rev int64, lease bool) FollowVersion {
-	v := FollowVersion{Revision: rev, Create: rev - r.int(), Version: r.int()}
+func (r *watchLogReader) version(rev int64, lease bool) KeyVersion {
+	v := KeyVersion{Revision: rev, Create: rev - r.int(), Version: r.int()}
 	if lease {
 		v.Lease = r.int()
 	}
@@ -314,7 +314,7 @@ func (r *watchLogReader) version(rev int64, lease bool) FollowVersion {
 	return v
 }
 
-func (m FollowMessage) String() string {
+func (m WatchMessage) String() string {
 	s := fmt.Sprintf("%s at %s, revision %d",
 		[]string{"nothing", "created", "events", "progress", "compacted"}[min(int(m.Kind), 4)], m.At, m.Revision)
 	if m.Fragment {
@@ -326,7 +326,7 @@ func (m FollowMessage) String() string {
 	return s
 }
 
-func (e FollowEvent) String() string {
+func (e WatchEvent) String() string {
 	s := fmt.Sprintf("%q=%q@%d", e.Key, e.Value, e.Revision)
 	if e.Deleted {
 		s = fmt.Sprintf("%q deleted@%d", e.Key, e.Revision)

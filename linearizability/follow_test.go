@@ -24,8 +24,8 @@ func drawVersion(t *rapid.T, key string) *mvccpb.KeyValue {
 	}
 }
 
-func versionOf(kv *mvccpb.KeyValue) FollowVersion {
-	return FollowVersion{
+func versionOf(kv *mvccpb.KeyValue) KeyVersion {
+	return KeyVersion{
 		Revision: kv.ModRevision,
 		Create:   kv.CreateRevision,
 		Version:  kv.Version,
@@ -34,14 +34,14 @@ func versionOf(kv *mvccpb.KeyValue) FollowVersion {
 	}
 }
 
-// FollowMessages returns the messages that were recorded.
+// DecodeWatchLog returns the messages that were recorded.
 func TestWatchRecorderRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		f := NewWatchRecorder(0)
-		var want []FollowMessage
+		var want []WatchMessage
 		for range rapid.IntRange(0, 12).Draw(t, "messages") {
-			m := FollowMessage{
-				Kind:     FollowKind(rapid.IntRange(int(Created), int(Compacted)).Draw(t, "kind")),
+			m := WatchMessage{
+				Kind:     WatchMessageKind(rapid.IntRange(int(Created), int(Compacted)).Draw(t, "kind")),
 				At:       time.Duration(rapid.Int64Range(0, 1<<40).Draw(t, "at")) * time.Microsecond,
 				Revision: rapid.Int64Range(0, 1<<62).Draw(t, "revision"),
 			}
@@ -53,11 +53,11 @@ func TestWatchRecorderRoundTrip(t *testing.T) {
 			case Compacted:
 				f.Compacted(m.At, m.Revision, "gone")
 			default:
-				m.Fragment, m.Events = rapid.Bool().Draw(t, "fragment"), []FollowEvent{}
+				m.Fragment, m.Events = rapid.Bool().Draw(t, "fragment"), []WatchEvent{}
 				var events []*mvccpb.Event
 				for range rapid.IntRange(0, 4).Draw(t, "events") {
 					e := &mvccpb.Event{Kv: drawVersion(t, rapid.StringN(0, 3, 3).Draw(t, "key"))}
-					want := FollowEvent{Key: string(e.Kv.Key), FollowVersion: versionOf(e.Kv)}
+					want := WatchEvent{Key: string(e.Kv.Key), KeyVersion: versionOf(e.Kv)}
 					if rapid.Bool().Draw(t, "delete") {
 						e.Type, want.Deleted = mvccpb.Event_DELETE, true
 					}
@@ -80,7 +80,7 @@ func TestWatchRecorderRoundTrip(t *testing.T) {
 		if err := proto.Unmarshal(raw, resp); err != nil {
 			t.Fatal(err)
 		}
-		got, err := FollowMessages(resp)
+		got, err := DecodeWatchLog(resp)
 		if err != nil || len(got) != len(want) {
 			t.Fatalf("got %d messages, want %d: %v", len(got), len(want), err)
 		}
@@ -94,10 +94,10 @@ func TestWatchRecorderRoundTrip(t *testing.T) {
 }
 
 // flat replaces pointers by their values, so that messages can be compared as text.
-func flat(m FollowMessage) (out []any) {
+func flat(m WatchMessage) (out []any) {
 	out = append(out, m.Kind, m.At, m.Revision, m.Fragment)
 	for _, e := range m.Events {
-		out = append(out, e.Key, e.Deleted, e.FollowVersion)
+		out = append(out, e.Key, e.Deleted, e.KeyVersion)
 		if e.Prev != nil {
 			out = append(out, *e.Prev)
 		}
@@ -119,15 +119,15 @@ func TestWatchRecorderNextAndReached(t *testing.T) {
 		t.Errorf("Next of a watch created at 7 = %d, want 8", f.Next())
 	}
 	f.Events(0, 9, event(9), true)
-	if until := (&followpb.FollowRequest{UntilEvents: 1}); f.Next() != 9 || f.Reached(until) {
-		t.Errorf("after a fragment of 9: Next = %d, Reached = %t, want 9, false", f.Next(), f.Reached(until))
+	if until := (&followpb.FollowRequest{UntilEvents: 1}); f.Next() != 9 || f.IsDone(until) {
+		t.Errorf("after a fragment of 9: Next = %d, Reached = %t, want 9, false", f.Next(), f.IsDone(until))
 	}
 	f.Events(0, 9, event(9), false)
-	if until := (&followpb.FollowRequest{UntilRevision: 9}); f.Next() != 10 || !f.Reached(until) {
-		t.Errorf("after 9: Next = %d, Reached = %t, want 10, true", f.Next(), f.Reached(until))
+	if until := (&followpb.FollowRequest{UntilRevision: 9}); f.Next() != 10 || !f.IsDone(until) {
+		t.Errorf("after 9: Next = %d, Reached = %t, want 10, true", f.Next(), f.IsDone(until))
 	}
 	f.Progress(0, 20)
-	if f.Next() != 21 || f.Received() != 2 || f.Reached(&followpb.FollowRequest{UntilRevision: 21}) {
+	if f.Next() != 21 || f.Received() != 2 || f.IsDone(&followpb.FollowRequest{UntilRevision: 21}) {
 		t.Errorf("after progress at 20: Next = %d, Received = %d, want 21, 2", f.Next(), f.Received())
 	}
 }
@@ -144,7 +144,7 @@ func FuzzFollowMessages(f *testing.F) {
 	}, false)
 	f.Add(w.Response().Log)
 	f.Fuzz(func(t *testing.T, log []byte) {
-		msgs, err := FollowMessages(&followpb.FollowResponse{Keys: [][]byte{[]byte("a")}, Log: log})
+		msgs, err := DecodeWatchLog(&followpb.FollowResponse{Keys: [][]byte{[]byte("a")}, Log: log})
 		if (err != nil) != (msgs == nil) && len(log) > 0 {
 			t.Fatalf("got %d messages and error %v, want one of them", len(msgs), err)
 		}

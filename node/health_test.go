@@ -37,7 +37,7 @@ func (c *testCluster) record(id uint64) (*metapb.NodeRecord, error) {
 func (c *testCluster) apply(id uint64, events ...liveness.Event) {
 	c.t.Helper()
 	for _, e := range events {
-		_, err := membership.Change(c.t.Context(), c.nodes[0].member.Load().router,
+		_, err := membership.UpdateRecord(c.t.Context(), c.nodes[0].member.Load().router,
 			base.NodeID(id), func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
 				return liveness.Apply(r, e, "by a test", 1)
 			})
@@ -114,8 +114,8 @@ func TestFailedNodeServesUnderNewEpoch(t *testing.T) {
 	if got := n.disk.Identity().Epoch; got != 1 {
 		t.Errorf("stored epoch after the restart: got %d, want 1", got)
 	}
-	if err := n.member.Load().members.MayServe(); err != nil {
-		t.Errorf("MayServe of a ready node: got %v, want nil", err)
+	if err := n.member.Load().members.CheckServing(); err != nil {
+		t.Errorf("CheckServing of a ready node: got %v, want nil", err)
 	}
 
 	c.apply(id, liveness.Suspected, liveness.Failed)
@@ -124,9 +124,9 @@ func TestFailedNodeServesUnderNewEpoch(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		refused, epoch := n.member.Load().members.MayServe(), n.disk.Identity().Epoch
+		refused, epoch := n.member.Load().members.CheckServing(), n.disk.Identity().Epoch
 		if r.State != metapb.NodeState_NODE_STATE_ACTIVE || epoch != 2 || refused != nil {
-			return fmt.Errorf("its record is %v, its stored epoch %d, and MayServe returns %v", r, epoch, refused)
+			return fmt.Errorf("its record is %v, its stored epoch %d, and CheckServing returns %v", r, epoch, refused)
 		}
 		return nil
 	})

@@ -171,16 +171,16 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	n.joiner, err = membership.NewJoiner(membership.JoinConfig{
-		Store:       n.disk,
-		Self:        n.ownRecord(),
-		Lineage:     n.disk.Lineage(),
-		Addresses:   n.cfg.Join,
-		Expect:      n.cfg.BootstrapExpect,
-		ReplaceLost: n.cfg.ReplaceLost,
-		Found:       n.onNodeFound,
-		Dial:        n.dialMembers(),
-		Logger:      n.cfg.Logger,
-		UnixMicros:  n.faults.unixMicros,
+		Store:         n.disk,
+		Self:          n.ownRecord(),
+		Lineage:       n.disk.Lineage(),
+		Addresses:     n.cfg.Join,
+		Expect:        n.cfg.BootstrapExpect,
+		ReplaceLost:   n.cfg.ReplaceLost,
+		OnMemberFound: n.onNodeFound,
+		Dial:          n.dialMembers(),
+		Logger:        n.cfg.Logger,
+		UnixMicros:    n.faults.unixMicros,
 	})
 	if err != nil {
 		return err

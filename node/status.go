@@ -226,7 +226,7 @@ func (n *Node) readMetrics() *server.Reading {
 	}
 	select {
 	case <-n.serving:
-		r.Serving = !n.stopping.Load() && m.members.MayServe() == nil
+		r.Serving = !n.stopping.Load() && m.members.CheckServing() == nil
 	default:
 	}
 	st, known := m.store.State(base.RangeDefault)

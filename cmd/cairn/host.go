@@ -227,7 +227,7 @@ func (h *hostFlag) explain(what string, err error) error {
 		return fmt.Errorf(
 			"%s: cannot reach the node at %s: %s: check --host, and that the node is running, or ask another node",
 			what, h.address,
-			status.Convert(membership.Unreachable(context.Background(), h.address, unreachable.error)).Message())
+			status.Convert(membership.ExplainUnreachable(context.Background(), h.address, unreachable.error)).Message())
 	case codes.DeadlineExceeded:
 		return fmt.Errorf("%s: the request to the node at %s timed out: try again, or try another node with --host",
 			what, h.address)

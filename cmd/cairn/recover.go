@@ -169,7 +169,7 @@ func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 				continue
 			}
 			if err := s.surveyOther(ctx, host, n.Address); err != nil {
-				cause := status.Convert(membership.Unreachable(ctx, n.Address, err)).Message()
+				cause := status.Convert(membership.ExplainUnreachable(ctx, n.Address, err)).Message()
 				s.failed[n.NodeId] = fmt.Errorf("n%d at %s: %s", n.NodeId, n.Address, cause)
 			}
 		}

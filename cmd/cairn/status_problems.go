@@ -127,7 +127,7 @@ func (d *diagnosis) checkNodes() {
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
 		next := "check the machine and the process. If the process has ended, the last line of its log says why, " +
 			"unless it was killed; start it with the same store"
-		if strings.HasPrefix(reason, "accepts connections") { // see membership.Unreachable
+		if strings.HasPrefix(reason, "accepts connections") { // see membership.ExplainUnreachable
 			next = "check the machine's load and disk. If ps shows the process in state T, continue it with kill -CONT"
 		}
 		d.add(next, "cannot reach %s: %s", d.names.list(byReason[reason]), d.names.withNames(reason))

@@ -9,7 +9,7 @@ import (
 )
 
 // ParseNumber returns the number in a value of the form "number#sequence": a balance or a counter.
-func Balance(value []byte) (int, error) {
+func ParseNumber(value []byte) (int, error) {
 	n, _, _ := strings.Cut(string(value), "#")
 	return strconv.Atoi(n)
 }
@@ -25,7 +25,7 @@ func Bank(prefix string, accounts, total int) linearizability.Checker {
 				}
 				sum, bad := 0, false
 				for _, kv := range s.kvs {
-					n, err := Balance(kv.Value)
+					n, err := ParseNumber(kv.Value)
 					bad = bad || err != nil || n < 0
 					sum += n
 				}

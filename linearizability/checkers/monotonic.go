@@ -33,7 +33,7 @@ func Monotonic(prefix string) linearizability.Checker {
 			clients := map[clientKey]last{}
 			for _, s := range seen {
 				for _, kv := range s.kvs {
-					n, _ := Balance(kv.Value)
+					n, _ := ParseNumber(kv.Value)
 					w := clientKey{s.op.Client, string(kv.Key)}
 					if before := clients[w]; s.mustBeCurrent && n < before.count {
 						add(fmt.Sprintf("client %d reads %q as %d after %d", s.op.Client, kv.Key, n, before.count),
@@ -46,7 +46,7 @@ func Monotonic(prefix string) linearizability.Checker {
 			keys := map[string]last{}
 			for _, s := range seen {
 				for _, kv := range s.kvs {
-					n, _ := Balance(kv.Value)
+					n, _ := ParseNumber(kv.Value)
 					if before := keys[string(kv.Key)]; n < before.count {
 						add(fmt.Sprintf("%q is %d at revision %d, but %d at a lower one",
 							kv.Key, n, s.rev, before.count),

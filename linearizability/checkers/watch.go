@@ -71,7 +71,7 @@ func (w *watches) checkWatch(f *watchLog) {
 
 // checkMonotonic checks that the revisions of responses do not decrease, and that no progress notification is below the
 // received events or the start revision, since a client that resumed from such a notification would get old events.
-func (o *watchCheck) checkMonotonic(m *linearizability.FollowMessage) {
+func (o *watchCheck) checkMonotonic(m *linearizability.WatchMessage) {
 	if m.Kind == linearizability.Compacted {
 		return // the revision of a compaction is not the progress of the watch
 	}
@@ -91,7 +91,7 @@ func reasonOf(f *watchLog) string {
 	return ": " + f.resp.Reason
 }
 
-func (o *watchCheck) checkCreated(i int, m *linearizability.FollowMessage) {
+func (o *watchCheck) checkCreated(i int, m *linearizability.WatchMessage) {
 	if i > 0 {
 		o.report("created twice", "at revision %d", m.Revision)
 	}
@@ -101,7 +101,7 @@ func (o *watchCheck) checkCreated(i int, m *linearizability.FollowMessage) {
 }
 
 // checkResponse checks a response with events.
-func (o *watchCheck) checkResponse(m *linearizability.FollowMessage) {
+func (o *watchCheck) checkResponse(m *linearizability.WatchMessage) {
 	for i := range m.Events {
 		e := &m.Events[i]
 		o.checkOrder(e, i == 0)
@@ -117,7 +117,7 @@ func (o *watchCheck) checkResponse(m *linearizability.FollowMessage) {
 }
 
 // checkOrder checks the revision of an event. first is set for the first event of a response.
-func (o *watchCheck) checkOrder(e *linearizability.FollowEvent, first bool) {
+func (o *watchCheck) checkOrder(e *linearizability.WatchEvent, first bool) {
 	c := change{e.Key, e.Revision}
 	switch _, twice := o.lastRevisionKeys[c]; {
 	case e.Revision < o.startRevision:
@@ -139,7 +139,7 @@ func (o *watchCheck) checkOrder(e *linearizability.FollowEvent, first bool) {
 }
 
 // checkEvent checks the content of an event.
-func (o *watchCheck) checkEvent(e *linearizability.FollowEvent) {
+func (o *watchCheck) checkEvent(e *linearizability.WatchEvent) {
 	switch {
 	case !o.containsKey(e.Key):
 		o.report("outside of the span", "%v", e)
@@ -174,7 +174,7 @@ func (v seenVersion) String() string {
 }
 
 // checkPrevKV checks the previous version of an event, which is the i-th change of its key.
-func (o *watchCheck) checkPrevKV(e *linearizability.FollowEvent, i int) {
+func (o *watchCheck) checkPrevKV(e *linearizability.WatchEvent, i int) {
 	if !o.req.PrevKv {
 		return
 	}
@@ -200,7 +200,7 @@ func (o *watchCheck) checkPrevKV(e *linearizability.FollowEvent, i int) {
 }
 
 // checkCompacted checks the cancelation of a watch because of a compaction.
-func (o *watchCheck) checkCompacted(m *linearizability.FollowMessage) {
+func (o *watchCheck) checkCompacted(m *linearizability.WatchMessage) {
 	at := max(o.startRevision, o.lastRevision, o.progress+1)
 	switch {
 	case !o.mayBeCompacted(m.Revision, o.op):

@@ -84,7 +84,7 @@ type watchLog struct {
 	op   *linearizability.Op
 	req  *followpb.FollowRequest
 	resp *followpb.FollowResponse
-	msgs []linearizability.FollowMessage
+	msgs []linearizability.WatchMessage
 }
 
 // gather collects the writes, first from responses, then from events.
@@ -122,7 +122,7 @@ func (w *watches) addWatch(op *linearizability.Op, req *followpb.FollowRequest) 
 	if op.Outcome != linearizability.OK || !ok {
 		return
 	}
-	msgs, err := linearizability.FollowMessages(resp)
+	msgs, err := linearizability.DecodeWatchLog(resp)
 	if err != nil {
 		w.add(err.Error(), op)
 		return
@@ -219,7 +219,7 @@ func spanEnd(key, end []byte) string {
 }
 
 // addEvent adds an event and its previous version.
-func (w *watches) addEvent(f *watchLog, e *linearizability.FollowEvent, into map[string][]seenVersion) {
+func (w *watches) addEvent(f *watchLog, e *linearizability.WatchEvent, into map[string][]seenVersion) {
 	if !strings.HasPrefix(e.Key, w.prefix) {
 		return
 	}

@@ -309,7 +309,7 @@ func (pool *clientPool) recordWatch(
 				return fmt.Errorf("%w: %s", errNeverCreated, r.CancelReason)
 			}
 			created = created || r.Created
-			if pool.recordResponse(r, log) || log.Reached(req) {
+			if pool.recordResponse(r, log) || log.IsDone(req) {
 				return nil
 			}
 			if req.PauseMicros > 0 {

@@ -56,8 +56,8 @@ func (w *bank) Next(client int, r *base.Rand) proto.Message {
 	}
 	from := int(r.Int63n(accounts))
 	to := (from + 1 + int(r.Int63n(accounts-1))) % accounts
-	fromBalance, _ := checkers.Balance(lastRead.Kvs[from].Value)
-	toBalance, _ := checkers.Balance(lastRead.Kvs[to].Value)
+	fromBalance, _ := checkers.ParseNumber(lastRead.Kvs[from].Value)
+	toBalance, _ := checkers.ParseNumber(lastRead.Kvs[to].Value)
 	amount := int(r.Int63n(20))
 	if amount > fromBalance {
 		return getPrefix(w.prefix)

@@ -51,7 +51,7 @@ func (w *monotonic) Next(client int, r *base.Rand) proto.Message {
 	}
 	key, count, mod := w.lastKey[client], 0, int64(0)
 	if len(lastRead.Kvs) > 0 {
-		count, _ = checkers.Balance(lastRead.Kvs[0].Value)
+		count, _ = checkers.ParseNumber(lastRead.Kvs[0].Value)
 		mod = lastRead.Kvs[0].ModRevision
 	}
 	w.count++

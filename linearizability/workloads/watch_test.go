@@ -54,7 +54,7 @@ func falsifyWatch(op *linearizability.Op, way string, r *base.Rand) *followpb.Fo
 	if !ok || !isFollow {
 		return nil
 	}
-	msgs, err := linearizability.FollowMessages(resp)
+	msgs, err := linearizability.DecodeWatchLog(resp)
 	if err != nil || !falsify(req, &msgs, way, r) {
 		return nil
 	}
@@ -70,7 +70,7 @@ func falsifyWatch(op *linearizability.Op, way string, r *base.Rand) *followpb.Fo
 		default:
 			var events []*mvccpb.Event
 			for _, e := range m.Events {
-				out := &mvccpb.Event{Kv: kvOf(e.Key, &e.FollowVersion)}
+				out := &mvccpb.Event{Kv: kvOf(e.Key, &e.KeyVersion)}
 				if e.Deleted {
 					out.Type = mvccpb.Event_DELETE
 				}
@@ -85,7 +85,7 @@ func falsifyWatch(op *linearizability.Op, way string, r *base.Rand) *followpb.Fo
 	return f.Response()
 }
 
-func kvOf(key string, v *linearizability.FollowVersion) *mvccpb.KeyValue {
+func kvOf(key string, v *linearizability.KeyVersion) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{
 		Key:            []byte(key),
 		Value:          []byte(v.Value),
@@ -97,7 +97,7 @@ func kvOf(key string, v *linearizability.FollowVersion) *mvccpb.KeyValue {
 }
 
 // falsify falsifies the messages or the request of a watch in one way. It returns false if that is impossible.
-func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage, way string, r *base.Rand) bool {
+func falsify(req *followpb.FollowRequest, msgs *[]linearizability.WatchMessage, way string, r *base.Rand) bool {
 	var at []int // messages with events of at least two revisions, unfragmented
 	for i, m := range *msgs {
 		if n := len(m.Events); n > 1 && !m.Fragment && m.Events[0].Revision != m.Events[n-1].Revision &&
@@ -117,17 +117,17 @@ func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage,
 	case "gap":
 		m.Events = slices.Delete(m.Events, j, j+1)
 	case "double":
-		again := linearizability.FollowMessage{
+		again := linearizability.WatchMessage{
 			Kind:     m.Kind,
 			At:       m.At,
 			Revision: m.Revision,
-			Events:   []linearizability.FollowEvent{m.Events[n-1]},
+			Events:   []linearizability.WatchEvent{m.Events[n-1]},
 		}
 		*msgs = slices.Insert(*msgs, i+1, again)
 	case "order":
 		m.Events[0], m.Events[n-1] = m.Events[n-1], m.Events[0]
 	case "cut": // splits a revision between two responses
-		k := slices.IndexFunc(m.Events[1:], func(e linearizability.FollowEvent) bool {
+		k := slices.IndexFunc(m.Events[1:], func(e linearizability.WatchEvent) bool {
 			return e.Revision == m.Events[0].Revision
 		})
 		if k != 0 {
@@ -138,24 +138,24 @@ func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage,
 		m.Events = m.Events[:1:1]
 		*msgs = slices.Insert(*msgs, i+1, rest)
 	case "progress":
-		early := linearizability.FollowMessage{Kind: linearizability.Progress, At: m.At, Revision: m.Events[0].Revision}
+		early := linearizability.WatchMessage{Kind: linearizability.Progress, At: m.At, Revision: m.Events[0].Revision}
 		*msgs = slices.Insert(*msgs, i, early)
 	case "late progress": // a notification below the preceding events
-		late := linearizability.FollowMessage{
+		late := linearizability.WatchMessage{
 			Kind:     linearizability.Progress,
 			At:       m.At,
 			Revision: m.Events[0].Revision - 1,
 		}
 		*msgs = slices.Insert(*msgs, i+1, late)
 	case "last progress":
-		if len(*msgs) != i+1 || !slices.ContainsFunc(m.Events, func(e linearizability.FollowEvent) bool {
+		if len(*msgs) != i+1 || !slices.ContainsFunc(m.Events, func(e linearizability.WatchEvent) bool {
 			return e.Revision == m.Events[n-1].Revision-1
 		}) {
 			return false
 		}
 		rev := m.Events[n-1].Revision
-		m.Events = slices.DeleteFunc(m.Events, func(e linearizability.FollowEvent) bool { return e.Revision == rev })
-		*msgs = append(*msgs, linearizability.FollowMessage{Kind: linearizability.Progress, At: m.At, Revision: rev})
+		m.Events = slices.DeleteFunc(m.Events, func(e linearizability.WatchEvent) bool { return e.Revision == rev })
+		*msgs = append(*msgs, linearizability.WatchMessage{Kind: linearizability.Progress, At: m.At, Revision: rev})
 	case "prev":
 		if e.Prev == nil {
 			return false
@@ -187,7 +187,7 @@ func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage,
 		}
 		req.StartRevision = m.Events[n-1].Revision
 	case "compacted":
-		*msgs = append((*msgs)[:i+1:i+1], linearizability.FollowMessage{
+		*msgs = append((*msgs)[:i+1:i+1], linearizability.WatchMessage{
 			Kind:     linearizability.Compacted,
 			At:       m.At,
 			Revision: 1 << 40,

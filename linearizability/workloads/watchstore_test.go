@@ -179,7 +179,7 @@ func (s *watchStore) advance(f *activeWatch, all bool) bool {
 	if f.next > s.rev && (s.rand.Int63n(5) == 0 || all) { // as in etcd, only a watch that has caught up is notified
 		f.Progress(s.now, f.next-1)
 	}
-	return !f.Reached(f.req)
+	return !f.IsDone(f.req)
 }
 
 // playWatches is like play, with watches and leases, and without lost responses.

@@ -10,7 +10,7 @@ import (
 // KeyspacesAheadOfClock returns the keyspaces whose revisions are ahead of the clock by more than maxUnreportedAhead.
 // It considers only the ranges that this node leads. In a sharded keyspace, revisions normally follow the microseconds
 // since the cluster was created.
-func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
+func (m *Maintenance) KeyspacesAheadOfClock() (out []*clusterpb.KeyspaceAhead) {
 	now := m.cfg.UnixMicros() - m.cfg.Identity.ClusterCreatedUnixMicros
 	byKeyspace := map[base.KeyspaceID]*clusterpb.KeyspaceAhead{}
 	for _, id := range m.store.Ranges() {

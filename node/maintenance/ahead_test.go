@@ -22,7 +22,7 @@ func TestAheadIncludesHibernatedRanges(t *testing.T) {
 		for lead, want := range map[time.Duration]int{maxUnreportedAhead: 0, maxUnreportedAhead + time.Second: 1} {
 			now := func() int64 { return revision - lead.Microseconds() }
 			m := &Maintenance{Replicas: c.replicas[1], cfg: Config{Identity: &metapb.StoreIdentity{}, UnixMicros: now}}
-			if got := m.Ahead(); len(got) != want {
+			if got := m.KeyspacesAheadOfClock(); len(got) != want {
 				t.Errorf("%s ahead: got %v, want %d keyspaces", lead, got, want)
 			}
 		}

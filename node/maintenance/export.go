@@ -23,7 +23,7 @@ import (
 
 // StableRevision returns the newest revision of a keyspace. All writes up to it are complete, and every later write
 // gets a higher revision.
-func (r *Replicas) Fix(ctx context.Context, ks base.KeyspaceID) (int64, error) {
+func (r *Replicas) StableRevision(ctx context.Context, ks base.KeyspaceID) (int64, error) {
 	if splits, err := r.Splits(ctx, ks); err != nil {
 		return 0, err
 	} else if splits {

@@ -25,17 +25,17 @@ import (
 
 // LocalReader reads the replicas that one store holds, as of one instant. It asks no other node, so its results may be
 // outdated.
-type Held struct {
+type LocalReader struct {
 	reader   engine.Reader
 	replicas map[base.KeyspaceID][]*recoverypb.Replica
 }
 
-var _ sysrecords.Reader = (*Held)(nil)
+var _ sysrecords.Reader = (*LocalReader)(nil)
 
 // NewLocalReader reads the states of all replicas. r must be a consistent snapshot of the store. createdMicros is when
 // the cluster was created.
-func Hold(r engine.Reader, tails *store.Tails, createdMicros int64) (*Held, error) {
-	h := &Held{reader: r, replicas: map[base.KeyspaceID][]*recoverypb.Replica{}}
+func NewLocalReader(r engine.Reader, tails *store.Tails, createdMicros int64) (*LocalReader, error) {
+	h := &LocalReader{reader: r, replicas: map[base.KeyspaceID][]*recoverypb.Replica{}}
 	err := store.Replicas(r, tails, createdMicros, func(rep *recoverypb.Replica) error {
 		ks := base.KeyspaceID(rep.Descriptor_.KeyspaceId)
 		h.replicas[ks] = append(h.replicas[ks], rep)
@@ -51,14 +51,14 @@ func Hold(r engine.Reader, tails *store.Tails, createdMicros int64) (*Held, erro
 }
 
 // Replicas returns the keyspace's replicas in the order of their keys.
-func (h *Held) Replicas(ks base.KeyspaceID) []*recoverypb.Replica { return h.replicas[ks] }
+func (h *LocalReader) Replicas(ks base.KeyspaceID) []*recoverypb.Replica { return h.replicas[ks] }
 
 // Keyspaces returns the keyspaces of which the store has a replica, in order.
-func (h *Held) Keyspaces() []base.KeyspaceID { return slices.Sorted(maps.Keys(h.replicas)) }
+func (h *LocalReader) Keyspaces() []base.KeyspaceID { return slices.Sorted(maps.Keys(h.replicas)) }
 
 // Range reads a key, or the keys from req.Key to before req.RangeEnd. Keys without a replica in the store are missing
 // from the answer.
-func (h *Held) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+func (h *LocalReader) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	out := &pb.RangeResponse{}
 	for _, rep := range h.replicas[ks] {
 		d := rep.Descriptor_

@@ -16,11 +16,11 @@ type Contents struct {
 	archive.Summary
 	Beginning *archivepb.Beginning
 	Total     *archivepb.Ending
-	Keyspaces []Space
+	Keyspaces []KeyspaceContents
 }
 
 // KeyspaceContents describes a keyspace of a snapshot file.
-type Space struct {
+type KeyspaceContents struct {
 	*archivepb.Keyspace
 	*archivepb.KeyspaceEnd
 	Keys uint64 // live keys at the file's revision
@@ -68,7 +68,7 @@ func inspect(f io.Reader) (*Contents, error) {
 	out.Summary, err = archive.Read(f, &archive.Visitor{
 		Beginning: func(b *archivepb.Beginning) error { out.Beginning = b; return nil },
 		Keyspace: func(k *archivepb.Keyspace) error {
-			out.Keyspaces, last = append(out.Keyspaces, Space{Keyspace: k}), nil
+			out.Keyspaces, last = append(out.Keyspaces, KeyspaceContents{Keyspace: k}), nil
 			return nil
 		},
 		Version: func(v *archive.Version, rec *eval.Record) error {

@@ -154,7 +154,7 @@ func (m *Maintenance) SnapshotLocal(ctx context.Context, w io.Writer) error {
 	defer snap.Close()
 	b := m.beginning()
 	b.OnlyNode = m.cfg.Identity.NodeId
-	return SaveHeld(ctx, snap, tails, b, w)
+	return SaveLocal(ctx, snap, tails, b, w)
 }
 
 // Survey reports what this node's store holds, for the recovery of a cluster that has lost a majority.

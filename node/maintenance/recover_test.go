@@ -457,7 +457,7 @@ func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
 	must(t, b.Delete(keys.RaftReplicaID(base.RangeSys))) // without sys, the keyspace needs no record
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer
-	must(t, SaveHeld(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
+	must(t, SaveLocal(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
 	var saved []*archivepb.ReplicaCopy
 	_, err := archive.Read(&file, &archive.Visitor{Keyspace: func(k *archivepb.Keyspace) error {
 		saved = append(saved, k.Replicas...)

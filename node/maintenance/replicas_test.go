@@ -320,7 +320,7 @@ func TestExport(t *testing.T) {
 	for i := range 30 {
 		c.put(routertest.Sharded, fmt.Sprintf("%d/%d", i%4, i%8), fmt.Sprint("value ", i))
 	}
-	revision, err := c.replicas[3].Fix(c.Context(), routertest.Sharded)
+	revision, err := c.replicas[3].StableRevision(c.Context(), routertest.Sharded)
 	must(t, err)
 	want := 4 // ranges
 	for from, r := range c.replicas {

@@ -21,7 +21,7 @@ import (
 type BackupCluster interface {
 	// StableRevision returns the newest revision of a keyspace. All writes up to it are visible, and no more can follow
 	// at or below it.
-	Fix(ctx context.Context, ks base.KeyspaceID) (int64, error)
+	StableRevision(ctx context.Context, ks base.KeyspaceID) (int64, error)
 	// Descriptor returns the current descriptor of the range that holds key.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
 	// ExportPage reads a page after a position, and returns the start of the next page, or nil after the last.
@@ -96,7 +96,7 @@ func chooseRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	for i := range spaces {
 		k := &spaces[i]
 		err := runStep(ctx, func(ctx context.Context) (err error) {
-			if k.revision, err = src.Cluster.Fix(ctx, k.id); err != nil || !k.id.Single() {
+			if k.revision, err = src.Cluster.StableRevision(ctx, k.id); err != nil || !k.id.Single() {
 				return err
 			}
 			d, err := src.Cluster.Descriptor(ctx, k.id, nil)

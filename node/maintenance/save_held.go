@@ -20,15 +20,15 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// SaveHeld writes a snapshot of the clients' data in a single store, without a quorum. r must be a consistent snapshot,
-// and b.OnlyNode set. The file records the node, and how far each replica had applied. Each keyspace is saved at the
-// highest revision of its replicas.
-func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archivepb.Beginning, w io.Writer) error {
-	held, err := Hold(r, tails, b.ClusterCreatedUnixMicros)
+// SaveLocal writes a snapshot of the clients' data in a single store, without a quorum. r must be a consistent
+// snapshot, and b.OnlyNode set. The file records the node, and how far each replica had applied. Each keyspace is saved
+// at the highest revision of its replicas.
+func SaveLocal(ctx context.Context, r engine.Reader, tails *store.Tails, b *archivepb.Beginning, w io.Writer) error {
+	local, err := NewLocalReader(r, tails, b.ClusterCreatedUnixMicros)
 	if err != nil {
 		return err
 	}
-	spaces, err := heldKeyspaces(ctx, held)
+	spaces, err := localKeyspaces(ctx, local)
 	if err != nil {
 		return err
 	}
@@ -37,7 +37,7 @@ func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archi
 		return err
 	}
 	for _, k := range spaces {
-		replicas := held.Replicas(base.KeyspaceID(k.KeyspaceId))
+		replicas := local.Replicas(base.KeyspaceID(k.KeyspaceId))
 		// The file lacks the writes that are only in the Raft log, so record the time of the last applied write.
 		for _, rep := range replicas {
 			rep.LastWriteUnixMicros, err = store.LastAppliedWrite(r, tails, rep, b.ClusterCreatedUnixMicros)
@@ -52,7 +52,7 @@ func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archi
 	return out.Close()
 }
 
-// SaveStopped is SaveHeld for the store of a stopped node. writer is the version recorded in the file.
+// SaveStopped is SaveLocal for the store of a stopped node. writer is the version recorded in the file.
 func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 	eng, id, err := OpenStopped(dir, true /* readOnly */, nil /* log */)
 	if err != nil {
@@ -63,7 +63,7 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 	if err == nil { // a damaged log must not prevent saving the data: it only tells the time of the last write
 		defer tails.Close()
 	}
-	return SaveHeld(ctx, eng, tails, &archivepb.Beginning{
+	return SaveLocal(ctx, eng, tails, &archivepb.Beginning{
 		Writer: writer, ClusterId: id.ClusterId, ClusterCreatedUnixMicros: id.ClusterCreatedUnixMicros,
 		TakenUnixMicros: time.Now().UnixMicro(), OnlyNode: id.NodeId,
 	}, w)
@@ -72,11 +72,11 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 // heldKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so
 // that the file shows them as missing. Names are stored in `sys`. If the store has no replica of `sys`, only keyspaces
 // with a replica are known, and get a name derived from their id.
-func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, error) {
+func localKeyspaces(ctx context.Context, local *LocalReader) ([]*archivepb.Keyspace, error) {
 	spaces := []*archivepb.Keyspace{
 		{Name: base.KeyspaceDefault.String(), Single: true, KeyspaceId: uint64(base.KeyspaceDefault)},
 	}
-	records, err := sysrecords.Keyspaces(ctx, held)
+	records, err := sysrecords.Keyspaces(ctx, local)
 	if err != nil {
 		return nil, err
 	}
@@ -86,7 +86,7 @@ func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, erro
 			names[id] = rec.Name
 		}
 	}
-	ids := slices.AppendSeq(held.Keyspaces(), maps.Keys(names))
+	ids := slices.AppendSeq(local.Keyspaces(), maps.Keys(names))
 	slices.Sort(ids)
 	for _, ks := range slices.Compact(ids) {
 		if ks.Number() < base.FirstFreeID || ks.Managed() { // the data of shards is in the database
@@ -95,7 +95,7 @@ func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, erro
 		name, known := names[ks]
 		switch {
 		case known:
-		case len(held.Replicas(base.KeyspaceSys)) > 0:
+		case len(local.Replicas(base.KeyspaceSys)) > 0:
 			continue // dropped
 		default:
 			name = fmt.Sprintf("keyspace-%d", ks.Number())

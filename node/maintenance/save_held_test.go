@@ -37,7 +37,7 @@ func TestSnapshotOfOneStoreListsKeyspacesWithoutReplica(t *testing.T) {
 	}
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer
-	must(t, SaveHeld(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
+	must(t, SaveLocal(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
 	path, dir := filepath.Join(t.TempDir(), "n1.snap"), filepath.Join(t.TempDir(), "store")
 	must(t, os.WriteFile(path, file.Bytes(), 0o600))
 	restored, err := Restore(RestoreConfig{File: path, Dir: dir})
@@ -70,7 +70,7 @@ func TestSnapshotOfOneStoreHoldsLeasesWithManySpans(t *testing.T) {
 	}
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer
-	must(t, SaveHeld(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
+	must(t, SaveLocal(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
 	contents, err := inspect(&file)
 	must(t, err)
 	if got := contents.Keyspaces[1].Leases; got != leases {

@@ -41,14 +41,14 @@ func isTooOld(r engine.Reader) (bool, error) {
 	if err != nil || id.GetClusterId() == 0 || id.ClusterVersion != "" {
 		return false, err
 	}
-	held, err := Hold(r, nil /* tails */, id.ClusterCreatedUnixMicros)
+	local, err := NewLocalReader(r, nil /* tails */, id.ClusterCreatedUnixMicros)
 	if err != nil {
 		return false, err
 	}
-	if len(held.Replicas(base.KeyspaceSys)) > 0 {
-		return hasOldRecords(held)
+	if len(local.Replicas(base.KeyspaceSys)) > 0 {
+		return hasOldRecords(local)
 	}
-	if len(held.Keyspaces()) > 0 {
+	if len(local.Keyspaces()) > 0 {
 		return true, nil // a newer node would normally have recorded the version before it got replicas
 	}
 	book, err := store.ReadAddressBook(r)
@@ -57,14 +57,14 @@ func isTooOld(r engine.Reader) (bool, error) {
 
 // hasOldRecords reports whether `sys` shows a cluster that is too old. A new cluster gets its version together with the
 // record of its first node.
-func hasOldRecords(held *Held) (bool, error) {
+func hasOldRecords(local *LocalReader) (bool, error) {
 	ctx := context.Background() // a LocalReader never waits
-	version, err := sysrecords.ClusterVersion(ctx, held)
+	version, err := sysrecords.ClusterVersion(ctx, local)
 	if err != nil {
 		return false, err
 	}
 	start, end := sysrecords.NodeSpan()
-	nodes, err := sysrecords.List(ctx, held, start, end)
+	nodes, err := sysrecords.List(ctx, local, start, end)
 	return len(nodes) > 0 && version.Less(base.VersionOldest), err
 }
 

@@ -23,16 +23,16 @@ import (
 func TakeSurvey(
 	ctx context.Context, r engine.Reader, tails *store.Tails, id *metapb.StoreIdentity, nodes []*metapb.NodeRecord,
 ) (*recoverypb.Survey, error) {
-	held, err := Hold(r, tails, id.ClusterCreatedUnixMicros)
+	local, err := NewLocalReader(r, tails, id.ClusterCreatedUnixMicros)
 	if err != nil {
 		return nil, err
 	}
 	s := &recoverypb.Survey{ClusterId: id.ClusterId, NodeId: id.NodeId, StoreUuid: id.StoreUuid, Nodes: nodes}
-	for _, replicas := range held.replicas {
+	for _, replicas := range local.replicas {
 		s.Replicas = append(s.Replicas, replicas...)
 	}
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
-		resp, err := held.Range(ctx, index, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+		resp, err := local.Range(ctx, index, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 		if err != nil {
 			return nil, err
 		}
@@ -44,13 +44,13 @@ func TakeSurvey(
 			s.Indexed = append(s.Indexed, d)
 		}
 	}
-	if s.Keyspaces, err = sysrecords.Keyspaces(ctx, held); err != nil {
+	if s.Keyspaces, err = sysrecords.Keyspaces(ctx, local); err != nil {
 		return nil, err
 	}
 	if err := addUnapplied(s, r, tails); err != nil {
 		return nil, err
 	}
-	dropped, err := sysrecords.Tombstones(ctx, held)
+	dropped, err := sysrecords.Tombstones(ctx, local)
 	// Report a keyspace with a tombstone as being dropped, because some of its ranges may have survived.
 	for _, ks := range dropped {
 		s.Keyspaces = append(s.Keyspaces, &metapb.KeyspaceRecord{
@@ -84,7 +84,7 @@ func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) err
 }
 
 // SplitSurvey cuts a survey into messages of a bounded size.
-func Parts(s *recoverypb.Survey) []*recoverypb.Survey {
+func SplitSurvey(s *recoverypb.Survey) []*recoverypb.Survey {
 	parts := []*recoverypb.Survey{
 		{ClusterId: s.ClusterId, NodeId: s.NodeId, StoreUuid: s.StoreUuid, Nodes: s.Nodes, Keyspaces: s.Keyspaces},
 	}

@@ -206,17 +206,17 @@ func announceFounder(t *nodeTable, n *newcomer) (*change, error) {
 // checkReturn returns an error if the node has left or was replaced, or runs on an outdated copy of its store.
 func (n *newcomer) checkReturn(rec *metapb.NodeRecord) error {
 	if !mayReturn(rec) {
-		return Ended(rec)
+		return RemovedError(rec)
 	}
 	if err := lineage.Check(n.lineage, lineage.Recorded(rec)); err != nil {
-		return OldCopy(base.NodeID(rec.NodeId), err, "the cluster")
+		return OutdatedStoreError(base.NodeID(rec.NodeId), err, "the cluster")
 	}
 	return nil
 }
 
 // OutdatedStoreError returns the refusal for a node that runs on an old copy of its store. missing describes a start of
 // the node that the store does not remember, and source names the node or cluster that has recorded that start.
-func OldCopy(node base.NodeID, missing error, source string) error {
+func OutdatedStoreError(node base.NodeID, missing error, source string) error {
 	var m *lineage.Missing
 	if errors.As(missing, &m) && m.Start.DeclaredLost {
 		return Refusef(
@@ -231,7 +231,7 @@ func OldCopy(node base.NodeID, missing error, source string) error {
 }
 
 // RemovedError returns the error for a node that has left or was replaced, and nil for any other record.
-func Ended(rec *metapb.NodeRecord) error {
+func RemovedError(rec *metapb.NodeRecord) error {
 	switch rec.State {
 	case metapb.NodeState_NODE_STATE_REPLACED:
 		return Refusef("this store belonged to %s, which was replaced by a new store at %s and can never return: "+

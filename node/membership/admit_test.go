@@ -15,7 +15,7 @@ import (
 
 func (m *machine) change(t *testing.T, id base.NodeID, e liveness.Event) *metapb.NodeRecord {
 	t.Helper()
-	after, err := Change(t.Context(), m, id, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
+	after, err := UpdateRecord(t.Context(), m, id, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
 		return liveness.Apply(r, e, "requested by a test", 1)
 	})
 	if err != nil {
@@ -99,7 +99,7 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 			r, m.record(t, 1))
 	}
 	tries := 0
-	r, err := Change(t.Context(), m, 1, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
+	r, err := UpdateRecord(t.Context(), m, 1, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
 		if tries++; tries == 1 {
 			m.change(t, 1, liveness.Uncordon) // a concurrent change
 		}
@@ -110,7 +110,7 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 		t.Errorf("after a concurrent change: got %d tries, %v, error %v; want 2 tries, and both changes", tries, r, err)
 	}
 	var refused *base.Refused
-	if _, err := Change(t.Context(), m, 9, nil); !errors.As(err, &refused) || refused.For != base.RefusedUnknown {
+	if _, err := UpdateRecord(t.Context(), m, 9, nil); !errors.As(err, &refused) || refused.For != base.RefusedUnknown {
 		t.Errorf("unknown node: got error %v, want a refusal", err)
 	}
 }

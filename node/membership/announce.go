@@ -88,7 +88,7 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 	for _, m := range seen.members {
 		if m.id.ClusterId == id.ClusterId {
 			found = append(found, m.address)
-			j.cfg.Found(m.id)
+			j.cfg.OnMemberFound(m.id)
 			continue
 		}
 		refusal := Refusef("this store belongs to %s of cluster %x, but %s, listed in {join}, belongs to cluster %x: "+
@@ -175,7 +175,7 @@ func (j *Joiner) announceAt(address string) LocalAnnounce {
 		if id.ClusterId != req.ClusterId {
 			return nil, fmt.Errorf("the node is not part of cluster %x", req.ClusterId)
 		}
-		j.cfg.Found(id)
+		j.cfg.OnMemberFound(id)
 		resp, err := clusterpb.NewClusterClient(conn).Announce(ctx, req)
 		if err != nil {
 			return nil, fromWire(err)

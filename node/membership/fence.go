@@ -191,7 +191,7 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 		return
 	}
 	if liveness.IsFinal(r.State) {
-		f.closePermanently(Ended(r), r.Decommissioned)
+		f.closePermanently(RemovedError(r), r.Decommissioned)
 		return
 	}
 	f.mu.Lock()

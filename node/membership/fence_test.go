@@ -190,7 +190,7 @@ func TestFenceAnnouncesAgainAfterNewerEpoch(t *testing.T) {
 func TestRemovedNodeNeverServesAgain(t *testing.T) {
 	for name, remove := range map[string]func(*fenceWorld){
 		"learned from a record":   func(w *fenceWorld) { w.Learn(record(left, 5)) },
-		"refused by the registry": func(w *fenceWorld) { w.announced <- announced{err: Ended(record(left, 5))} },
+		"refused by the registry": func(w *fenceWorld) { w.announced <- announced{err: RemovedError(record(left, 5))} },
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newFenceWorld(t, 0)
@@ -222,7 +222,7 @@ func TestReannounceKeepsServing(t *testing.T) {
 	if len(w.serving) > 0 {
 		t.Error("node that is still a member stopped or started serving")
 	}
-	w.announced <- announced{err: Ended(record(left, 1))}
+	w.announced <- announced{err: RemovedError(record(left, 1))}
 	await(t, w.final)
 	w.expectClosed("n3 was removed")
 }

@@ -43,7 +43,7 @@ type JoinConfig struct {
 	// ReplaceLost confirms that the store that had this node's address is permanently lost. Its record is retired.
 	ReplaceLost bool
 	// OnMemberFound is called for each other node of this cluster that answers at an address. It may be nil.
-	Found func(*clusterpb.IdentityResponse)
+	OnMemberFound func(*clusterpb.IdentityResponse)
 
 	UnixMicros         func() int64 // wall clock; nil: that of the machine
 	Dial               Dialer
@@ -63,8 +63,8 @@ func (c *JoinConfig) EnsureDefaults() {
 	if c.UnixMicros == nil {
 		c.UnixMicros = func() int64 { return time.Now().UnixMicro() }
 	}
-	if c.Found == nil {
-		c.Found = func(*clusterpb.IdentityResponse) {}
+	if c.OnMemberFound == nil {
+		c.OnMemberFound = func(*clusterpb.IdentityResponse) {}
 	}
 	if c.Resolver == nil {
 		// The pure Go resolver stops when its context expires; the one of libc would block a thread.

@@ -246,7 +246,7 @@ func TestNameOfTwoClusters(t *testing.T) {
 	m.stop()
 	d.service(serviceName, d.srv(foreign), d.srv(ours))
 	var found []string
-	m.cfg.Found = func(id *clusterpb.IdentityResponse) { found = append(found, id.Address) }
+	m.cfg.OnMemberFound = func(id *clusterpb.IdentityResponse) { found = append(found, id.Address) }
 	m.start()
 	if _, err := m.announce(); err != nil {
 		t.Fatal(err)

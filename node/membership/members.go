@@ -260,21 +260,21 @@ func (m *Members) LearnRecords(records ...*metapb.NodeRecord) {
 }
 
 // CheckServing returns why clients must not be served now, or nil.
-func (m *Members) MayServe() error { return m.fence.Check() }
+func (m *Members) CheckServing() error { return m.fence.Check() }
 
 // CheckAcceptsReplicas returns why this node must not accept new replicas now, or nil. A founder accepts replicas even
 // before it serves, because it waits for the first ranges to be replicated.
-func (m *Members) MayTakeReplicas() error {
+func (m *Members) CheckAcceptsReplicas() error {
 	if m.founding.Load() {
 		return nil
 	}
-	return m.MayServe()
+	return m.CheckServing()
 }
 
 // IsFounding reports whether this node waits for the second voters of the cluster that it has founded.
 func (m *Members) IsFounding() bool { return m.founding.Load() }
 
-// AwaitService waits until MayServe returns nil, or ctx ends.
+// AwaitService waits until CheckServing returns nil, or ctx ends.
 func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await(ctx) }
 
 // Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. reporter
@@ -334,7 +334,7 @@ func (m *Members) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) 
 	if err := m.disk.Starts.Admit(id, req.Lineage); err != nil {
 		var missing *lineage.Missing
 		if errors.As(err, &missing) {
-			err = OldCopy(id, err, m.disk.Node().String())
+			err = OutdatedStoreError(id, err, m.disk.Node().String())
 		}
 		return nil, err
 	}

@@ -181,7 +181,7 @@ func (m *Monitor) write(t *liveness.Transition) {
 	id := base.NodeID(t.After.NodeId)
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
-	after, err := Change(ctx, m.cfg.Cluster, id, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
+	after, err := UpdateRecord(ctx, m.cfg.Cluster, id, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
 		switch {
 		case proto.Equal(r, t.After):
 			return r, nil

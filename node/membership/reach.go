@@ -14,7 +14,7 @@ import (
 
 // ExplainUnreachable returns a readable cause if err means that nothing answered at the address, and err itself
 // otherwise. gRPC's texts for connection failures are hard to read, so it dials the address once more.
-func Unreachable(ctx context.Context, address string, err error) error {
+func ExplainUnreachable(ctx context.Context, address string, err error) error {
 	code := status.Code(err)
 	if code != codes.Unavailable && code != codes.DeadlineExceeded {
 		return err

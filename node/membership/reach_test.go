@@ -36,7 +36,7 @@ func TestUnreachable(t *testing.T) {
 		{open, status.Error(codes.DeadlineExceeded, "x"), "does not respond in time"},
 		{closed, status.Error(codes.FailedPrecondition, "it was answered"), "it was answered"},
 	} {
-		if got := Unreachable(t.Context(), c.address, c.err); !strings.Contains(got.Error(), c.want) {
+		if got := ExplainUnreachable(t.Context(), c.address, c.err); !strings.Contains(got.Error(), c.want) {
 			t.Errorf("Unreachable(%s, %v): got %q, want %q", c.address, c.err, got, c.want)
 		}
 	}

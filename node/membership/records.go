@@ -15,7 +15,7 @@ import (
 // UpdateRecord updates a node's record in `sys` by compare-and-swap. decide gets the current record and returns the new
 // one, or an equal one if nothing has to change. UpdateRecord calls decide again after a conflict and after an
 // ambiguous result, so decide must recognize its own earlier write. It returns the last result of decide.
-func Change(
+func UpdateRecord(
 	ctx context.Context, c sysrecords.KV, id base.NodeID, decide func(*metapb.NodeRecord) (*metapb.NodeRecord, error),
 ) (*metapb.NodeRecord, error) {
 	for range registrarTries {

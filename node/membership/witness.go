@@ -53,7 +53,7 @@ func (w *Witness) Judge(peer base.NodeID, recorded *metapb.Start) error {
 	if err == nil {
 		return nil
 	}
-	refused := OldCopy(w.disk.Node(), err, peer.String())
+	refused := OutdatedStoreError(w.disk.Node(), err, peer.String())
 	if err := store.MarkOutdated(w.disk.Engine, refused.Error()); err != nil {
 		w.logger.Error("cannot mark the store as an outdated copy", "error", err)
 	}

@@ -58,7 +58,7 @@ func (p *Placement) room() room {
 	if why := scheduler.Overloaded(policies, load); why != "" {
 		r.busyReason = "is overloaded: " + why
 	}
-	if err := p.members.MayTakeReplicas(); err != nil {
+	if err := p.members.CheckAcceptsReplicas(); err != nil {
 		r.RejectReason = "does not serve: " + err.Error()
 		return r
 	}

@@ -42,8 +42,8 @@ type Members interface {
 	WantAllHealth(wait time.Duration)
 	// Load returns the load of this node, or nil if it is unknown.
 	Load() *metapb.NodeLoad
-	// MayTakeReplicas returns why this node accepts no replicas now, or nil.
-	MayTakeReplicas() error
+	// CheckAcceptsReplicas returns why this node accepts no replicas now, or nil.
+	CheckAcceptsReplicas() error
 }
 
 // Shards is the database's storage on this node. shards.Shards implements it.

@@ -81,7 +81,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	if !rejectedWhenFenced(method) || wantsStale(ctx, method) {
 		return nil
 	}
-	err := s.services.node().Members.MayServe()
+	err := s.services.node().Members.CheckServing()
 	if err == nil {
 		return nil
 	}

@@ -94,7 +94,7 @@ func (c *services) nodeStatus(
 		})
 	}
 	if req.Ahead {
-		resp.Ahead = c.node().Maintenance.Ahead()
+		resp.Ahead = c.node().Maintenance.KeyspacesAheadOfClock()
 	}
 	if req.Events != nil {
 		resp.Events = c.localEvents(req.Events)

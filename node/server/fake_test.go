@@ -275,7 +275,7 @@ func (n *fakeNode) Join(context.Context, *clusterpb.JoinRequest) (*clusterpb.Joi
 func (n *fakeNode) Announce(context.Context, *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 	return &clusterpb.AnnounceResponse{}, n.err
 }
-func (n *fakeNode) MayServe() error {
+func (n *fakeNode) CheckServing() error {
 	if f := n.fence.Load(); f != nil {
 		return f
 	}
@@ -286,7 +286,7 @@ func (n *fakeNode) AwaitService(ctx context.Context) error {
 	if n.awaitService != nil {
 		return n.awaitService(ctx)
 	}
-	return n.MayServe()
+	return n.CheckServing()
 }
 
 // Maintenance
@@ -303,7 +303,7 @@ func (n *fakeNode) Admit(_ context.Context, grows bool) error {
 }
 func (n *fakeNode) Quota() int64 { return n.quota }
 
-func (n *fakeNode) Ahead() []*clusterpb.KeyspaceAhead { return nil }
+func (n *fakeNode) KeyspacesAheadOfClock() []*clusterpb.KeyspaceAhead { return nil }
 func (n *fakeNode) Defragment(_ context.Context, ks base.KeyspaceID) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()

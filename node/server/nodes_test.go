@@ -86,7 +86,7 @@ func TestRequestsWaitForService(t *testing.T) {
 		case <-served:
 			return nil
 		case <-ctx.Done():
-			return n.MayServe()
+			return n.CheckServing()
 		}
 	}
 	conn := serveFake(t, n)
@@ -112,7 +112,7 @@ func TestRequestsWaitLongerForNewCluster(t *testing.T) {
 		n.fence.Store(&base.Fenced{Reason: "n1 has just started"})
 		n.awaitService = func(ctx context.Context) error {
 			<-ctx.Done()
-			return n.MayServe()
+			return n.CheckServing()
 		}
 		s := newServer(t, n, Config{})
 		for founding, want := range map[bool]time.Duration{false: fenceWait, true: joinWait} {

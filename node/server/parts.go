@@ -102,9 +102,9 @@ type Members interface {
 	WantAllHealth(wait time.Duration)
 	Join(context.Context, *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error)
 	Announce(context.Context, *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error)
-	// MayServe returns why clients must not be served now, or nil. AwaitService waits until it returns nil, or ctx
+	// CheckServing returns why clients must not be served now, or nil. AwaitService waits until it returns nil, or ctx
 	// ends.
-	MayServe() error
+	CheckServing() error
 	AwaitService(context.Context) error
 	// IsFounding reports whether the node has just created its cluster, and does not serve until the first ranges are
 	// replicated to another node.
@@ -126,7 +126,7 @@ type Maintenance interface {
 	Alarm(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMember, error)
 	Raised() []*pb.AlarmMember
 	Quota() int64
-	Ahead() []*clusterpb.KeyspaceAhead
+	KeyspacesAheadOfClock() []*clusterpb.KeyspaceAhead
 	Defragment(ctx context.Context, ks base.KeyspaceID) error
 	HashKV(ctx context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error)
 	Check(

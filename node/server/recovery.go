@@ -32,7 +32,7 @@ func (s *recoveryService) Survey(
 	if err != nil {
 		return err
 	}
-	for _, part := range maintenance.Parts(survey) {
+	for _, part := range maintenance.SplitSurvey(survey) {
 		if err := out.Send(&recoverypb.SurveyResponse{Part: part}); err != nil {
 			return err
 		}

@@ -239,7 +239,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 // another node.
 func (s *Server) SetServing(serving bool) {
 	if n := s.services.node(); n != nil && !serving {
-		if err := n.Members.MayServe(); err != nil {
+		if err := n.Members.CheckServing(); err != nil {
 			s.watchStreams.endAll(err)
 		}
 	}

@@ -77,7 +77,7 @@ func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest)
 				return nil
 			}
 			if answers[i].status, answers[i].err = c.askNode(asking, n, req); answers[i].err != nil {
-				answers[i].err = membership.Unreachable(ctx, n.Address, answers[i].err)
+				answers[i].err = membership.ExplainUnreachable(ctx, n.Address, answers[i].err)
 			}
 			return nil
 		})

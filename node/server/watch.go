@@ -62,7 +62,7 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 		defer removeGuard()
 	}
 	defer w.close()
-	if err := services.node().Members.MayServe(); err != nil {
+	if err := services.node().Members.CheckServing(); err != nil {
 		return err // the node was fenced after it admitted the call; from now on, fencing ends the stream
 	}
 	received := make(chan error, 1)
