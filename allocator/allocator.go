@@ -52,8 +52,8 @@ type Node struct {
 	// end. The node then accepts, one at a time, those replicas of a leaving node that no other node can take. The JSON
 	// name is the one that flight recordings use (see State).
 	PersistentlyOverloaded bool `json:"OverloadLasts"`
-	// Unsteady is set if the node has recently lost the leadership of its ranges. It becomes the leader of a range only
-	// if the present leader has to move.
+	// Unsteady is set if the node has recently lost the leadership of its ranges. The planner transfers a leadership to
+	// such a node only if the present leader has to move.
 	Unsteady bool `json:",omitzero"`
 	// Distances holds the round-trip times to other nodes. A node that is missing counts as near. The Snapshot does not
 	// copy the map, so the caller must not change it.
@@ -76,7 +76,7 @@ const (
 	Outgoing
 )
 
-// Replica is one range's copy on one node.
+// Replica is one node's member of a range.
 type Replica struct {
 	Node base.NodeID
 	Role Role
@@ -86,7 +86,7 @@ type Replica struct {
 type Range struct {
 	ID         base.RangeID
 	Keyspace   base.KeyspaceID
-	Converted  bool // the range may split, although its keyspace was created as a single one
+	Converted  bool // the range may split, because its single keyspace was converted to a sharded one
 	Generation base.Generation
 	Replicas   []Replica
 	Leader     base.NodeID // 0 if unknown
@@ -186,8 +186,8 @@ const (
 	GoalSplit           // lead a hot range from the least loaded voter, until meta/load splits it
 )
 
-// Score shows operators how a node compares as a place for a replica. Lower is better. It only explains the choice,
-// which place.go makes.
+// Score shows operators how a node compares as a place for a replica. Lower is better. Scores are only for display: the
+// planner chooses the node in place.go.
 type Score struct {
 	Node base.NodeID
 	// RejectReason explains why the node is not eligible, and is empty for an eligible node. The JSON name is the one

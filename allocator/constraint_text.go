@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// The text form of a constraint is a sign, what it matches, and a number of replicas:
+// The text form of a constraint is a sign, a locality tier or an attribute, and an optional number of replicas:
 //
 //	+region=eu      all replicas are in eu
 //	+region=eu:2    two of them are

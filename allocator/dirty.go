@@ -18,7 +18,7 @@ import (
 // Marking a node as dirty takes constant time: it only resets a cursor, node.classified, into the node's list of
 // ranges. Passes advance the cursor, and the list may change between them.
 
-// classifyCost is what classifying one range adds to pass.visits.
+// classifyCost is the work of classifying one range, in the unit of pass.visits: node comparisons.
 const classifyCost = 15
 
 // dirtySet tracks the ranges that still have to be classified.
@@ -94,12 +94,12 @@ func (p *pass) classifyDirty() {
 		s.dirtySet = dirtySet{dirty: s.dirty[:0], dirtyNodes: s.dirtyNodes[:0]}
 		return
 	}
-	budget := s.effort.sorts
+	budget := s.effort.classifications
 	budget -= p.classifyNodes(max(1, budget/2)) // only half, so that dirty nodes do not starve dirty ranges
 	budget -= p.classifyRanges(budget)
 	budget -= p.classifyNodes(budget)
-	budget -= p.classifyRechecks(max(budget, s.effort.sorts/8, 1))
-	p.visits += classifyCost * (s.effort.sorts - budget)
+	budget -= p.classifyRechecks(max(budget, s.effort.classifications/8, 1))
+	p.visits += classifyCost * (s.effort.classifications - budget)
 }
 
 func (p *pass) classifyAndClear(at row) {

@@ -39,7 +39,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 		x.InFlight = u.decision
 		x.Why = "a decision is in flight"
 	}
-	p := newPass(s, 0, 1)
+	p := newPass(s, 0 /* seed */, 1 /* limit */)
 	p.explaining = true
 	var v view
 	s.fillView(at, &v)
@@ -48,7 +48,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 		return x
 	}
 	p.explain(&v, &x)
-	if violated := s.violated(&v, v.voters); violated != "" && x.Decision.Goal == GoalNone {
+	if violated := s.violatedConstraints(&v, v.voters); violated != "" && x.Decision.Goal == GoalNone {
 		x.Advice = append(x.Advice,
 			fmt.Sprintf(
 				"the range violates %s: add matching nodes, or change the placement of its keyspace (cairn policy set)",
@@ -69,6 +69,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	return x
 }
 
+// explain asks the goals in order, and fills x with the first decision or with the reasons why there is none.
 func (p *pass) explain(v *view, x *Explanation) {
 	waiting := false
 	for i := range p.goals {
@@ -76,7 +77,7 @@ func (p *pass) explain(v *view, x *Explanation) {
 		if !g.applies(p.snap, v, waiting) {
 			continue
 		}
-		p.delay = reasonNone
+		p.waitReason = reasonNone
 		found, why := g.plan(p, v)
 		if found != nil {
 			x.Candidates = found.scores
@@ -85,10 +86,10 @@ func (p *pass) explain(v *view, x *Explanation) {
 			return
 		}
 		waiting = waiting || why.isMoveLimit()
-		// A goal that tries several voters returns only the reason for the first voter. If another search merely has to
-		// wait, the range is not stuck.
-		if why.isPermanent() && p.delay != reasonNone {
-			why = p.delay
+		// A goal that tries several voters returns only the reason for the first voter. If the search for another
+		// voter's replacement only found the nodes busy, the range is not stuck.
+		if why.isPermanent() && p.waitReason != reasonNone {
+			why = p.waitReason
 		}
 		x.Stuck = x.Stuck || why.isPermanent() && g.goal != GoalDiversity && g.goal < GoalLeader
 		x.Withheld = append(x.Withheld, BlockedGoal{
@@ -117,7 +118,7 @@ func (p *pass) whyNotBalanced(v *view) string {
 	case p.guard.stop:
 		return "well placed; balancing is off while many nodes fail: " + p.guard.text
 	}
-	dests := p.newDestinations(false)
+	dests := p.newDestinations(false /* withLeader */)
 	for _, n := range v.voters.slice() {
 		if to, _ := p.bestTarget(dests, n, v); to != none && p.snap.nodes[n].inBalancePool() {
 			a, b := &p.snap.nodes[n], &p.snap.nodes[to]
@@ -139,7 +140,7 @@ func (p *pass) defaultSearch(v *view) *search {
 	for _, n := range v.voters.slice() {
 		x := p.targetLoad.pressure(&p.snap.nodes[n], dimReplicas)
 		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
-			x += 1e9
+			x += 1e9 // a lost voter outweighs any load
 		}
 		if out == none || x > most {
 			out, most = n, x
@@ -160,7 +161,7 @@ func (p *pass) advice(v *view, why reason) []string {
 		a := []string{"add a node that can take it"}
 		for i := range p.snap.nodes {
 			n := &p.snap.nodes[i]
-			if v.holds(slot(i)) || !n.known || n.State != Active {
+			if v.holds(slot(i)) || !n.hasRecord || n.State != Active {
 				continue
 			}
 			switch {
@@ -168,7 +169,7 @@ func (p *pass) advice(v *view, why reason) []string {
 				a = append(a, fmt.Sprintf("uncordon %s", n.ID))
 			case n.Draining:
 				a = append(a, fmt.Sprintf("end the drain of %s", n.ID))
-			case n.full(v.entry.bytes):
+			case n.wouldBeFull(v.entry.bytes):
 				a = append(a, fmt.Sprintf("free disk space on %s", n.ID))
 			}
 		}

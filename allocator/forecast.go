@@ -30,7 +30,7 @@ func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished 
 			s.carryOut(d)
 		}
 	}
-	p := newPass(s, 0, 0)
+	p := newPass(s, 0 /* seed */, 0 /* limit */)
 	for _, id := range slices.Sorted(maps.Keys(s.byRange)) {
 		var v view
 		s.fillView(s.byRange[id], &v)
@@ -51,7 +51,7 @@ func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished 
 	return outcomes, finished
 }
 
-// carryOut gives a range the voters and the leader of a decision.
+// carryOut updates the snapshot as if the decision had been executed.
 func (s *Snapshot) carryOut(d Decision) {
 	r, _ := s.Range(d.Range)
 	voters := d.Voters

@@ -28,7 +28,7 @@ const (
 	sampleStride = 7919
 )
 
-// destinations lists the least loaded nodes of each class, and the classes by their least loaded node.
+// destinations lists the least loaded nodes of each class, and orders the classes by the load of their best node.
 type destinations struct {
 	withLeader bool                    // leadership moves with the replica, so its load counts too
 	targets    [][targetsPerClass]slot // by class: the least loaded nodes, best first
@@ -39,16 +39,16 @@ type destinations struct {
 	awaitsBusyNode bool
 }
 
-func (p *pass) newDestinations(leading bool) *destinations {
+func (p *pass) newDestinations(withLeader bool) *destinations {
 	dests := &destinations{
-		withLeader: leading,
+		withLeader: withLeader,
 		targets:    make([][targetsPerClass]slot, len(p.snap.classes)),
 		bestDelta:  make([]float64, len(p.snap.classes)),
 	}
 	for _, at := range p.targetLoad.pool {
 		n := &p.snap.nodes[at]
 		dests.awaitsBusyNode = dests.awaitsBusyNode ||
-			n.eligible && p.busyNode(n) && p.targetLoad.pressure(n, dimReplicas) < 0
+			n.eligible && p.isBusy(n) && p.targetLoad.pressure(n, dimReplicas) < 0
 	}
 	for c := range p.snap.classes {
 		p.findEmptiest(dests, int32(c))
@@ -62,8 +62,10 @@ func (p *pass) newDestinations(leading bool) *destinations {
 	return dests
 }
 
-// busyNode reports whether the node can take part in no further move now.
-func (p *pass) busyNode(n *node) bool { return n.Overloaded != "" || n.moves >= p.movesPerNode(false) }
+// isBusy reports whether the node can take part in no further move now.
+func (p *pass) isBusy(n *node) bool {
+	return n.Overloaded != "" || n.moves >= p.movesPerNode(normalPace)
+}
 
 // findEmptiest finds the least loaded nodes of a class.
 func (p *pass) findEmptiest(dests *destinations, c int32) {
@@ -77,7 +79,7 @@ func (p *pass) findEmptiest(dests *destinations, c int32) {
 		if !n.eligible {
 			continue
 		}
-		if p.busyNode(n) || dests.awaitsBusyNode && p.targetLoad.pressure(n, dimReplicas) >= 0 {
+		if p.isBusy(n) || dests.awaitsBusyNode && p.targetLoad.pressure(n, dimReplicas) >= 0 {
 			continue
 		}
 		key := p.targetLoad.deltaAdd(n, int64(p.targetLoad.itemSize[dimBytes]))
@@ -140,11 +142,11 @@ func (p *pass) balanceReplicas() bool {
 		return true
 	}
 	before := len(p.decisions)
-	dests := p.newDestinations(false)
+	dests := p.newDestinations(false /* withLeader */)
 	visits := 0
 	waiting := reasonNone
 	for len(p.decisions) < p.limit && visits < balanceVisits && imbalance.outsideCount > 0 && len(dests.order) > 0 {
-		if p.movesLeft(false) < 1 {
+		if p.movesLeft(normalPace) < 1 {
 			waiting = reasonMoveLimit
 			break
 		}
@@ -152,7 +154,7 @@ func (p *pass) balanceReplicas() bool {
 		if from == none {
 			break
 		}
-		if p.busyNode(&s.nodes[from]) {
+		if p.isBusy(&s.nodes[from]) {
 			waiting = reasonSourceBusy
 			imbalance.exclude(from)
 			continue
@@ -179,7 +181,7 @@ func (p *pass) balanceReplicas() bool {
 
 // afterMove updates the destinations after a replica moved.
 func (p *pass) afterMove(dests *destinations, from, to slot) *destinations {
-	if n := &p.snap.nodes[to]; !dests.awaitsBusyNode && p.busyNode(n) && p.targetLoad.pressure(n, dimReplicas) < 0 {
+	if n := &p.snap.nodes[to]; !dests.awaitsBusyNode && p.isBusy(n) && p.targetLoad.pressure(n, dimReplicas) < 0 {
 		return p.newDestinations(dests.withLeader)
 	}
 	p.refreshClass(dests, p.snap.nodes[from].class)
@@ -229,7 +231,7 @@ func (p *pass) pickReplicaToMove(dests *destinations, from slot, v *view, visits
 	change.adds.add(bestTo)
 	change.removes.add(from)
 	if v.entry.leader == from || v.entry.leader == none {
-		change.leader = p.bestLeader(v, change.voters, change.adds, none)
+		change.leader = p.bestLeader(v, change.voters, change.adds, none /* excluded */)
 	}
 	a, b := &s.nodes[from], &s.nodes[bestTo]
 	change.reason = fmt.Sprintf("%s is %+.1f %% from its share, %s %+.1f %%",
@@ -262,14 +264,15 @@ func (p *pass) movable(at row, v *view) bool {
 		return false
 	}
 	if e.flags&(isInFlight|hasExtra|isDirty) != 0 || p.snap.recentlyBalanced(e) ||
-		e.bucket != 0 && e.bucket < bucketOf(GoalLeader, true) {
+		e.bucket != 0 && e.bucket < bucketOf(GoalLeader, true /* urgent */) {
 		return false
 	}
 	p.snap.fillView(at, v)
 	return v.steady
 }
 
-// bestTarget returns the least loaded node that can take the replica, if the move is worthwhile.
+// bestTarget returns the least loaded node that can take the replica, and the resulting change of the imbalance. It
+// returns none if no move is worthwhile.
 func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float64) {
 	s := p.snap
 	class := s.nodes[from].class
@@ -291,13 +294,13 @@ func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float6
 			if at == none {
 				break
 			}
-			if v.voters.has(at) || s.nodes[at].full(v.entry.bytes) ||
+			if v.voters.has(at) || s.nodes[at].wouldBeFull(v.entry.bytes) ||
 				!dests.withLeader && p.needlessReturn(v.entry, at) {
 				continue
 			}
 			a, b := &s.nodes[from], &s.nodes[at]
 			if !dests.withLeader && p.limitsScatter() && max(p.deviation(a), p.deviation(b)) <= 1 {
-				continue // both nodes are within the tolerance, and the move could undo one of narrowScatter
+				continue // both nodes are within the tolerance, and the move could undo narrowScatter's work
 			}
 			delta, minGain := p.moveDelta(a, b, v)
 			if dests.withLeader {

@@ -45,7 +45,7 @@ func (p *pass) balanceLeaders() {
 // loadMoveFactor * Policy.Imbalance. Load fluctuates, and moving a replica costs far more than a transfer.
 const loadMoveFactor = 2
 
-// minExcessLoad is the least excess load, in requests per second, for which replicas leave a node. Less is negligible.
+// minExcessLoad is how many requests per second a node must serve above its share before replicas are moved off it.
 const minExcessLoad = 20
 
 // balanceLoad moves replicas off nodes with far too much load, when no leadership transfer helps. It waits while a node
@@ -55,19 +55,19 @@ func (p *pass) balanceLoad() {
 	if p.guard.stop || s.moves > 0 || s.lagging > 0 || len(p.decisions) > 0 {
 		return
 	}
-	overloaded := p.overloaded()
+	overloaded := p.nodesWithExcessLoad()
 	if len(overloaded) == 0 {
 		return
 	}
 	for i := range s.nodes {
-		if n := &s.nodes[i]; n.known && (n.State == Suspect || n.State == Leaving || n.Draining) {
+		if n := &s.nodes[i]; n.hasRecord && (n.State == Suspect || n.State == Leaving || n.Draining) {
 			return
 		}
 	}
 	p.updateLowest(levelLoad)
-	dests, visits := p.newDestinations(true), 0
+	dests, visits := p.newDestinations(true /* withLeader */), 0
 	for _, from := range overloaded {
-		if len(p.decisions) >= p.limit || visits >= balanceVisits || p.movesLeft(false) < 1 ||
+		if len(p.decisions) >= p.limit || visits >= balanceVisits || p.movesLeft(normalPace) < 1 ||
 			p.isExhausted(levelLoad, from) {
 			continue
 		}
@@ -82,14 +82,14 @@ func (p *pass) balanceLoad() {
 	}
 }
 
-// overloaded returns the nodes with far too much load.
-func (p *pass) overloaded() (nodes []slot) {
+// nodesWithExcessLoad returns the nodes that serve far more requests than their share, and are free for a move.
+func (p *pass) nodesWithExcessLoad() (nodes []slot) {
 	for _, at := range p.targetLoad.pool {
 		n := &p.snap.nodes[at]
 		excess := p.targetLoad.excess(n, dimLoad)
 		significant := excess*p.targetLoad.mean(n, dimLoad)*n.LeadWeight >= minExcessLoad*loadUnit
 		if significant && excess > loadMoveFactor*p.snap.policy.Imbalance &&
-			n.Overloaded == "" && n.moves < p.movesPerNode(false) {
+			n.Overloaded == "" && n.moves < p.movesPerNode(normalPace) {
 			nodes = append(nodes, at)
 		}
 	}

@@ -2,7 +2,7 @@ package allocator
 
 import "fmt"
 
-// The balance of leaders counts a database's shards together with Cairn's own ranges. If there are few shards, as with
+// Leader balancing counts a database's shards together with Cairn's own ranges. If there are few shards, as with
 // PostgreSQL, Cairn's ranges dominate that count. Two rules correct this. A shard is handed over only if that improves
 // the balance of shards (worthHandOver). And unevenly spread shard leaders are evened out even if the combined count is
 // balanced (balanceShardLeaders).
@@ -10,13 +10,15 @@ import "fmt"
 // fewShards is the number of shards per node up to which Cairn's own ranges can hide an imbalance.
 const fewShards = 32
 
-// worthHandOver reports whether moving the leader of a shard from a to b balances shards, by number or by load.
+// worthHandOver reports whether moving the leader of a shard from a to b evens out either the number of shards that the
+// nodes lead, or their load.
 func (p *pass) worthHandOver(a, b *node, load int64) bool {
-	return evensShards(a, b) || a.shardsLed > 1 && p.loadGain(a, b, load) > p.minLoadGain(load)
+	return evensShardCounts(a, b) || a.shardsLed > 1 && p.loadGain(a, b, load) > p.minLoadGain(load)
 }
 
-// evensShards reports whether a hand-over from a to b evens out the numbers of shards that they lead, by weight.
-func evensShards(a, b *node) bool {
+// evensShardCounts reports whether a hand-over from a to b evens out the numbers of shards that the two nodes lead. It
+// does if it lowers the sum of shardsLed²/LeadWeight over both nodes.
+func evensShardCounts(a, b *node) bool {
 	return a.shardsLed > 1 && float64(2*a.shardsLed-1)/a.LeadWeight > float64(2*b.shardsLed+1)/b.LeadWeight
 }
 
@@ -25,8 +27,9 @@ func (p *pass) loadGain(a, b *node, load int64) float64 {
 	return -p.targetLoad.delta(b, dimLoad, float64(load)) - p.targetLoad.delta(a, dimLoad, -float64(load))
 }
 
+// minLoadGain returns the least loadGain that justifies moving a leader with this load.
 func (p *pass) minLoadGain(load int64) float64 {
-	return p.targetLoad.minGain(dimLeaders, 0, float64(load))
+	return p.targetLoad.minGain(dimLeaders, 0 /* count */, float64(load))
 }
 
 // balanceShardLeaders proposes one hand-over that evens out the numbers of shard leaders, and reports whether it found
@@ -41,7 +44,7 @@ func (p *pass) balanceShardLeaders() bool {
 	visits := 0
 	for _, from := range p.targetLoad.pool {
 		a := &s.nodes[from]
-		if a.shardsLed > fewShards || !evensShards(a, least) {
+		if a.shardsLed > fewShards || !evensShardCounts(a, least) {
 			continue
 		}
 		for _, at := range a.held {
@@ -53,7 +56,7 @@ func (p *pass) balanceShardLeaders() bool {
 				continue
 			}
 			for _, to := range v.voters.slice() {
-				if b := &s.nodes[to]; p.mayTakeLeader(&v, from, to) && evensShards(a, b) &&
+				if b := &s.nodes[to]; p.mayTakeLeader(&v, from, to) && evensShardCounts(a, b) &&
 					p.loadGain(a, b, v.entry.load) >= -p.minLoadGain(v.entry.load) {
 					p.accept(&v, &proposal{
 						goal:   GoalLeader,

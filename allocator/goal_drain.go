@@ -2,10 +2,11 @@ package allocator
 
 import "fmt"
 
-// Drain: replicas leave nodes that are leaving or have been slow for long, and leaders leave nodes that drain or leave.
-// If no node can take a leaving replica, it is removed, provided that enough voters remain.
+// GoalDrain moves replicas off nodes that are being decommissioned (Leaving) or have been slow for too long. It also
+// moves leaders off nodes that are draining or being decommissioned. If no other node can take a replica of a Leaving
+// node, the replica is removed, provided that enough voters remain.
 
-func wantsDrain(s *Snapshot, v *view) bool {
+func needsDrain(s *Snapshot, v *view) bool {
 	for _, n := range v.voters.slice() {
 		if x := &s.nodes[n]; x.State == Leaving || x.slowTooLong {
 			return true
@@ -15,7 +16,7 @@ func wantsDrain(s *Snapshot, v *view) bool {
 }
 
 // mustNotLead reports whether leaders have to move off the node.
-func (n *node) mustNotLead() bool { return n.known && (n.Draining || n.State == Leaving) }
+func (n *node) mustNotLead() bool { return n.hasRecord && (n.Draining || n.State == Leaving) }
 
 func planDrain(p *pass, v *view) (change *proposal, blockedBy reason) {
 	for _, out := range v.voters.slice() {
@@ -27,7 +28,7 @@ func planDrain(p *pass, v *view) (change *proposal, blockedBy reason) {
 		case n.slowTooLong && p.guard.tooManySlow:
 			why = reasonManySlow
 		case n.slowTooLong:
-			change, why = p.swap(v, GoalDrain, out,
+			change, why = p.replaceVoter(v, GoalDrain, out,
 				fmt.Sprintf("%s has been slow for %s (%s)", n.ID, n.SlowFor, n.Slow))
 		}
 		if change != nil {
@@ -38,7 +39,7 @@ func planDrain(p *pass, v *view) (change *proposal, blockedBy reason) {
 		}
 	}
 	if l := v.entry.leader; l != none && p.snap.nodes[l].mustNotLead() {
-		to := p.bestLeader(v, v.caughtUp, set{}, l)
+		to := p.bestLeader(v, v.caughtUp, set{} /* added */, l)
 		if to == none {
 			return nil, reasonNoLeader
 		}
@@ -51,18 +52,18 @@ func planDrain(p *pass, v *view) (change *proposal, blockedBy reason) {
 	return nil, blockedBy
 }
 
-// vacate proposes to move or remove the voter on the leaving node out.
+// vacate proposes to move or remove the range's voter on a Leaving node.
 func (p *pass) vacate(v *view, out slot) (*proposal, reason) {
 	id := p.snap.idOf(out)
 	if v.voters.size > v.rules.Replicas {
 		cause := fmt.Sprintf("%s is leaving, and there are more voters than wanted", id)
-		if change, _ := p.drop(v, GoalDrain, out, cause); change != nil {
+		if change, _ := p.removeVoter(v, GoalDrain, out, cause); change != nil {
 			return change, reasonNone
 		}
 	}
-	change, why := p.swap(v, GoalDrain, out, fmt.Sprintf("%s is leaving", id))
-	if change == nil && why == reasonNoNode && v.voters.size > v.rules.atLeast() {
-		return p.drop(v, GoalDrain, out,
+	change, why := p.replaceVoter(v, GoalDrain, out, fmt.Sprintf("%s is leaving", id))
+	if change == nil && why == reasonNoNode && v.voters.size > v.rules.minVoters() {
+		return p.removeVoter(v, GoalDrain, out,
 			fmt.Sprintf("%s is leaving, no node can take its replica, and %d voters suffice", id, v.voters.size-1))
 	}
 	return change, why

@@ -2,9 +2,9 @@ package allocator
 
 import "fmt"
 
-// Replication factor. If there are too few nodes for the wanted number of voters, the planner stops at an odd number: a
-// fourth voter would tolerate no further failure and slow down writes. It does not remove a voter to reach an odd
-// number.
+// GoalFactor adds or removes voters until a range has the replication factor that its placement asks for. If there are
+// too few nodes for the wanted number of voters, the planner stops at an odd number: a fourth voter would tolerate no
+// further failure and slow down writes. It does not remove a voter to reach an odd number.
 
 // targetVoters returns how many voters the range should have, given the available nodes.
 func (s *Snapshot) targetVoters(v *view) int {
@@ -25,12 +25,12 @@ func (s *Snapshot) targetVoters(v *view) int {
 	return n
 }
 
-func wantsFactor(s *Snapshot, v *view) bool {
+func hasWrongVoterCount(s *Snapshot, v *view) bool {
 	return !v.extra.hasRequest &&
 		(v.voters.size > v.rules.Replicas || v.voters.size < v.rules.Replicas && v.voters.size < s.targetVoters(v))
 }
 
-func planFactor(p *pass, v *view) (*proposal, reason) {
+func planVoterCount(p *pass, v *view) (*proposal, reason) {
 	if v.voters.size > v.rules.Replicas {
 		return p.removeExtraVoter(v)
 	}
@@ -42,12 +42,12 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 	want := p.snap.targetVoters(v)
 	change := &proposal{goal: GoalFactor, voters: v.voters, leader: none}
 	q := search{view: v, goal: GoalFactor, maxViolations: p.snap.costOf(v, v.voters).violations}
-	maxAdds := min(p.movesLeft(false), len(v.voters.slots)-int(v.entry.numReplicas))
+	maxAdds := min(p.movesLeft(normalPace), len(v.voters.slots)-int(v.entry.numReplicas))
 	blockedBy := reasonMoveLimit
 	for change.voters.size < want && change.adds.size < maxAdds {
 		q.keep = change.voters
 		q.chosen = change.adds
-		found, why := p.find(&q)
+		found, why := p.findTarget(&q)
 		if blockedBy = why; why != reasonNone {
 			break
 		}
@@ -80,7 +80,7 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	best, bestCost, bestDelta, blockedBy := none, worstCost(), 0.0, reasonUnsafe
 	for _, n := range v.voters.slice() {
-		change, why := p.drop(v, GoalFactor, n, "")
+		change, why := p.removeVoter(v, GoalFactor, n, "" /* cause */)
 		if change == nil {
 			blockedBy = why
 			continue
@@ -96,7 +96,7 @@ func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	if best == none {
 		return nil, blockedBy
 	}
-	return p.drop(v, GoalFactor, best,
+	return p.removeVoter(v, GoalFactor, best,
 		fmt.Sprintf("%d voters instead of %d: removing %s, which adds the least diversity or has the most loaded node",
 			v.voters.size, v.rules.Replicas, p.snap.idOf(best)))
 }

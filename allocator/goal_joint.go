@@ -6,9 +6,9 @@ import "fmt"
 // learner if the range needs a new voter anyway, because the learner already has the data. It removes any other
 // learner.
 
-func wantsJoint(_ *Snapshot, v *view) bool { return v.joint || v.learners.size > 0 }
+func needsJointCleanup(_ *Snapshot, v *view) bool { return v.joint || v.learners.size > 0 }
 
-func planJoint(p *pass, v *view) (*proposal, reason) {
+func planJointCleanup(p *pass, v *view) (*proposal, reason) {
 	if v.joint {
 		oldVoters := v.outgoing.size
 		for i := range v.entry.numReplicas {
@@ -18,7 +18,7 @@ func planJoint(p *pass, v *view) (*proposal, reason) {
 		}
 		oldCaughtUp := v.caughtUpOutgoing
 		for _, n := range v.caughtUp.slice() {
-			if !v.incoming(n) {
+			if !v.isIncoming(n) {
 				oldCaughtUp++
 			}
 		}
@@ -43,23 +43,23 @@ func planJoint(p *pass, v *view) (*proposal, reason) {
 
 // withinLimits returns the proposal, or a reason if its nodes or the scheduler have too many moves in flight.
 func (p *pass) withinLimits(change *proposal) (*proposal, reason) {
-	if p.movesLeft(false) < max(change.adds.size, change.removes.size) && p.snap.moves > 0 {
+	if p.movesLeft(normalPace) < max(change.adds.size, change.removes.size) && p.snap.moves > 0 {
 		return nil, reasonMoveLimit
 	}
 	for _, n := range change.adds.slice() {
-		if p.snap.nodes[n].moves >= p.movesPerNode(false) {
+		if p.snap.nodes[n].moves >= p.movesPerNode(normalPace) {
 			return nil, reasonTargetsBusy
 		}
 	}
 	for _, n := range change.removes.slice() {
-		if m := &p.snap.nodes[n]; m.alive() && m.moves >= p.movesPerNode(false) {
+		if m := &p.snap.nodes[n]; m.alive() && m.moves >= p.movesPerNode(normalPace) {
 			return nil, reasonSourceBusy
 		}
 	}
 	return change, reasonNone
 }
 
-func (v *view) incoming(n slot) bool {
+func (v *view) isIncoming(n slot) bool {
 	for i := range v.entry.numReplicas {
 		if v.entry.replicas[i].node == n {
 			return v.entry.replicas[i].role == Incoming
@@ -68,10 +68,11 @@ func (v *view) incoming(n slot) bool {
 	return false
 }
 
-// promoteLearner proposes to make the learner a voter, or returns nil if it is not wanted or its node is not healthy.
+// promoteLearner proposes to make the learner a voter, or returns nil if the range needs no new voter or the learner's
+// node is not healthy.
 func (p *pass) promoteLearner(v *view, learner slot) *proposal {
 	n := &p.snap.nodes[learner]
-	if !n.known || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" ||
+	if !n.hasRecord || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" ||
 		v.voters.has(learner) || v.extra.refused[n.ID] != "" {
 		return nil
 	}
@@ -92,7 +93,7 @@ func (p *pass) promoteLearner(v *view, learner slot) *proposal {
 		return nil
 	}
 	if v.entry.leader != none && !change.voters.has(v.entry.leader) {
-		change.leader = p.bestLeader(v, change.voters, change.adds, none)
+		change.leader = p.bestLeader(v, change.voters, change.adds, none /* excluded */)
 	}
 	return change
 }

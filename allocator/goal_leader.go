@@ -61,8 +61,8 @@ func (s *Snapshot) majorityDistance(v *view, from slot) time.Duration {
 }
 
 // mayBeDistant reports whether two nodes may be far from each other. A node measures round trips only to its peers, so
-// the distance between a and b may be unknown. If either node has reported a long link, only equal localities prove
-// that they are close.
+// the distance between a and b may be unknown. Nodes report only long round trips. If either node has reported one,
+// only equal localities prove that they are close.
 func mayBeDistant(a, b *node) bool {
 	return len(a.Distances)+len(b.Distances) > 0 && (len(a.Locality) == 0 || !slices.Equal(a.Locality, b.Locality))
 }
@@ -75,11 +75,12 @@ func (p *pass) mayTakeLeader(v *view, from, to slot) bool {
 // mayLead reports whether the node may receive leaders.
 func (p *pass) mayLead(at slot) bool {
 	n := &p.snap.nodes[at]
-	return n.known && n.State == Active && !n.Draining && !n.Cordoned && n.Slow == "" && n.Overloaded == ""
+	return n.hasRecord && n.State == Active && !n.Draining && !n.Cordoned && n.Slow == "" && n.Overloaded == ""
 }
 
 // bestLeader returns the best leader among the candidates other than excluded, or none. A candidate must be up to date,
-// or be one of the voters that the change adds. The best leaderRank wins, and then the node that leads least.
+// or be one of the voters that the change adds. The best leaderRank wins, and then the node with the fewest leaders and
+// the least load.
 func (p *pass) bestLeader(v *view, candidates, added set, excluded slot) slot {
 	best, bestRank, bestDelta := none, 0, 0.0
 	for _, n := range candidates.slice() {
@@ -88,7 +89,7 @@ func (p *pass) bestLeader(v *view, candidates, added set, excluded slot) slot {
 		}
 		rank, delta := p.snap.leaderRank(v, n), p.targetLoad.deltaAddLeader(&p.snap.nodes[n], v.entry.load)
 		if p.snap.nodes[n].Unsteady {
-			rank += MaxConstraints + 2 // behind all steady nodes
+			rank += MaxConstraints + 2 // worse than the rank of any steady node
 		}
 		if best == none || rank < bestRank || rank == bestRank && delta < bestDelta {
 			best, bestRank, bestDelta = n, rank, delta
@@ -97,7 +98,8 @@ func (p *pass) bestLeader(v *view, candidates, added set, excluded slot) slot {
 	return best
 }
 
-func wantsLeader(s *Snapshot, v *view) bool {
+// needsBetterLeader reports whether the leader is on a slow node, or another voter would be a clearly better leader.
+func needsBetterLeader(s *Snapshot, v *view) bool {
 	l := v.entry.leader
 	if l == none || v.extra.requestedLeader != none {
 		return false
@@ -126,7 +128,7 @@ func wantsLeader(s *Snapshot, v *view) bool {
 func planLeader(p *pass, v *view) (*proposal, reason) {
 	l := v.entry.leader
 	n := &p.snap.nodes[l]
-	to := p.bestLeader(v, v.caughtUp, set{}, l)
+	to := p.bestLeader(v, v.caughtUp, set{} /* added */, l)
 	if to == none {
 		return nil, reasonNoLeader
 	}

@@ -9,19 +9,19 @@ import "fmt"
 //
 // The ordinary case, in which one of three voters is down, belongs to GoalReplace, which the guard may also slow.
 
-func wantsQuorum(_ *Snapshot, v *view) bool {
+func needsQuorumRepair(_ *Snapshot, v *view) bool {
 	q := quorum(v.voters.size)
 	return v.caughtUp.size < q || v.caughtUp.size == q && v.voters.size-v.caughtUp.size >= 2
 }
 
-func planQuorum(p *pass, v *view) (*proposal, reason) {
+func planQuorumRepair(p *pass, v *view) (*proposal, reason) {
 	if v.caughtUp.size < quorum(v.voters.size) {
 		return nil, reasonQuorumLost
 	}
 	if out := p.snap.lostVoter(v); out != none {
 		cause := fmt.Sprintf("%d of %d voters are down, and one more failure would stop the range; %s",
 			v.voters.size-v.caughtUp.size, v.voters.size, p.snap.lostReason(out))
-		return p.swap(v, GoalQuorum, out, cause)
+		return p.replaceVoter(v, GoalQuorum, out, cause)
 	}
 	return nil, reasonBehind
 }

@@ -10,6 +10,7 @@ import "fmt"
 // alone tolerate one. A single voter is removed if its node has left the cluster. In both cases Placement.AtLeast must
 // allow the smaller number, which by default it does only for Cairn's own keyspaces.
 
+// lostVoter returns the range's first lost voter, or none.
 func (s *Snapshot) lostVoter(v *view) slot {
 	for _, n := range v.voters.slice() {
 		if s.nodes[n].lost(v.rules.FailedAfter) {
@@ -22,7 +23,7 @@ func (s *Snapshot) lostVoter(v *view) slot {
 func (s *Snapshot) lostReason(at slot) string {
 	n := &s.nodes[at]
 	switch {
-	case !n.known:
+	case !n.hasRecord:
 		return fmt.Sprintf("%s has no record", n.ID)
 	case n.State == Left:
 		return fmt.Sprintf("%s has left", n.ID)
@@ -32,9 +33,9 @@ func (s *Snapshot) lostReason(at slot) string {
 	return fmt.Sprintf("%s has been suspect for %s", n.ID, n.Suspected)
 }
 
-func wantsReplace(s *Snapshot, v *view) bool {
+func hasFailingVoter(s *Snapshot, v *view) bool {
 	for _, n := range v.voters.slice() {
-		if x := &s.nodes[n]; !x.known || x.State == Suspect || x.State == Failed || x.State == Left {
+		if x := &s.nodes[n]; !x.hasRecord || x.State == Suspect || x.State == Failed || x.State == Left {
 			return true
 		}
 	}
@@ -56,10 +57,10 @@ func planReplace(p *pass, v *view) (change *proposal, blockedBy reason) {
 		_, _, guardReason := p.replacementPace(out)
 		guarded = guarded || guardReason != reasonNone
 		if guardReason == reasonNone && v.voters.size > v.rules.Replicas {
-			change, blockedBy = p.drop(v, GoalReplace, out,
+			change, blockedBy = p.removeVoter(v, GoalReplace, out,
 				p.snap.lostReason(out)+", and there are more voters than wanted: removing it")
 		} else {
-			change, blockedBy = p.swap(v, GoalReplace, out, p.snap.lostReason(out))
+			change, blockedBy = p.replaceVoter(v, GoalReplace, out, p.snap.lostReason(out))
 		}
 		if change != nil {
 			return change, reasonNone
@@ -69,8 +70,8 @@ func planReplace(p *pass, v *view) (change *proposal, blockedBy reason) {
 		return p.shrink(v, lost)
 	}
 	if out := lost.slots[0]; blockedBy == reasonNoNode && lost.size == 1 &&
-		p.snap.nodes[out].State == Left && v.voters.size > v.rules.atLeast() {
-		return p.drop(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice",
+		p.snap.nodes[out].State == Left && v.voters.size > v.rules.minVoters() {
+		return p.removeVoter(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice",
 			p.snap.lostReason(out), v.voters.size-1))
 	}
 	return nil, blockedBy
@@ -82,7 +83,7 @@ func (p *pass) shrink(v *view, lost set) (*proposal, reason) {
 	for _, n := range lost.slice() {
 		rest = rest.without(n)
 	}
-	if rest.size%2 == 0 || rest.size < v.rules.atLeast() || !v.keepsQuorum(set{}, lost) ||
+	if rest.size%2 == 0 || rest.size < v.rules.minVoters() || !v.keepsQuorum(set{}, lost) ||
 		p.snap.costOf(v, rest).violations > p.snap.costOf(v, v.voters).violations {
 		return nil, reasonNoNode
 	}

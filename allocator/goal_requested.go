@@ -7,7 +7,8 @@ import (
 
 // GoalRequested carries out an operation's request for an exact set of voters, or for a certain leader. It never meets
 // a request in part. It waits while a requested node cannot take a replica, or while the change would violate more
-// constraints. As long as the request stands, later goals move the range only off failed and leaving nodes.
+// constraints. As long as the request stands, the goals of lower priority leave the range alone, except to replace
+// voters on failed and leaving nodes.
 
 func (v *view) isRequested(n slot) bool { return slices.Contains(v.extra.requested, n) }
 
@@ -23,7 +24,7 @@ func (v *view) meetsRequest() bool {
 	return true
 }
 
-func wantsRequested(_ *Snapshot, v *view) bool {
+func hasUnmetRequest(_ *Snapshot, v *view) bool {
 	return v.extra.hasRequest && !v.meetsRequest() ||
 		v.extra.requestedLeader != none && v.entry.leader != none && v.extra.requestedLeader != v.entry.leader
 }
@@ -47,7 +48,7 @@ func planRequested(p *pass, v *view) (*proposal, reason) {
 			continue
 		}
 		change.adds.add(n)
-		if why := p.checkNode(&q, n); why.isTransient() {
+		if why := p.nodeRejection(&q, n); why.isTransient() {
 			return nil, reasonTargetsBusy
 		} else if why != reasonNone {
 			return nil, reasonRequestedUnavailable
@@ -69,7 +70,7 @@ func planRequested(p *pass, v *view) (*proposal, reason) {
 	if change.voters.has(v.extra.requestedLeader) {
 		change.leader = v.extra.requestedLeader
 	} else if v.entry.leader != none && !change.voters.has(v.entry.leader) {
-		change.leader = p.bestLeader(v, change.voters, change.adds, none)
+		change.leader = p.bestLeader(v, change.voters, change.adds, none /* excluded */)
 	}
 	return p.withinLimits(change)
 }

@@ -8,7 +8,7 @@ import (
 
 // Copysets. The scatter width of a node is the number of its peers: the nodes with which it shares a range (Cidon and
 // others, Copysets: Reducing the Frequency of Data Loss in Cloud Storage, USENIX ATC 2013). Each peer costs connections
-// and support messages, and the failure of a node together with one of its peers takes the quorum of a range.
+// and support messages, and the failure of a node together with one of its peers makes some range lose its quorum.
 //
 // The planner stores no list of copysets. When it has nothing else to do, it moves replicas from pairs of nodes that
 // share few ranges to pairs that share many, until no node has more peers than the policy's ScatterWidth. This
@@ -50,7 +50,7 @@ func (c *peerCounts) peersOf(n slot) map[slot]int {
 	return c.byNode[n]
 }
 
-// gain returns by how much the potential falls if a replica moves, while the range's other replicas stay on keep.
+// gain returns by how much the potential falls if a replica moves. keep holds the nodes of the range's other replicas.
 func (c *peerCounts) gain(keep set, from, to slot) (gain float64) {
 	for _, n := range keep.slice() {
 		a, b := float64(c.peersOf(n)[from]), float64(c.peersOf(n)[to])
@@ -83,7 +83,7 @@ func (p *pass) narrowScatter() {
 	}
 	counts := peerCounts{snap: s, byNode: make(map[slot]map[slot]int)}
 	for i := range pool {
-		if counts.visits >= balanceVisits || len(p.decisions) >= p.limit || p.movesLeft(true) <= 0 {
+		if counts.visits >= balanceVisits || len(p.decisions) >= p.limit || p.movesLeft(slowPace) <= 0 {
 			break
 		}
 		if at := pool[(uint64(i)+p.seed*sampleStride)%uint64(len(pool))]; len(counts.peersOf(at)) > width {
@@ -106,7 +106,7 @@ func (p *pass) narrowNode(counts *peerCounts, wideNode slot) {
 			continue
 		}
 		for _, from := range v.voters.slice() {
-			if to, gain := p.closestNode(counts, &v, from); gain > bestGain {
+			if to, gain := p.bestScatterTarget(counts, &v, from); gain > bestGain {
 				bestGain, bestRow, bestFrom, bestTo = gain, at, from, to
 			}
 		}
@@ -126,15 +126,16 @@ func (p *pass) narrowNode(counts *peerCounts, wideNode slot) {
 	})
 }
 
-// closestNode returns the best node for the replica on from, among the peers of the range's leader, and the gain.
-func (p *pass) closestNode(counts *peerCounts, v *view, from slot) (best slot, bestGain float64) {
+// bestScatterTarget returns the best new node for a replica, and by how much the move lowers the potential. It
+// considers only the peers of the range's leader.
+func (p *pass) bestScatterTarget(counts *peerCounts, v *view, from slot) (best slot, bestGain float64) {
 	if v.entry.leader == none || from == v.entry.leader || !p.staysBalanced(from, -1, v.entry.bytes) {
 		return none, 0
 	}
 	q := search{view: v, keep: v.voters.without(from)}
 	best = none
 	for to := range counts.peersOf(v.entry.leader) {
-		if p.checkNode(&q, to) != reasonNone || !p.staysBalanced(to, 1, v.entry.bytes) {
+		if p.nodeRejection(&q, to) != reasonNone || !p.staysBalanced(to, 1, v.entry.bytes) {
 			continue
 		}
 		gain := counts.gain(q.keep, from, to)

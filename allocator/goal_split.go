@@ -14,22 +14,22 @@ const (
 	minHotLoad = 100
 )
 
-// setHotLoad sets the loads above which ranges, and nodes, count as hot.
+// setHotLoad computes the load thresholds for a hot range and for an overloaded node.
 func (s *Snapshot) setHotLoad(m *targetLoad) {
 	s.hotLoad = max(int64(hotShare*m.unitShare[dimLoad]), minHotLoad*loadUnit)
 	s.hotNodeLoad = m.unitShare[dimLoad] * (1 + s.policy.Imbalance)
 }
 
-func wantsSplit(s *Snapshot, v *view) bool {
+func isHotOnLoadedNode(s *Snapshot, v *view) bool {
 	l := v.entry.leader
 	return l != none && v.entry.load > s.hotLoad && (v.entry.keyspace.Splits() || v.entry.converted) &&
 		v.extra.requestedLeader == none && !s.policy.NoBalance &&
 		float64(s.nodes[l].sum[dimLoad]) > s.hotNodeLoad*s.nodes[l].LeadWeight
 }
 
-func planSplit(p *pass, v *view) (*proposal, reason) {
+func planHotRangeTransfer(p *pass, v *view) (*proposal, reason) {
 	from := v.entry.leader
-	to := p.bestLeader(v, v.caughtUp, set{}, from)
+	to := p.bestLeader(v, v.caughtUp, set{} /* added */, from)
 	if to == none || !p.mayTakeLeader(v, from, to) {
 		return nil, reasonHot
 	}

@@ -18,8 +18,8 @@ type spreadKey struct {
 	classes [base.MaxReplicas]int32
 }
 
-// improvable reports whether an exchange would improve the voters. Many ranges share few keys, so results are cached
-// until the topology changes.
+// improvable reports whether replacing one voter could lower the cost of the range's voters. Many ranges have the same
+// spreadKey, so results are cached until the topology changes.
 func (s *Snapshot) improvable(v *view) bool {
 	k := spreadKey{rules: v.entry.rules}
 	for i, n := range v.voters.slice() {
@@ -35,13 +35,13 @@ func (s *Snapshot) improvable(v *view) bool {
 	}
 	result, ok := s.spreadCache[k]
 	if !ok {
-		result = s.couldImprove(v)
+		result = s.improvableUncached(v)
 		s.spreadCache[k] = result
 	}
 	return result
 }
 
-func (s *Snapshot) couldImprove(v *view) bool {
+func (s *Snapshot) improvableUncached(v *view) bool {
 	currentCost := s.costOf(v, v.voters)
 	var buf [16]int32
 	for _, out := range v.voters.slice() {
@@ -67,7 +67,7 @@ func (s *Snapshot) hasSpareNode(v *view, c int32) bool {
 	return spare > 0
 }
 
-func wantsConstraint(s *Snapshot, v *view) bool {
+func missesConstraint(s *Snapshot, v *view) bool {
 	if len(v.rules.Constraints) == 0 || v.extra.hasRequest {
 		return false
 	}
@@ -89,7 +89,7 @@ func planConstraint(p *pass, v *view) (*proposal, reason) {
 	return change, why
 }
 
-func wantsDiversity(s *Snapshot, v *view) bool {
+func couldBeMoreDiverse(s *Snapshot, v *view) bool {
 	if v.voters.size < 2 || v.extra.hasRequest {
 		return false
 	}
@@ -101,14 +101,14 @@ func wantsDiversity(s *Snapshot, v *view) bool {
 		}
 	}
 	if v.steady && proximity <= s.leastProximities[v.voters.size] {
-		return false // the best possible, whatever nodes there are
+		return false // no set of nodes could be more diverse
 	}
 	return s.improvable(v)
 }
 
 func planDiversity(p *pass, v *view) (*proposal, reason) {
 	for _, n := range v.voters.slice() {
-		if p.snap.nodes[n].known && p.snap.nodes[n].State == Suspect {
+		if p.snap.nodes[n].hasRecord && p.snap.nodes[n].State == Suspect {
 			return nil, reasonSuspect // the best places depend on whether this voter returns or is replaced
 		}
 	}
@@ -117,10 +117,10 @@ func planDiversity(p *pass, v *view) (*proposal, reason) {
 
 // exchange proposes the best pair of a voter to remove and a node to add. The result must cost less than costLimit.
 //
-// Among equally good choices, it removes the voter on the most loaded node, which balancing would move later anyway. If
-// that node is busy, the range waits, because balancing would undo the removal of another voter. A shard's leader is
-// the last choice if its node leads no other shard: it is probably a database's primary, whose hand-over ends all
-// sessions.
+// Among equally good choices, it removes the voter on the most loaded node, because balancing would later move that
+// voter anyway. If that node is busy, the range waits, because balancing would undo the removal of another voter. A
+// shard's leader is the last choice if its node leads no other shard: it is probably a database's primary, whose
+// hand-over ends all sessions.
 func (p *pass) exchange(v *view, g Goal, costLimit cost, cause string) (*proposal, reason) {
 	var best *proposal
 	bestCost, bestDelta, blockedBy, found := worstCost(), 0.0, reasonNoNode, false
@@ -135,7 +135,7 @@ func (p *pass) exchange(v *view, g Goal, costLimit cost, cause string) (*proposa
 			maxViolations: costLimit.violations,
 			costLimit:     &costLimit,
 		}
-		change, why := p.swapFor(&q, out, cause)
+		change, why := p.replaceVoterBy(&q, out, cause)
 		if blockedBy == reasonNoNode && change == nil {
 			blockedBy = why
 		}
@@ -144,7 +144,7 @@ func (p *pass) exchange(v *view, g Goal, costLimit cost, cause string) (*proposa
 		case change != nil:
 			newCost = p.snap.costOf(v, change.voters)
 		case why == reasonSourceBusy:
-			to, _ := p.find(&q)
+			to, _ := p.findTarget(&q)
 			if newCost = to.cost; to.node == none {
 				continue
 			}

@@ -15,11 +15,11 @@ import (
 // replacements may use only a quarter of the concurrent moves. Above Policy.FailedShare they stop, until nodes return
 // or are removed. The guard never applies to a single failed node, or to a node that has left the cluster.
 //
-// Within each value of the tier FailedTier, such as a zone, both limits only slow replacements. If a zone fails, its
-// replicas are still replaced, slowly, if other zones can take them without two replicas sharing a zone that did not
-// before. With five zones and three replicas they can. With three zones they cannot: a second copy in one of the other
-// two zones would not survive another zone's loss either, would use a third more disk, and would move back later. So
-// nothing is copied then, and Decide reports a BlockedGoal.
+// The same limits apply to the nodes of each zone (or whichever tier Policy.FailedTier names), but there they only slow
+// replacements and never stop them. If a zone fails, its replicas are still replaced, slowly, if other zones can take
+// them without putting more replicas of a range into the same zone. With five zones and three replicas they can. With
+// three zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either,
+// would use a third more disk, and would move back later. So nothing is copied then, and Decide reports a BlockedGoal.
 
 // guard limits replacements in a pass.
 type guard struct {
@@ -38,7 +38,7 @@ type zone struct {
 }
 
 func (n *node) failing() bool {
-	return !n.known && len(n.held) > 0 || n.known && (n.State == Suspect || n.State == Failed)
+	return !n.hasRecord && len(n.held) > 0 || n.hasRecord && (n.State == Suspect || n.State == Failed)
 }
 
 func (s *Snapshot) newGuard() (g guard) {
@@ -46,7 +46,7 @@ func (s *Snapshot) newGuard() (g guard) {
 	slow := 0
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		isMember := n.known && n.State != Left || !n.known && len(n.held) > 0
+		isMember := n.hasRecord && n.State != Left || !n.hasRecord && len(n.held) > 0
 		if !isMember {
 			continue
 		}
@@ -55,7 +55,7 @@ func (s *Snapshot) newGuard() (g guard) {
 		if failing {
 			g.failing++
 		}
-		if n.known && n.Slow != "" {
+		if n.hasRecord && n.Slow != "" {
 			slow++
 		}
 		if tier, prefix, ok := s.failureZone(n); ok {
@@ -103,7 +103,7 @@ func tooMany(failing, total int, share float64) (stop, slow bool) {
 
 // failureZone returns the node's value of the tier FailedTier.
 func (s *Snapshot) failureZone(n *node) (tier int, prefix int32, ok bool) {
-	if !n.known || s.policy.FailedTier == "" {
+	if !n.hasRecord || s.policy.FailedTier == "" {
 		return 0, 0, false
 	}
 	return s.failureZoneOfClass(n.class)
@@ -120,7 +120,7 @@ func (s *Snapshot) failureZoneOfClass(classID int32) (tier int, prefix int32, ok
 }
 
 // mayReturn reports whether a lost node may come back. The guard applies only to such nodes.
-func (n *node) mayReturn() bool { return !n.known || n.State != Left }
+func (n *node) mayReturn() bool { return !n.hasRecord || n.State != Left }
 
 // reasonText returns the reason with the numbers that explain it.
 func (p *pass) reasonText(g Goal, why reason) string {

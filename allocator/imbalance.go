@@ -14,9 +14,9 @@ const (
 	levels
 )
 
-// countOf and sumOf return a level's two dimensions: the number of items, and their total size or load.
-func countOf(level int) int { return 2 * min(level, levelLeaders) }
-func sumOf(level int) int   { return countOf(level) + 1 }
+// countDim and sumDim return a level's two dimensions: the number of items, and their total size or load.
+func countDim(level int) int { return 2 * min(level, levelLeaders) }
+func sumDim(level int) int   { return countDim(level) + 1 }
 
 // These thresholds are fractions of Policy.Imbalance.
 const (
@@ -32,7 +32,7 @@ type imbalance struct {
 	firstDim       int       // the first of the level's two dimensions
 	band           float64   // tolerated deviation from a node's share
 	pressure       []float64 // by slot: targetLoad.pressure, or -1 if the node can give nothing away
-	repairsPending bool      // repairs will fill the underloaded nodes, so these are no reason to balance
+	repairsPending bool      // repairs will fill the underloaded nodes, so balancing ignores them
 	outside        []bool    // by slot: whether the node deviates by more than band
 	outsideCount   int
 }
@@ -45,7 +45,7 @@ func (p *pass) measureImbalance(level int) *imbalance {
 		snap:           s,
 		repairsPending: level == levelReplicas && s.hasPendingRepairs(),
 		targetLoad:     &p.targetLoad,
-		firstDim:       countOf(level),
+		firstDim:       countDim(level),
 		band:           s.policy.Imbalance,
 		pressure:       make([]float64, len(s.nodes)),
 		outside:        make([]bool, len(s.nodes)),
@@ -81,7 +81,7 @@ func (p *pass) measureImbalance(level int) *imbalance {
 func (s *Snapshot) hasPendingRepairs() bool {
 	waiting := 0
 	for g := GoalQuorum; g <= GoalFactor; g++ {
-		waiting += len(s.pending[bucketOf(g, true)]) + len(s.pending[bucketOf(g, false)])
+		waiting += len(s.pending[bucketOf(g, true /* urgent */)]) + len(s.pending[bucketOf(g, false /* urgent */)])
 		for why, t := range s.blocked[g] {
 			if why := reason(why); why != reasonMoveLimit && why != reasonTargetsBusy &&
 				why != reasonSourceBusy && why != reasonOverloaded {
@@ -124,7 +124,7 @@ func (t *imbalance) mostLoaded() slot {
 	return best
 }
 
-// exclude records that the node can give nothing in this pass.
+// exclude keeps mostLoaded from returning the node, because this pass can move nothing off it.
 func (t *imbalance) exclude(at slot) { t.pressure[at] = -1 }
 
 // levelState is what balancing remembers about a level between passes. It is part of State.
@@ -169,7 +169,7 @@ func (p *pass) updateLowest(level int) {
 	for _, at := range p.targetLoad.pool {
 		if n := &p.snap.nodes[at]; n.eligible || level == levelLeaders { // a transfer of leadership copies nothing
 			for d := range low {
-				low[d] = min(low[d], p.targetLoad.relative(n, countOf(level)+d))
+				low[d] = min(low[d], p.targetLoad.relative(n, countDim(level)+d))
 			}
 		}
 	}
@@ -188,16 +188,16 @@ func (p *pass) updateLowest(level int) {
 // least loaded node, or an earlier attempt failed and little has changed since.
 func (p *pass) isExhausted(level int, at slot) bool {
 	l, n := &p.snap.levels[level], &p.snap.nodes[at]
-	minGap := math.Inf(-1)
+	gap := math.Inf(-1)
 	for d := range l.Lowest {
-		minGap = max(minGap, p.targetLoad.relative(n, countOf(level)+d)-l.Lowest[d])
+		gap = max(gap, p.targetLoad.relative(n, countDim(level)+d)-l.Lowest[d])
 	}
-	if minGap < p.targetLoad.minGap {
+	if gap < p.targetLoad.minGap {
 		return true
 	}
 	b := &l.Exhausted[at]
 	for d, was := range b.Held {
-		dim := countOf(level) + d
+		dim := countDim(level) + d
 		change := float64(n.sum[dim] - was)
 		if math.Abs(change) > retryShare*p.snap.policy.Imbalance*p.targetLoad.mean(n, dim)*n.weight(dim) {
 			b.Marked = false
@@ -208,5 +208,5 @@ func (p *pass) isExhausted(level int, at slot) bool {
 
 func (p *pass) markExhausted(level int, at slot) {
 	n := &p.snap.nodes[at]
-	p.snap.levels[level].Exhausted[at] = exhausted{true, [2]int64{n.sum[countOf(level)], n.sum[sumOf(level)]}}
+	p.snap.levels[level].Exhausted[at] = exhausted{true, [2]int64{n.sum[countDim(level)], n.sum[sumDim(level)]}}
 }

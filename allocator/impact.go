@@ -19,7 +19,8 @@ type Finding struct {
 	Quorum bool
 	What   string // describes the problem
 	Next   string // suggests the operator's next step
-	// Keyspace is set if What describes a keyspace. What is then a predicate, such as "needs 3 nodes": see Describe.
+	// Keyspace is set if What describes a keyspace. What then lacks its subject, as in "needs 3 nodes", and Describe
+	// adds the keyspace's name.
 	Keyspace base.KeyspaceID
 	// MaxReplicas is set if there are too few nodes for Keyspace: it is the number of replicas that they can hold.
 	MaxReplicas int
@@ -36,7 +37,8 @@ func (f Finding) Describe(name func(base.KeyspaceID) string) string {
 // Shortfall is a part of a placement that the present nodes cannot meet.
 type Shortfall struct {
 	What string
-	// Constraint is set if the constraints cause it, and not the number of nodes or a preference for leaders.
+	// Constraint is set if the cause is a constraint on replicas. Otherwise the cause is the number of nodes, or a
+	// leader preference.
 	Constraint bool
 }
 
@@ -47,7 +49,9 @@ type findings struct {
 	last  int             // index in list of the finding that add has last touched
 }
 
-func (f *findings) add(id base.RangeID, what, next string) { f.addAbout(0, id, what, next) }
+func (f *findings) add(id base.RangeID, what, next string) {
+	f.addAbout(0 /* keyspace */, id, what, next)
+}
 
 // addAbout adds a finding that describes a keyspace.
 func (f *findings) addAbout(keyspace base.KeyspaceID, id base.RangeID, what, next string) {
@@ -75,8 +79,8 @@ func (s *Snapshot) impactOf(nodes []base.NodeID) *impact {
 	s.refreshTopology()
 	for _, id := range nodes {
 		at, ok := s.byID[id]
-		if !ok || !s.nodes[at].known {
-			a.findings.add(0, fmt.Sprintf("unknown node %s", id), "list the nodes with: cairn node ls")
+		if !ok || !s.nodes[at].hasRecord {
+			a.findings.add(0 /* range */, fmt.Sprintf("unknown node %s", id), "list the nodes with: cairn node ls")
 			continue
 		}
 		a.nodes[at] = true
@@ -102,9 +106,9 @@ func (a *impact) forEachRange(f func(v *view)) {
 // quorum, constraints that the remaining nodes could not meet, and too little disk space should the nodes not return.
 func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 	a := s.impactOf(nodes)
-	spare := a.spare()
+	spare := a.spareNodesByClass()
 	a.forEachRange(func(v *view) {
-		caughtUp, need := a.votersLeft(v)
+		caughtUp, need := a.remainingVoters(v)
 		if caughtUp < need {
 			a.findings.add(v.entry.id,
 				fmt.Sprintf("a range would keep %d of %d voters alive and up to date, and needs %d",
@@ -113,7 +117,7 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 			a.findings.list[a.findings.last].Quorum = true
 			return
 		}
-		if unfit := a.unfitLeft(v); a.nodes[v.entry.leader] && caughtUp-unfit < need {
+		if unfit := a.remainingUnfitVoters(v); a.nodes[v.entry.leader] && caughtUp-unfit < need {
 			a.findings.add(v.entry.id, "a shard would lose its leader, and too few of its other copies could take over",
 				"correct the problems that cairn status names")
 			a.findings.list[a.findings.last].Quorum = true
@@ -131,8 +135,8 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 	return a.findings.list
 }
 
-// unfitLeft returns how many of the remaining up-to-date voters could not take over.
-func (a *impact) unfitLeft(v *view) (n int) {
+// remainingUnfitVoters returns how many of the remaining up-to-date voters could not become the shard's leader.
+func (a *impact) remainingUnfitVoters(v *view) (n int) {
 	for _, m := range v.extra.unfit {
 		if v.caughtUp.has(m) && !a.nodes[m] {
 			n++
@@ -162,9 +166,9 @@ func (a *impact) canRelocate(v *view) bool {
 	return false
 }
 
-// votersLeft returns how many up-to-date voters would remain, and how many a quorum needs. For a joint configuration,
-// it returns the numbers of the old or the new voters, whichever have the smaller margin.
-func (a *impact) votersLeft(v *view) (caughtUp, need int) {
+// remainingVoters returns how many up-to-date voters would remain, and how many a quorum needs. For a joint
+// configuration, it returns the numbers of the old or the new voters, whichever have the smaller margin.
+func (a *impact) remainingVoters(v *view) (caughtUp, need int) {
 	for _, n := range v.caughtUp.slice() {
 		if !a.nodes[n] {
 			caughtUp++
@@ -191,7 +195,7 @@ func (a *impact) votersLeft(v *view) (caughtUp, need int) {
 	return caughtUp, need
 }
 
-// suggestFewer returns how many of the nodes could be stopped at once.
+// suggestFewer returns advice on how many of the range's nodes could be stopped at once.
 func (a *impact) suggestFewer(v *view) string {
 	margin := v.caughtUp.size - quorum(v.voters.size)
 	if margin < 1 {
@@ -200,8 +204,8 @@ func (a *impact) suggestFewer(v *view) string {
 	return fmt.Sprintf("stop at most %d of its nodes at once, and wait until each has caught up", margin)
 }
 
-// spare returns, per class, the number of other nodes that could take a replica.
-func (a *impact) spare() []int {
+// spareNodesByClass returns, per class, the number of other nodes that could take a replica.
+func (a *impact) spareNodesByClass() []int {
 	spare := make([]int, len(a.snap.classes))
 	for i := range a.snap.nodes {
 		if n := &a.snap.nodes[i]; n.eligible && !a.nodes[slot(i)] {
@@ -230,7 +234,7 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 		}
 		need := k.Replicas
 		if need == 0 {
-			need = min(v.rules.atLeast(), v.voters.size)
+			need = min(v.rules.minVoters(), v.voters.size)
 		}
 		if matching < need {
 			a.findings.addAbout(v.entry.keyspace, v.entry.id,
@@ -274,7 +278,7 @@ func (a *impact) checkSpace(next string) {
 		free += max(0, int64(DiskFull*float64(n.DiskBytes))-n.DiskUsed-n.incoming)
 	}
 	if a.bytes > free {
-		a.findings.add(0,
+		a.findings.add(0, /* range */
 			fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free),
 			next)
 	}
@@ -284,7 +288,7 @@ func (a *impact) checkSpace(next string) {
 // constraints that could not be met, and ranges without a quorum, which cannot change their voters.
 func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 	a := s.impactOf(nodes)
-	spare := a.spare()
+	spare := a.spareNodesByClass()
 	free := 0
 	for _, n := range spare {
 		free += n
@@ -305,7 +309,7 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 				usableNodes++
 			}
 		}
-		if need := v.rules.atLeast(); usableNodes < need {
+		if need := v.rules.minVoters(); usableNodes < need {
 			a.findings.addAbout(v.entry.keyspace, v.entry.id,
 				fmt.Sprintf("needs %d nodes, and %d would remain", need, usableNodes),
 				"add nodes, or lower the number of replicas in the policy first")
@@ -330,7 +334,7 @@ func CheckPlacement(s *Snapshot, pl Placement) []Shortfall {
 	s.refreshTopology()
 	r := rules{Placement: pl}
 	r.extend(&s.topology)
-	if need := r.atLeast(); s.eligibleNodes < need {
+	if need := r.minVoters(); s.eligibleNodes < need {
 		what := fmt.Sprintf("%d voters need as many nodes, and %d are available", need, s.eligibleNodes)
 		out = append(out, Shortfall{What: what})
 	}
@@ -342,7 +346,7 @@ func CheckPlacement(s *Snapshot, pl Placement) []Shortfall {
 			}
 		}
 		if k.Kind != Preferred && k.Replicas == 0 {
-			need = r.atLeast()
+			need = r.minVoters()
 		}
 		if matching < need {
 			what := fmt.Sprintf("constraint %s: %d available nodes match, and %d are needed", k, matching, need)
@@ -355,7 +359,8 @@ func CheckPlacement(s *Snapshot, pl Placement) []Shortfall {
 			out = append(out, Shortfall{What: what})
 		}
 	}
-	if missed := s.leastViolations(&r, s.impactOf(nil).spare(), nil, r.Replicas); len(out) == 0 && missed > 0 {
+	if missed := s.leastViolations(&r, s.impactOf(nil).spareNodesByClass(), nil, r.Replicas); len(out) == 0 &&
+		missed > 0 {
 		what := fmt.Sprintf("the constraints contradict each other: at least %d voters would violate one", missed)
 		out = append(out, Shortfall{What: what, Constraint: true})
 	}

@@ -4,7 +4,7 @@ import "github.com/cairndb/cairn/internal/base"
 
 // The snapshot accounts for a decision in flight as if it were complete: the range counts for the loads of its future
 // nodes. Otherwise, the next decisions would all choose the same empty node. The decision also counts against the move
-// limits of the nodes involved. After End, the range counts where its descriptor places it.
+// limits of the nodes involved. After End, the range counts for the nodes in its descriptor again.
 
 // Begin records that a decision is being carried out. It does nothing if the range is unknown, or already has a
 // decision in flight.
@@ -68,10 +68,10 @@ func (s *Snapshot) MarkUncertain(id base.RangeID) {
 }
 
 func (s *Snapshot) begin(at row, u inFlight) {
-	s.account(at, -1)
+	s.updateNodeSums(at, -1)
 	s.inFlight[at] = u
 	s.entries[at].flags |= isInFlight
-	s.account(at, 1)
+	s.updateNodeSums(at, +1)
 	s.countMoves(&u, 1)
 }
 
@@ -81,10 +81,10 @@ func (s *Snapshot) end(at row) {
 		s.uncertain--
 	}
 	s.countMoves(&u, -1)
-	s.account(at, -1)
+	s.updateNodeSums(at, -1)
 	delete(s.inFlight, at)
 	s.entries[at].flags &^= isInFlight
-	s.account(at, 1)
+	s.updateNodeSums(at, +1)
 }
 
 // countMoves adds (sign 1) or subtracts (sign -1) the decision's moves. A removal by GoalJoint only cleans up after an
@@ -115,8 +115,8 @@ func bucketOf(g Goal, urgent bool) uint8 {
 }
 
 const (
-	goals   = int(GoalSplit) + 1
-	buckets = 2 * goals
+	numGoals   = int(GoalSplit) + 1
+	numBuckets = 2 * numGoals
 )
 
 // enqueue moves the range into the bucket.

@@ -6,8 +6,8 @@ import "slices"
 // order. It applies each decision to the snapshot tentatively, so that later decisions take it into account, and rolls
 // them all back at its end. The caller records the decisions that it accepts with Begin.
 
-// goal is a reason to change a range. wants reports whether the range needs a change; it runs for every range, so it
-// must be cheap. plan returns a proposal, or the reason why the change is blocked.
+// goal is a reason to change a range. Its wants function reports whether the range needs a change; it runs for every
+// range, so it must be cheap. Its plan function returns a proposal, or the reason why the change is blocked.
 type goal struct {
 	goal  Goal
 	wants func(s *Snapshot, v *view) bool
@@ -17,17 +17,17 @@ type goal struct {
 // goalsByPriority returns the goals that look at one range at a time.
 func goalsByPriority() [11]goal {
 	return [...]goal{
-		{GoalJoint, wantsJoint, planJoint},
-		{GoalQuorum, wantsQuorum, planQuorum},
-		{GoalRequested, wantsRequested, planRequested},
-		{GoalReplace, wantsReplace, planReplace},
-		{GoalDrain, wantsDrain, planDrain},
-		{GoalFactor, wantsFactor, planFactor},
-		{GoalConstraint, wantsConstraint, planConstraint},
-		{GoalDiversity, wantsDiversity, planDiversity},
-		{GoalBalance, wantsRoom, planRoom}, // only full disks; pass.balance does the rest
-		{GoalLeader, wantsLeader, planLeader},
-		{GoalSplit, wantsSplit, planSplit},
+		{GoalJoint, needsJointCleanup, planJointCleanup},
+		{GoalQuorum, needsQuorumRepair, planQuorumRepair},
+		{GoalRequested, hasUnmetRequest, planRequested},
+		{GoalReplace, hasFailingVoter, planReplace},
+		{GoalDrain, needsDrain, planDrain},
+		{GoalFactor, hasWrongVoterCount, planVoterCount},
+		{GoalConstraint, missesConstraint, planConstraint},
+		{GoalDiversity, couldBeMoreDiverse, planDiversity},
+		{GoalBalance, hasVoterOnFullDisk, planShedding}, // only full disks; pass.balance does the rest
+		{GoalLeader, needsBetterLeader, planLeader},
+		{GoalSplit, isHotOnLoadedNode, planHotRangeTransfer},
 	}
 }
 
@@ -64,23 +64,23 @@ type pass struct {
 	visits     int
 	explaining bool        // the pass runs for Explain, and scores every node
 	searches   []search    // for Explain: all searches so far
-	delay      reason      // for Explain: what the last blocked search waits for
+	waitReason reason      // for Explain: what the last blocked search waits for
 	classes    []candidate // the result of rankClasses
 }
 
 // Decide returns at most limit decisions in goal order, and the reasons why other goals are blocked. It decides nothing
 // for ranges that are busy or have a decision in flight. Call Begin for each accepted decision before the next Decide.
 //
-// The snapshot is at rest if Decide returns nothing and Unprocessed is 0. If one pass cannot look at everything, the
-// next one resumes where it stopped. The same history and seed give the same decisions. The seed breaks ties, so that
-// several schedulers choose different nodes.
+// The planner has nothing left to do if Decide returns nothing and Unprocessed is 0. If one pass cannot look at
+// everything, the next one resumes where it stopped. The same history and seed give the same decisions. The seed breaks
+// ties, so that several schedulers choose different nodes.
 func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	p := newPass(s, seed, limit)
 	p.classifyDirty()
 	for b := range s.pending {
 		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of
 		// GoalLeader, leaders after the last bucket.
-		if b == int(bucketOf(GoalLeader, true)) && !s.nodesDirty() {
+		if b == int(bucketOf(GoalLeader, true /* urgent */)) && !s.nodesDirty() {
 			p.balance()
 		}
 		p.serve(b)
@@ -92,7 +92,7 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	for _, at := range slices.Backward(p.tentative) {
 		s.end(at)
 	}
-	if s.quietAt = 0; len(p.decisions) == 0 && s.resumeAt == [buckets]int{} {
+	if s.quietAt = 0; len(p.decisions) == 0 && s.resumeAt == [numBuckets]int{} {
 		s.quietAt = s.version + 1
 	}
 	p.tentative = nil
@@ -185,7 +185,7 @@ func (g *goal) applies(s *Snapshot, v *view, waiting bool) bool {
 	return g.wants(s, v)
 }
 
-// accept adds the decision, and counts it for the rest of the pass.
+// accept adds the decision, and applies it to the snapshot until the pass ends.
 func (p *pass) accept(v *view, change *proposal) {
 	s := p.snap
 	d := s.decision(v, change)

@@ -40,7 +40,13 @@ type place struct {
 	scores []Score
 }
 
-// movesPerNode and movesLeft return the policy's limits, or a quarter of them for slow replacements.
+// These are the values of the argument of movesPerNode and movesLeft.
+const (
+	normalPace = false // the policy's limits on concurrent moves apply
+	slowPace   = true  // a quarter of those limits applies
+)
+
+// movesPerNode returns the number of moves in which one node may take part at once.
 func (p *pass) movesPerNode(slow bool) int {
 	if slow {
 		return max(1, p.snap.policy.MovesPerNode/4)
@@ -48,6 +54,7 @@ func (p *pass) movesPerNode(slow bool) int {
 	return p.snap.policy.MovesPerNode
 }
 
+// movesLeft returns how many more moves the scheduler may start now.
 func (p *pass) movesLeft(slow bool) int {
 	n := p.snap.policy.Moves
 	if slow {
@@ -56,11 +63,11 @@ func (p *pass) movesLeft(slow bool) int {
 	return n - p.snap.moves
 }
 
-// checkNode returns the reason why the node cannot take the replica, or reasonNone.
-func (p *pass) checkNode(q *search, at slot) reason {
+// nodeRejection returns the reason why the node cannot take the replica, or reasonNone.
+func (p *pass) nodeRejection(q *search, at slot) reason {
 	n := &p.snap.nodes[at]
 	switch {
-	case !n.known:
+	case !n.hasRecord:
 		return reasonUnknown
 	case q.view.holds(at) || q.chosen.has(at):
 		return reasonHolds
@@ -72,7 +79,7 @@ func (p *pass) checkNode(q *search, at slot) reason {
 		return reasonDraining
 	case n.Slow != "":
 		return reasonSlow
-	case n.full(q.view.entry.bytes):
+	case n.wouldBeFull(q.view.entry.bytes):
 		return reasonFull
 	case q.view.extra.refused[n.ID] != "":
 		return reasonRefused
@@ -115,8 +122,9 @@ func (s *Snapshot) costOf(v *view, voters set) cost {
 	return s.cost(v.rules, s.classesOf(&voters, buf[:]))
 }
 
-// violated names the required and forbidden constraints that the voters violate. It is empty if they meet all.
-func (s *Snapshot) violated(v *view, voters set) string {
+// violatedConstraints names the required and forbidden constraints that the voters violate. It is empty if they meet
+// all.
+func (s *Snapshot) violatedConstraints(v *view, voters set) string {
 	var names []string
 	for b, k := range v.rules.Constraints {
 		if s.violationsOf(v, voters, b) > 0 {
@@ -138,8 +146,8 @@ func (s *Snapshot) violationsOf(v *view, voters set, b int) int {
 	return countMisplaced(k, matching, voters.size)
 }
 
-// checkCost returns the reason why the search rejects a set of voters with this cost, or reasonNone.
-func (p *pass) checkCost(q *search, newCost cost) reason {
+// costRejection returns the reason why the search rejects a set of voters with this cost, or reasonNone.
+func (p *pass) costRejection(q *search, newCost cost) reason {
 	switch {
 	case newCost.violations > q.maxViolations:
 		return reasonConstraints
@@ -152,8 +160,8 @@ func (p *pass) checkCost(q *search, newCost cost) reason {
 	return reasonNone
 }
 
-// find returns the best node, or the reason why there is none.
-func (p *pass) find(q *search) (place, reason) {
+// findTarget returns the best node, or the reason why there is none.
+func (p *pass) findTarget(q *search) (place, reason) {
 	if p.explaining {
 		p.searches = append(p.searches, *q)
 	}
@@ -167,11 +175,12 @@ func (p *pass) find(q *search) (place, reason) {
 		for j < len(p.classes) && p.classes[j].cost.compare(p.classes[i].cost) == 0 {
 			j++
 		}
-		best, waiting := p.findIn(q, p.classes[i:j])
+		best, waiting := p.findTargetIn(q, p.classes[i:j])
 		if waiting == reasonOverloaded && best.node == none && (isUrgent(q.goal) || q.lastResort) {
-			// All suitable nodes are overloaded. A lost node may be the cause: the others do its work now.
+			// All suitable nodes are overloaded. Use them anyway: they may be overloaded because they do a lost node's
+			// work, and then waiting would not help.
 			q.allowOverloaded = true
-			best, waiting = p.findIn(q, p.classes[i:j])
+			best, waiting = p.findTargetIn(q, p.classes[i:j])
 			if p.explaining {
 				p.searches[len(p.searches)-1] = *q
 			}
@@ -184,7 +193,7 @@ func (p *pass) find(q *search) (place, reason) {
 			return best, reasonNone
 		}
 		if waiting != reasonNone {
-			p.delay = waiting
+			p.waitReason = waiting
 			return best, waiting
 		}
 		i = j
@@ -212,7 +221,7 @@ func (p *pass) rankClasses(q *search) (constrained bool) {
 			continue
 		}
 		newCost := s.cost(q.view.rules, append(classes, int32(c)))
-		switch p.checkCost(q, newCost) {
+		switch p.costRejection(q, newCost) {
 		case reasonNone:
 			p.classes = append(p.classes, candidate{int32(c), newCost})
 		case reasonConstraints:
@@ -228,17 +237,17 @@ func (p *pass) rankClasses(q *search) (constrained bool) {
 // racks within a zone.
 func (p *pass) tierShift() int { return tierBits * (maxTiers - 1 - max(0, p.guard.tier)) }
 
-// findIn returns the node of these classes that is best for the balance. If no node can take the replica now, but some
-// are only busy or overloaded, it returns the reason to wait.
-func (p *pass) findIn(q *search, group []candidate) (best place, waiting reason) {
+// findTargetIn returns the node of these classes that is best for the balance. If no node can take the replica now, but
+// some are only busy or overloaded, it returns the reason to wait.
+func (p *pass) findTargetIn(q *search, group []candidate) (best place, waiting reason) {
 	best = place{node: none, cost: group[0].cost}
-	var top [maxScores]ranked
+	var top [maxScores]rankedNode
 	n := 0
 	for _, c := range group {
 		nodes := p.snap.classes[c.class].nodes
 		p.visits += len(nodes)
 		for _, at := range nodes {
-			if why := p.checkNode(q, at); why != reasonNone {
+			if why := p.nodeRejection(q, at); why != reasonNone {
 				switch {
 				case why == reasonNodeBusy:
 					waiting = reasonTargetsBusy
@@ -247,7 +256,7 @@ func (p *pass) findIn(q *search, group []candidate) (best place, waiting reason)
 				}
 				continue
 			}
-			r := ranked{at, p.targetLoad.deltaAdd(&p.snap.nodes[at], q.view.entry.bytes), p.tieBreak(at, q.view)}
+			r := rankedNode{at, p.targetLoad.deltaAdd(&p.snap.nodes[at], q.view.entry.bytes), p.tieBreak(at, q.view)}
 			i := n
 			for i > 0 && r.before(top[i-1]) {
 				if i < len(top) {
@@ -271,14 +280,14 @@ func (p *pass) findIn(q *search, group []candidate) (best place, waiting reason)
 	return best, reasonNone
 }
 
-// ranked is a node, and how much a replica there would increase the imbalance.
-type ranked struct {
+// rankedNode is a node, and how much a replica there would increase the imbalance.
+type rankedNode struct {
 	node     slot
 	delta    float64
 	tieBreak uint64
 }
 
-func (a ranked) before(b ranked) bool {
+func (a rankedNode) before(b rankedNode) bool {
 	if a.delta != b.delta {
 		return a.delta < b.delta
 	}
@@ -324,7 +333,7 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 	s := p.snap
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		if !n.known && len(n.held) == 0 {
+		if !n.hasRecord && len(n.held) == 0 {
 			continue
 		}
 		voters := q.view.voters // for a node that keeps its voter
@@ -333,13 +342,13 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 		}
 		newCost := s.costOf(q.view, voters)
 		c := p.score(slot(i), newCost, p.targetLoad.deltaAdd(n, q.view.entry.bytes))
-		rejection := p.checkNode(q, slot(i))
+		rejection := p.nodeRejection(q, slot(i))
 		if rejection == reasonNone {
-			rejection = p.checkCost(q, newCost)
+			rejection = p.costRejection(q, newCost)
 		}
 		switch {
 		case rejection == reasonConstraints:
-			c.RejectReason = "would violate " + s.violated(q.view, voters)
+			c.RejectReason = "would violate " + s.violatedConstraints(q.view, voters)
 		case rejection == reasonRefused:
 			c.RejectReason = rejection.String() + ": " + q.view.extra.refused[n.ID]
 		case rejection != reasonNone:
@@ -354,8 +363,8 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 	return all
 }
 
-// swap proposes to replace the voter on node out.
-func (p *pass) swap(v *view, g Goal, out slot, cause string) (*proposal, reason) {
+// replaceVoter proposes to replace a voter. The argument out is the voter's node.
+func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal, reason) {
 	q := search{view: v, goal: g, keep: v.voters.without(out), maxViolations: p.snap.costOf(v, v.voters).violations}
 	q.lastResort = g == GoalDrain && p.snap.nodes[out].State == Leaving && p.snap.nodes[out].moves == 0
 	if g == GoalReplace || g == GoalQuorum {
@@ -365,11 +374,11 @@ func (p *pass) swap(v *view, g Goal, out slot, cause string) (*proposal, reason)
 		}
 		q.slow = q.slow && g == GoalReplace
 	}
-	return p.swapFor(&q, out, cause)
+	return p.replaceVoterBy(&q, out, cause)
 }
 
-// swapFor is like swap, with a search that the caller has prepared.
-func (p *pass) swapFor(q *search, out slot, cause string) (*proposal, reason) {
+// replaceVoterBy is like replaceVoter, with a search that the caller has prepared.
+func (p *pass) replaceVoterBy(q *search, out slot, cause string) (*proposal, reason) {
 	v := q.view
 	removes := set{}.with(out)
 	adds := set{size: 1} // the node is not chosen yet, and keepsQuorum needs only the count
@@ -381,7 +390,7 @@ func (p *pass) swapFor(q *search, out slot, cause string) (*proposal, reason) {
 	case !v.keepsQuorum(adds, removes):
 		return nil, p.quorumReason(v)
 	}
-	found, why := p.find(q)
+	found, why := p.findTarget(q)
 	if why != reasonNone {
 		if q.zone != nil && why == reasonNoNode {
 			why = reasonZoneFailure
@@ -392,7 +401,7 @@ func (p *pass) swapFor(q *search, out slot, cause string) (*proposal, reason) {
 	change.adds.add(found.node)
 	change.removes.add(out)
 	if v.entry.leader == out || v.entry.leader == none {
-		change.leader = p.bestLeader(v, change.voters, change.adds, none)
+		change.leader = p.bestLeader(v, change.voters, change.adds, none /* excluded */)
 	}
 	change.reason = fmt.Sprintf("%s: moving its replica to %s", cause, p.snap.idOf(found.node))
 	return change, reasonNone
@@ -406,8 +415,8 @@ func (p *pass) quorumReason(v *view) reason {
 	return reasonUnsafe
 }
 
-// drop proposes to remove the voter on node out without a replacement.
-func (p *pass) drop(v *view, g Goal, out slot, cause string) (*proposal, reason) {
+// removeVoter proposes to remove a voter without a replacement.
+func (p *pass) removeVoter(v *view, g Goal, out slot, cause string) (*proposal, reason) {
 	rest := v.voters.without(out)
 	removes := set{}.with(out)
 	switch {
@@ -418,7 +427,7 @@ func (p *pass) drop(v *view, g Goal, out slot, cause string) (*proposal, reason)
 	}
 	change := &proposal{goal: g, voters: rest, removes: removes, leader: none}
 	if v.entry.leader == out {
-		change.leader = p.bestLeader(v, rest, set{}, none)
+		change.leader = p.bestLeader(v, rest, set{} /* added */, none)
 	}
 	change.reason = cause
 	return p.withinLimits(change)

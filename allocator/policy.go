@@ -14,7 +14,7 @@ const (
 	systemAtLeast      = 3
 	defaultFailedAfter = 5 * time.Minute
 	systemFailedAfter  = 30 * time.Second
-	// Each replica arrives as a snapshot, which competes with the writes of both nodes.
+	// This limit is low, because each replica arrives as a snapshot that competes with the writes of both nodes.
 	defaultMovesPerNode = 2
 	defaultMoves        = 64
 	defaultImbalance    = 0.05

@@ -18,7 +18,7 @@ func (s *Snapshot) Put(r Range) {
 		at = s.newRow()
 		s.byRange[r.ID] = at
 	} else {
-		s.account(at, -1)
+		s.updateNodeSums(at, -1)
 		s.rules[s.entries[at].rules].ranges--
 		s.lagging -= int(min(1, s.entries[at].behind))
 	}
@@ -50,7 +50,7 @@ func (s *Snapshot) Put(r Range) {
 	}
 	s.lagging += int(min(1, e.behind))
 	s.putExtra(at, &r)
-	s.account(at, 1)
+	s.updateNodeSums(at, +1)
 	s.markDirty(at)
 }
 
@@ -130,8 +130,8 @@ func (s *Snapshot) startBalanceRound() bool {
 }
 
 // movedThisRound reports whether the range has gained a replica in the current balance round. Balancing leaves such a
-// range alone. A second move would often go to the node that the first move has just left, because better targets
-// appear only as other ranges move.
+// range alone. A second move would often put a replica back on the source node of the first move. Better targets appear
+// only after other ranges have moved.
 func (s *Snapshot) movedThisRound(e *entry) bool { return e.arrivedRound == s.balanceRound }
 
 // removeReplicas removes the range from its nodes' lists.
@@ -150,7 +150,7 @@ func (s *Snapshot) Delete(id base.RangeID) {
 		return
 	}
 	s.End(id)
-	s.account(at, -1)
+	s.updateNodeSums(at, -1)
 	s.dequeue(at)
 	s.removeReplicas(at)
 	s.rules[s.entries[at].rules].ranges--
@@ -213,9 +213,9 @@ func (s *Snapshot) ids(nodes []slot) []base.NodeID {
 	return r
 }
 
-// account adds the range to the sums of its nodes (sign 1), or subtracts it (sign -1). If a decision is in flight, it
-// uses the nodes that will hold the range afterwards.
-func (s *Snapshot) account(at row, sign int64) {
+// updateNodeSums adds the range to the sums of its nodes (sign 1), or subtracts it (sign -1). If a decision is in
+// flight, it uses the nodes that will hold the range afterwards.
+func (s *Snapshot) updateNodeSums(at row, sign int64) {
 	e := &s.entries[at]
 	leader := e.leader
 	if e.flags&isInFlight != 0 {

@@ -39,7 +39,7 @@ const (
 	reasonInFailingZone
 	reasonNoBetter
 	reasonSharesZone
-	reasons
+	numReasons
 )
 
 // isMoveLimit reports whether the change waits only for one of the limits on concurrent moves.
@@ -48,7 +48,7 @@ func (r reason) isMoveLimit() bool {
 }
 
 func (r reason) String() string {
-	return [reasons]string{
+	return [numReasons]string{
 		reasonMoveLimit:            "waiting because the policy's limit of concurrent moves is reached",
 		reasonTargetsBusy:          "waiting because all suitable nodes receive as many replicas at once as the policy allows",
 		reasonSourceBusy:           "waiting because the node sends as many replicas at once as the policy allows",

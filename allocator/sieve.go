@@ -31,42 +31,42 @@ type sieveBuilder struct {
 	rules     []Rule
 }
 
-// sieve returns the rules for replacing the voter on node from. If from is none, it uses the replica that the planner
+// sieve returns the rules for replacing a voter. If the argument from is none, it uses the replica that the planner
 // would place first. Rules about lasting conditions come before rules about temporary ones.
 func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	q, balancing := p.searchFor(v, decided, from)
 	f := &sieveBuilder{pass: p, search: q}
 	for i := range p.snap.nodes {
-		if n := &p.snap.nodes[i]; n.known && n.State != Left || v.holds(slot(i)) {
+		if n := &p.snap.nodes[i]; n.hasRecord && n.State != Left || v.holds(slot(i)) {
 			f.remaining = append(f.remaining, slot(i))
 		}
 	}
-	f.byNode(false, reasonUnknown, "member", "is a member of the cluster")
-	f.byNode(true, reasonHolds, "free", "holds no replica of it yet")
-	f.byNode(true, reasonInactive, "active", "is active")
-	f.byNode(true, reasonCordoned, "uncordoned", "is not cordoned")
-	f.byNode(false, reasonDraining, "undrained", "is not draining")
-	f.byNode(true, reasonSlow, "fast", "is not slow")
-	f.byNode(true, reasonFull, "space", "has enough disk space")
-	f.byNode(false, reasonRefused, "accepted", "has not refused the copy")
+	f.byNode(listIfExcluding, reasonUnknown, "member", "is a member of the cluster")
+	f.byNode(listAlways, reasonHolds, "free", "holds no replica of it yet")
+	f.byNode(listAlways, reasonInactive, "active", "is active")
+	f.byNode(listAlways, reasonCordoned, "uncordoned", "is not cordoned")
+	f.byNode(listIfExcluding, reasonDraining, "undrained", "is not draining")
+	f.byNode(listAlways, reasonSlow, "fast", "is not slow")
+	f.byNode(listAlways, reasonFull, "space", "has enough disk space")
+	f.byNode(listIfExcluding, reasonRefused, "accepted", "has not refused the copy")
 	f.byClass()
-	if from = q.from(); balancing {
+	if from = q.replacedVoter(); balancing {
 		f.byBalance(from)
 	} else if len(f.remaining) > 0 {
 		f.byDiversity(f.cost(slices.MinFunc(f.remaining, func(a, b slot) int { return f.cost(a).compare(f.cost(b)) })))
 	}
-	f.byNode(false, reasonNodeOverloaded, "calm", "is not overloaded")
-	f.byNode(false, reasonNodeBusy, "turn", "takes part in fewer moves than the policy allows")
+	f.byNode(listIfExcluding, reasonNodeOverloaded, "calm", "is not overloaded")
+	f.byNode(listIfExcluding, reasonNodeBusy, "turn", "takes part in fewer moves than the policy allows")
 	return Sieve{From: p.snap.idOf(from), Rules: f.rules}
 }
 
-// searchFor returns the search that a goal has made to replace the voter on node from. If no goal has made one, it
+// searchFor returns the search that a goal has made to replace the given voter. If no goal has made one, it
 // returns the search that a replacement or balancing would make.
 func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, balancing bool) {
 	moves := from == none && len(decided.Adds) > 0
 	for i := range p.searches {
 		c := &p.searches[i]
-		switch out := c.from(); {
+		switch out := c.replacedVoter(); {
 		case from != none && out != from:
 		case moves && (c.goal != decided.Goal || out != none && !slices.Contains(decided.Removes, p.snap.idOf(out))):
 		case q == nil, c.goal == q.goal && c.keep.size == q.keep.size &&
@@ -78,7 +78,7 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 		return q, false
 	}
 	stays := func(n slot) bool {
-		return p.snap.nodes[n].known && p.snap.nodes[n].State == Active && !p.snap.nodes[n].slowTooLong
+		return p.snap.nodes[n].hasRecord && p.snap.nodes[n].State == Active && !p.snap.nodes[n].slowTooLong
 	}
 	if i := slices.IndexFunc(v.voters.slice(), func(n slot) bool { return !stays(n) }); from == none && i >= 0 {
 		from = v.voters.slots[i]
@@ -86,11 +86,11 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 	if q = p.defaultSearch(v); from != none {
 		q.keep = v.voters.without(from)
 	}
-	return q, q.from() != none && stays(q.from())
+	return q, q.replacedVoter() != none && stays(q.replacedVoter())
 }
 
-// from returns the voter that the search replaces, or none.
-func (q *search) from() slot {
+// replacedVoter returns the voter that the search replaces, or none.
+func (q *search) replacedVoter() slot {
 	for _, n := range q.view.voters.slice() {
 		if !q.keep.has(n) {
 			return n
@@ -98,6 +98,12 @@ func (q *search) from() slot {
 	}
 	return none
 }
+
+// These are the values of the argument alwaysList.
+const (
+	listAlways      = true
+	listIfExcluding = false // the Sieve lists the rule only if it has excluded a node
+)
 
 // apply removes the nodes that the rule excludes. It lists the rule if it has excluded a node, or if alwaysList is set.
 func (f *sieveBuilder) apply(alwaysList bool, r Rule, excludes func(slot) bool) {
@@ -113,26 +119,29 @@ func (f *sieveBuilder) apply(alwaysList bool, r Rule, excludes func(slot) bool) 
 	}
 }
 
+// byNode excludes the nodes that nodeRejection rejects for the given reason.
 func (f *sieveBuilder) byNode(alwaysList bool, why reason, name, text string) {
-	f.apply(alwaysList, Rule{Name: name, Text: text}, func(n slot) bool { return f.checkNode(f.search, n) == why })
+	f.apply(alwaysList, Rule{Name: name, Text: text}, func(n slot) bool { return f.nodeRejection(f.search, n) == why })
 }
 
 func (f *sieveBuilder) cost(n slot) cost { return f.snap.costOf(f.search.view, f.search.keep.with(n)) }
 
+// byClass excludes nodes because of their locality or attributes.
 func (f *sieveBuilder) byClass() {
 	for b, k := range f.search.view.rules.Constraints {
 		if k.Kind != Preferred {
-			f.apply(true, Rule{Name: "constraint", Text: "meets the constraint " + k.String(), Constraint: &k},
+			f.apply(listAlways, Rule{Name: "constraint", Text: "meets the constraint " + k.String(), Constraint: &k},
 				func(n slot) bool { return f.excludingConstraint(n) == b })
 		}
 	}
 	zoneRule := Rule{Name: "zone", Text: "is neither in a failing zone nor in that of another voter"}
 	f.apply(f.search.zone != nil, zoneRule, func(n slot) bool {
-		return f.checkNode(f.search, n) == reasonInFailingZone || f.checkCost(f.search, f.cost(n)) == reasonSharesZone
+		return f.nodeRejection(f.search, n) == reasonInFailingZone ||
+			f.costRejection(f.search, f.cost(n)) == reasonSharesZone
 	})
 	betterRule := Rule{Name: "better", Text: "is a better place than the present one"}
 	f.apply(f.search.costLimit != nil, betterRule, func(n slot) bool {
-		return f.checkCost(f.search, f.cost(n)) != reasonNone
+		return f.costRejection(f.search, f.cost(n)) != reasonNone
 	})
 }
 
@@ -141,7 +150,7 @@ func (f *sieveBuilder) byClass() {
 // violated and that the node does not meet.
 func (f *sieveBuilder) excludingConstraint(n slot) int {
 	v, first := f.search.view, -1
-	why := f.checkCost(f.search, f.cost(n))
+	why := f.costRejection(f.search, f.cost(n))
 	if why != reasonConstraints && (why != reasonNoBetter || f.search.goal != GoalConstraint) {
 		return first
 	}
@@ -156,14 +165,16 @@ func (f *sieveBuilder) excludingConstraint(n slot) int {
 	return first
 }
 
+// byDiversity excludes the nodes with which the voters would cost more than limit.
 func (f *sieveBuilder) byDiversity(limit cost) {
-	f.apply(true, Rule{Name: "diversity", Text: "keeps the voters as far apart, and as preferred, as possible"},
+	f.apply(listAlways, Rule{Name: "diversity", Text: "keeps the voters as far apart, and as preferred, as possible"},
 		func(n slot) bool { return f.cost(n).compare(limit) > 0 })
 }
 
+// byBalance excludes the nodes to which balancing would not move the replica.
 func (f *sieveBuilder) byBalance(from slot) {
 	f.byDiversity(f.cost(from))
-	f.apply(true, Rule{Name: "balance", Text: "would improve the balance"}, func(n slot) bool {
+	f.apply(listAlways, Rule{Name: "balance", Text: "would improve the balance"}, func(n slot) bool {
 		delta, need := f.moveDelta(&f.snap.nodes[from], &f.snap.nodes[n], f.search.view)
 		return delta >= -need
 	})

@@ -31,9 +31,9 @@ type Snapshot struct {
 	ruleOfRange map[base.RangeID]int32
 	dirtySet
 	effort   effort
-	resumeAt [buckets]int                  // where the next pass resumes in each bucket
-	pending  [buckets][]row                // the buckets: the work queues of the goals (bucketOf)
-	blocked  [goals][reasons]blockedRanges // the queued ranges that are blocked
+	resumeAt [numBuckets]int                     // where the next pass resumes in each bucket
+	pending  [numBuckets][]row                   // the buckets: the work queues of the goals (bucketOf)
+	blocked  [numGoals][numReasons]blockedRanges // the queued ranges that are blocked
 	// topoKey lets refreshTopology detect changes. For each class, it holds twice the number of eligible nodes, plus 1
 	// if the class has any node.
 	topoKey          []int32
@@ -58,6 +58,7 @@ type (
 	row  int32 // index of a range in Snapshot.entries
 )
 
+// none is the slot that stands for no node.
 const none slot = -1
 
 // The dimensions that are summed up for each node.
@@ -69,6 +70,7 @@ const (
 	dims
 )
 
+// loadUnit is the value of dimLoad for one request per second.
 const loadUnit = 1000
 
 type sums [dims]int64
@@ -76,7 +78,7 @@ type sums [dims]int64
 // node is a node and what it holds.
 type node struct {
 	Node
-	known         bool // a record exists; otherwise the node is only listed in descriptors
+	hasRecord     bool // a record exists; otherwise the node is only listed in descriptors
 	class         int32
 	prefixes      []int32 // class.prefixes of the node's class
 	held          []row   // the ranges that have a replica on the node
@@ -145,8 +147,8 @@ type extra struct {
 
 // effort limits the work of one pass.
 type effort struct {
-	sorts  int // ranges to classify
-	visits int // see planVisits
+	classifications int // ranges to classify
+	visits          int // see planVisits
 }
 
 // inFlight is a decision that is being carried out.
@@ -194,7 +196,7 @@ func (s set) with(n slot) set { s.add(n); return s }
 func NewSnapshot() *Snapshot {
 	s := &Snapshot{
 		balanceRound: 1,
-		effort:       effort{sorts: PlanSorts, visits: planVisits},
+		effort:       effort{classifications: PlanSorts, visits: planVisits},
 		topology:     newTopology(),
 		byID:         map[base.NodeID]slot{},
 		byRange:      map[base.RangeID]row{},
@@ -259,15 +261,15 @@ func (s *Snapshot) SetNode(n Node) {
 		n.LeadWeight = n.Weight
 	}
 	class := s.class(n.Locality, n.Attributes)
-	classChanged := !stored.known || stored.class != class
+	classChanged := !stored.hasRecord || stored.class != class
 	before, inBalancePool := stored.Node, stored.inBalancePool()
-	if !stored.known || before.DiskUsed != n.DiskUsed || before.DiskBytes != n.DiskBytes {
+	if !stored.hasRecord || before.DiskUsed != n.DiskUsed || before.DiskBytes != n.DiskBytes {
 		stored.bytesAtReport = stored.sum[dimBytes]
 	}
 	if classChanged {
 		s.leaveClass(at)
 	}
-	stored.Node, stored.known, stored.class, stored.prefixes = n, true, class, s.classes[class].prefixes
+	stored.Node, stored.hasRecord, stored.class, stored.prefixes = n, true, class, s.classes[class].prefixes
 	if classChanged {
 		c := &s.classes[class]
 		i, _ := slices.BinarySearch(c.nodes, at)
@@ -314,12 +316,12 @@ func (s *Snapshot) unknownClass() int32 { return s.class(nil, nil) }
 // RemoveNode removes the record of a node. Replicas that are still listed there count as lost.
 func (s *Snapshot) RemoveNode(id base.NodeID) {
 	at, ok := s.byID[id]
-	if !ok || !s.nodes[at].known {
+	if !ok || !s.nodes[at].hasRecord {
 		return
 	}
 	s.leaveClass(at)
 	n := &s.nodes[at]
-	n.Node, n.known, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.unknownClass(), nil
+	n.Node, n.hasRecord, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.unknownClass(), nil
 	s.refresh(at)
 	s.markNodeDirty(at)
 	s.retryExhausted()
@@ -327,7 +329,7 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 }
 
 func (s *Snapshot) leaveClass(at slot) {
-	if n := &s.nodes[at]; n.known {
+	if n := &s.nodes[at]; n.hasRecord {
 		c := &s.classes[n.class]
 		if n.eligible {
 			c.eligible--
@@ -344,7 +346,7 @@ func (s *Snapshot) leaveClass(at slot) {
 func (s *Snapshot) Nodes() []Node {
 	var r []Node
 	for i := range s.nodes {
-		if s.nodes[i].known {
+		if s.nodes[i].hasRecord {
 			r = append(r, s.nodes[i].Node)
 		}
 	}
@@ -395,8 +397,8 @@ func (s *Snapshot) refresh(at slot) bool {
 			}
 		}
 	}
-	eligible := n.known && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == "" && !n.reportedFull()
-	healthy := n.known && n.State == Active && !n.Draining && n.Slow == ""
+	eligible := n.hasRecord && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == "" && !n.reportedFull()
+	healthy := n.hasRecord && n.State == Active && !n.Draining && n.Slow == ""
 	slowTooLong := n.Slow != "" && n.SlowFor >= s.policy.SlowAfter
 	changed := overdue != n.overdue || eligible != n.eligible || healthy != n.healthy ||
 		slowTooLong != n.slowTooLong || n.isShedding() != n.shedding
@@ -418,9 +420,10 @@ func (s *Snapshot) refresh(at slot) bool {
 // node that refuses.
 const DiskFull = 0.9
 
-// full reports whether the disk would be full after receiving more bytes.
-func (n *node) full(more int64) bool {
-	return n.DiskBytes > 0 && float64(max(n.DiskUsed+n.incoming, n.used())+more) > DiskFull*float64(n.DiskBytes)
+// wouldBeFull reports whether the disk would be full after receiving more bytes.
+func (n *node) wouldBeFull(more int64) bool {
+	return n.DiskBytes > 0 &&
+		float64(max(n.DiskUsed+n.incoming, n.projectedDiskUsed())+more) > DiskFull*float64(n.DiskBytes)
 }
 
 // reportedFull reports whether the disk was full according to the node's last report.
@@ -430,12 +433,12 @@ func (n *node) reportedFull() bool {
 
 // alive reports whether the node's replicas count for quorums.
 func (n *node) alive() bool {
-	return n.known && (n.State == Active || n.State == Leaving || n.State == Joining)
+	return n.hasRecord && (n.State == Active || n.State == Leaving || n.State == Joining)
 }
 
 // lost reports whether the node's replicas must be replaced, under a placement with this FailedAfter.
 func (n *node) lost(failedAfter time.Duration) bool {
-	return !n.known || n.State == Failed || n.State == Left || n.State == Suspect && n.Suspected >= failedAfter
+	return !n.hasRecord || n.State == Failed || n.State == Left || n.State == Suspect && n.Suspected >= failedAfter
 }
 
 // Len returns the number of ranges.

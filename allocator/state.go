@@ -8,7 +8,8 @@ import (
 )
 
 // State is a copy of everything in a Snapshot that a decision depends on: the facts, and what the planner remembers
-// between passes. Flight recorders store it as JSON, so the JSON names of all its fields must not change.
+// between passes. A node's flight recorder stores it as JSON for a later replay, so the JSON names of all its fields
+// must not change.
 type State struct {
 	Policy Policy
 	Nodes  []nodeState  // by slot
@@ -51,8 +52,8 @@ type memory struct {
 	DirtyNodes               []slot
 	Recheck                  [2]row
 	Sorts, Visits            int // Snapshot.effort
-	ResumeAt                 [buckets]int
-	Pending                  [buckets][]row
+	ResumeAt                 [numBuckets]int
+	Pending                  [numBuckets][]row
 	TopoKey                  []int32
 	LeastProximities         [base.MaxReplicas + 1]int64
 	BalanceMoves             uint32 `json:"Balanced"`
@@ -91,7 +92,7 @@ func (s *Snapshot) State() *State {
 		Dirty:            slices.Clone(s.dirty),
 		DirtyNodes:       slices.Clone(s.dirtyNodes),
 		Recheck:          [2]row{s.recheck.next, s.recheck.end},
-		Sorts:            s.effort.sorts,
+		Sorts:            s.effort.classifications,
 		Visits:           s.effort.visits,
 		ResumeAt:         s.resumeAt,
 		TopoKey:          s.topoKey,
@@ -109,7 +110,7 @@ func (s *Snapshot) State() *State {
 	for i := range s.nodes {
 		n := &s.nodes[i]
 		st.Nodes = append(st.Nodes, nodeState{
-			n.Node, n.known, n.dirty, n.shedding, slices.Clone(n.held), n.classified, n.bytesAtReport,
+			n.Node, n.hasRecord, n.dirty, n.shedding, slices.Clone(n.held), n.classified, n.bytesAtReport,
 		})
 	}
 	for i := range s.entries {
@@ -172,11 +173,11 @@ func (r *rangeState) restore(s *Snapshot, at row) {
 		return
 	}
 	s.Put(r.Range)
-	s.account(at, -1)
+	s.updateNodeSums(at, -1)
 	e := &s.entries[at]
 	e.load, e.flags = r.ExactLoad, r.Flags&^isInFlight
 	e.lastBalanceMove, e.movedFrom, e.arrivedRound = r.LastBalanceMove, r.MovedFrom, r.ArrivedRound
-	s.account(at, 1)
+	s.updateNodeSums(at, +1)
 	s.setReason(at, r.Goal, r.Reason)
 	if u := r.InFlight; u != nil {
 		s.begin(at, inFlight{

@@ -18,7 +18,7 @@ type targetLoad struct {
 
 // inBalancePool reports whether the node takes part in balancing.
 func (n *node) inBalancePool() bool {
-	return n.known && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == ""
+	return n.hasRecord && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == ""
 }
 
 // weight returns the node's weight in dimension d.
@@ -41,9 +41,9 @@ func (s *Snapshot) newTargetLoad() (m targetLoad) {
 				weight[d] += n.weight(d)
 			}
 			m.pool = append(m.pool, slot(i))
-		case n.known && n.State == Suspect, n.known && n.Cordoned && n.State == Active:
+		case n.hasRecord && n.State == Suspect, n.hasRecord && n.Cordoned && n.State == Active:
 			countReplicas, countLeaders = false, false
-		case n.known && n.State == Active && !n.slowTooLong: // draining or slow: its replicas stay
+		case n.hasRecord && n.State == Active && !n.slowTooLong: // draining or slow: its replicas stay
 			countReplicas = false
 		}
 		if countReplicas {
@@ -74,10 +74,10 @@ func (s *Snapshot) newTargetLoad() (m targetLoad) {
 }
 
 // adjustForLocality corrects the share by locality. Diversity comes before balance: with three voters in three zones,
-// each zone holds a replica of every range, whatever its size. So a zone's share is limited by the numbers of voters
-// that it must and may have. What one zone cannot take goes to the others.
+// each zone holds a replica of every range, whatever its size. So a zone's share lies between the fewest (lo) and the
+// most (hi) voters that an even spread over the zones can give it. What one zone cannot take goes to the others.
 func (s *Snapshot) adjustForLocality(m *targetLoad, total float64) {
-	weights := s.weights(m)
+	weights := s.localityWeights(m)
 	zones := len(weights.prefixes)
 	if zones < 2 || total <= 0 {
 		return
@@ -136,8 +136,9 @@ type tierWeights struct {
 	byPrefix map[int32]float64
 }
 
-// weights returns the weights for the outermost tier with more than one value, or nothing if a node lacks that tier.
-func (s *Snapshot) weights(m *targetLoad) tierWeights {
+// localityWeights returns the weights for the outermost tier with more than one value, or nothing if a node lacks that
+// tier.
+func (s *Snapshot) localityWeights(m *targetLoad) tierWeights {
 	for m.tier = 0; m.tier < maxTiers; m.tier++ {
 		result := tierWeights{byPrefix: map[int32]float64{}}
 		for _, at := range m.pool {
@@ -168,7 +169,7 @@ func (m *targetLoad) mean(n *node, d int) float64 {
 	return m.unitShare[d]
 }
 
-// delta returns the change of the imbalance if the node gets amount more in dimension d.
+// delta returns the change of the imbalance if the node's sum in dimension d grows by amount.
 func (m *targetLoad) delta(n *node, d int, amount float64) float64 {
 	share := m.mean(n, d)
 	if share <= 0 {
@@ -248,11 +249,11 @@ func (m *targetLoad) fit(level int, from, to *node, amount int64) float64 {
 // skew returns (total size / its share) - (number of items / its share) for the node, after adding count items with the
 // total size amount.
 func (m *targetLoad) skew(level int, n *node, count, amount float64) float64 {
-	number, sum := m.mean(n, countOf(level)), m.mean(n, sumOf(level))
+	number, sum := m.mean(n, countDim(level)), m.mean(n, sumDim(level))
 	if sum <= 0 {
 		return 0
 	}
-	relativeSum := (float64(n.sum[sumOf(level)]) + amount) / sum
-	relativeCount := (float64(n.sum[countOf(level)]) + count) / number
-	return (relativeSum - relativeCount) / n.weight(sumOf(level))
+	relativeSum := (float64(n.sum[sumDim(level)]) + amount) / sum
+	relativeCount := (float64(n.sum[countDim(level)]) + count) / number
+	return (relativeSum - relativeCount) / n.weight(sumDim(level))
 }

@@ -11,7 +11,8 @@ import (
 // compares classes, and then only the nodes of the best classes.
 
 const (
-	// maxTiers is the number of locality tiers that count: region, zone, room, row, rack, host, and two spare.
+	// maxTiers is the number of locality tiers that count: region, zone, room, row, rack, host, and two more in
+	// reserve.
 	maxTiers = 8
 	// MaxConstraints limits the constraints of a placement. Each is a bit of a mask.
 	MaxConstraints = 16
@@ -152,7 +153,7 @@ func (r *rules) extend(t *topology) {
 	}
 }
 
-func (r *rules) atLeast() int {
+func (r *rules) minVoters() int {
 	if r.AtLeast > 0 {
 		return r.AtLeast
 	}

@@ -17,9 +17,9 @@ import (
 //   - A node that started with fewer replicas than the emptiest node has now had to receive the difference.
 //
 // The bound uses the balance that was reached, not the one that was requested. So it does not include work that the
-// planner left undone; that shows as imbalance or as under-replicated ranges.
+// planner left undone; such work appears in the result as imbalance or as under-replicated ranges.
 
-// boundState holds the intermediate results of bound.
+// boundState holds the intermediate results of minMoves.
 type boundState struct {
 	before       [][]int32 // by range: the nodes of its initial replicas
 	mayStay      [][]bool  // by keyspace and node: whether a replica may stay there
@@ -28,8 +28,9 @@ type boundState struct {
 	keptBytes    []int64   // by node: total size of the initial replicas that may stay
 }
 
-// bound returns the least number of moves that leads from the placement before to a state as good as the current one.
-func (c *cluster) bound(before [][]int32) int {
+// minMoves returns the least number of moves that leads from the given initial placement to a state as good as the
+// current one.
+func (c *cluster) minMoves(before [][]int32) int {
 	b := &boundState{
 		before:       before,
 		initialCount: make([]int, len(c.nodes)),
@@ -47,14 +48,14 @@ func (c *cluster) bound(before [][]int32) int {
 	}
 	missing, misplaced, spare := 0, 0, 0
 	for i, initial := range before {
-		m, x, s := c.boundOf(b, int32(i), initial)
+		m, x, s := c.compareRange(b, int32(i), initial)
 		missing, misplaced, spare = missing+m, misplaced+x, spare+s
 	}
 	most, least, mostBytes := c.extremes()
 	excess, deficit := 0, 0
 	for i := range c.nodes {
 		n := &c.nodes[i]
-		if !n.inBalance() {
+		if !n.inBalancePool() {
 			continue
 		}
 		toGive := max(0, b.keptCount[i]-int(math.Floor(most*n.weight()+1e-6)))
@@ -67,9 +68,9 @@ func (c *cluster) bound(before [][]int32) int {
 	return max(missing+max(misplaced, excess-spare), deficit)
 }
 
-// boundOf compares the initial and the current replicas of range i, and adds the initial ones to b. It returns how many
-// replicas the range had to gain, how many more had to move for constraints, and how many it has dropped.
-func (c *cluster) boundOf(b *boundState, i int32, initial []int32) (missing, misplaced, dropped int) {
+// compareRange compares the initial and the current replicas of range i, and adds the initial ones to b. It returns how
+// many replicas the range had to gain, how many more had to move for constraints, and how many it has dropped.
+func (c *cluster) compareRange(b *boundState, i int32, initial []int32) (missing, misplaced, dropped int) {
 	g := &c.groups[i]
 	p := &c.keyspaces[g.keyspace].Placement
 	stay := b.mayStay[g.keyspace]
@@ -104,12 +105,12 @@ func (c *cluster) boundOf(b *boundState, i int32, initial []int32) (missing, mis
 	return missing, max(0, misplaced), dropped
 }
 
-// extremes returns the current maximum and minimum replica count, and the maximum bytes, of a node, divided by its
-// weight.
+// extremes returns the highest and the lowest replica count of any node, and the highest number of bytes. Each node's
+// values are divided by its weight.
 func (c *cluster) extremes() (most, least, mostBytes float64) {
 	least = math.Inf(1)
 	for i := range c.nodes {
-		if n := &c.nodes[i]; n.inBalance() {
+		if n := &c.nodes[i]; n.inBalancePool() {
 			most, least = max(most, float64(n.replicas)/n.weight()), min(least, float64(n.replicas)/n.weight())
 			mostBytes = max(mostBytes, float64(n.bytes)/n.weight())
 		}

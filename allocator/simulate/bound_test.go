@@ -59,7 +59,7 @@ func TestBoundIsNotAboveMoves(t *testing.T) {
 				}
 			}
 		}
-		bound := c.bound(before)
+		bound := c.minMoves(before)
 		if bound > moves {
 			t.Fatalf("got a lower bound of %[2]d for %[1]d moves: %[3]v to %[4]v", moves, bound, before, after)
 		}
@@ -80,7 +80,7 @@ func TestBoundCountsNecessaryMoves(t *testing.T) {
 	before := [][]int32{{0, 1, 2}}
 	c.nodes[0].State, c.nodes[0].alive = allocator.Failed, false
 	c.change(0, func(g *group) { g.replicas, g.leader = []int32{3, 1, 2}, -1 })
-	if bound := c.bound(before); bound != 1 {
+	if bound := c.minMoves(before); bound != 1 {
 		t.Fatalf("got a lower bound of %d, want 1", bound)
 	}
 }

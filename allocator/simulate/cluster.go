@@ -24,8 +24,8 @@ type node struct {
 	incoming, outgoing int     // replica copies in progress
 }
 
-// inBalance reports whether the node takes part in balancing.
-func (n *node) inBalance() bool {
+// inBalancePool reports whether the node takes part in balancing.
+func (n *node) inBalancePool() bool {
 	return n.alive && n.State != allocator.Leaving && n.State != allocator.Left
 }
 
@@ -87,7 +87,7 @@ type cluster struct {
 	index      map[base.RangeID]int32
 	schedulers []scheduler
 	moves      []*move
-	running    []process // events in progress
+	processes  []process // events in progress
 
 	violations, unavailable, underReplicated int // numbers of ranges that have each flag
 
@@ -98,7 +98,7 @@ type cluster struct {
 	worst          Worst
 	removed        map[replicaPlace]time.Duration // when a replica was removed from a node
 	lastActive     time.Duration                  // last time that work was in progress or started
-	lastChange     time.Duration                  // last time that something happened that planners may have to act on
+	lastChange     time.Duration                  // last time of an event or of a node's failure
 	lastEvent      time.Duration
 	plannerRuns    uint64
 	scratch        allocator.Range
@@ -219,7 +219,7 @@ func (c *cluster) addGroup(g group) int32 {
 	return i
 }
 
-// addUsage adds the usage of a range to its nodes, or subtracts it.
+// addUsage adds the usage of a range to its nodes, or subtracts it if sign is -1.
 func (c *cluster) addUsage(i int32, sign int) {
 	g := &c.groups[i]
 	for _, n := range g.replicas {
@@ -241,7 +241,7 @@ func (c *cluster) change(i int32, f func(g *group)) {
 	c.reportRange(i)
 }
 
-// reportRange reports a range to its planner, like the leader of a live range.
+// reportRange reports a range to its planner, as the range's leader would in a live cluster.
 func (c *cluster) reportRange(i int32) {
 	g, r := &c.groups[i], &c.scratch
 	*r = allocator.Range{

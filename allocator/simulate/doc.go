@@ -10,7 +10,7 @@
 //
 // Each line has one statement; # starts a comment. Durations have Go's syntax (90s, 10m), sizes have kB, MB, GB or TB.
 //
-//	seed 7                      of the random generator
+//	seed 7                      seed of the random generator
 //	for 2h                      duration of the run; by default it ends when the cluster is idle after the last event
 //	schedulers 4                number of planners; each sees only its share of the ranges, and notices the other
 //	                            planners only when a node refuses a replica

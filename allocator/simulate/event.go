@@ -19,7 +19,7 @@ func (c *cluster) applyEvent(e *Event) {
 	case EventNodes:
 		c.changeNodes(e.Verb, c.selectNodes(e.Nodes))
 	case EventRolling:
-		c.running = append(c.running, &rollingRestart{nodes: c.selectNodes(e.Nodes), down: e.Down})
+		c.processes = append(c.processes, &rollingRestart{nodes: c.selectNodes(e.Nodes), down: e.Down})
 	case EventHot:
 		h := &hotSpot{
 			keyspace: c.keyspace(e.Keyspace),
@@ -32,7 +32,7 @@ func (c *cluster) applyEvent(e *Event) {
 		if e.For > 0 {
 			h.until = c.now + e.For
 		}
-		c.running = append(c.running, h)
+		c.processes = append(c.processes, h)
 	case EventLoad:
 		k := c.keyspace(e.Keyspace)
 		for i := range c.groups {
@@ -63,7 +63,7 @@ func (c *cluster) keyspace(name string) int32 {
 func (c *cluster) selectNodes(selection []Selector) (out []int32) {
 	for i := range c.nodes {
 		n := &c.nodes[i]
-		if len(selection) == 0 && n.inBalance() ||
+		if len(selection) == 0 && n.inBalancePool() ||
 			slices.ContainsFunc(selection, func(w Selector) bool { return w.selects(&n.Node) }) {
 			out = append(out, int32(i))
 		}
@@ -105,7 +105,7 @@ func (c *cluster) changeNodes(verb NodeVerb, nodes []int32) {
 	}
 	if verb == VerbFail || verb == VerbRecover {
 		c.forRangesOn(nodes, func(i int32) {
-			c.elect(i, -1)
+			c.elect(i, -1 /* no preferred leader */)
 			c.updateFlags(i)
 			c.reportRange(i)
 		})
@@ -118,7 +118,7 @@ type process interface {
 }
 
 func (c *cluster) stepProcesses() {
-	c.running = slices.DeleteFunc(c.running, func(p process) bool {
+	c.processes = slices.DeleteFunc(c.processes, func(p process) bool {
 		c.lastActive = c.now
 		return p.step(c)
 	})
@@ -144,9 +144,17 @@ func (c *cluster) varyLoad(k int32, noise float64) {
 type rollingRestart struct {
 	nodes []int32
 	down  time.Duration
-	state int           // 0: about to drain nodes[0]; 1: draining; 2: stopped; 3: catching up
+	state int           // the state of nodes[0]
 	since time.Duration // when the state was entered
 }
+
+// The states through which a rollingRestart takes each node, in order.
+const (
+	restartPending = iota
+	restartDraining
+	restartStopped
+	restartCatchingUp
+)
 
 // drainWait is the maximum time that a node may take to transfer its leaders before it is stopped.
 const drainWait = time.Minute
@@ -158,23 +166,23 @@ func (r *rollingRestart) step(c *cluster) bool {
 	n := &c.nodes[r.nodes[0]]
 	next := func() { r.state, r.since = r.state+1, c.now }
 	switch r.state {
-	case 0:
+	case restartPending:
 		c.changeNodes(VerbDrain, r.nodes[:1])
 		next()
-	case 1:
+	case restartDraining:
 		if n.leaders == 0 || c.now-r.since >= drainWait {
 			c.changeNodes(VerbFail, r.nodes[:1])
 			next()
 		}
-	case 2:
+	case restartStopped:
 		if c.now-r.since >= r.down {
 			c.changeNodes(VerbRecover, r.nodes[:1])
 			c.changeNodes(VerbUndrain, r.nodes[:1])
 			next()
 		}
-	case 3:
+	case restartCatchingUp:
 		if c.now > n.caughtUpAt {
-			r.nodes, r.state = r.nodes[1:], 0
+			r.nodes, r.state = r.nodes[1:], restartPending
 		}
 	}
 	return len(r.nodes) == 0

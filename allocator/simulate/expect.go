@@ -38,7 +38,7 @@ func (c *cluster) checkOne(x Expect) Check {
 	value, want := c.value(x, &p.Phase), x.Value
 	out := Check{Line: x.line, Text: x.Text}
 	if x.At >= 0 {
-		out.Text = fmt.Sprintf("at %s: %s", seconds(x.At.Seconds()), x.Text)
+		out.Text = fmt.Sprintf("at %s: %s", formatSeconds(x.At.Seconds()), x.Text)
 	} else if x.Then && x.Before > 0 {
 		out.Text = fmt.Sprintf("after %s: %s", c.scenario.Events[x.Before-1].Text, x.Text)
 	}
@@ -64,7 +64,7 @@ func (c *cluster) checkOne(x Expect) Check {
 func format(x Expect, v float64) string {
 	switch x.Metric {
 	case "rest":
-		return seconds(v)
+		return formatSeconds(v)
 	case "bytes":
 		return Bytes(int64(v))
 	case "imbalance", "fullness":
@@ -97,11 +97,11 @@ func (c *cluster) value(x Expect, p *Phase) float64 {
 		}
 		return c.imbalance().of(x.Arg)
 	case "violations":
-		return either(worst, c.worst.Violations, c.violations)
+		return ifElse(worst, c.worst.Violations, c.violations)
 	case "unavailable":
-		return either(worst, c.worst.Unavailable, c.unavailable)
+		return ifElse(worst, c.worst.Unavailable, c.unavailable)
 	case "under-replicated":
-		return either(worst, c.worst.UnderReplicated, c.underReplicated)
+		return ifElse(worst, c.worst.UnderReplicated, c.underReplicated)
 	case "undiverse":
 		return float64(c.countUndiverse(x.Arg))
 	case "fullness":
@@ -121,7 +121,7 @@ func (c *cluster) value(x Expect, p *Phase) float64 {
 	case "replicas", "leaders":
 		id, _ := parseNodeID(x.Arg)
 		if i, known := c.nodeIndex[id]; known {
-			return either(x.Metric == "leaders", c.nodes[i].leaders, c.nodes[i].replicas)
+			return ifElse(x.Metric == "leaders", c.nodes[i].leaders, c.nodes[i].replicas)
 		}
 		return 0
 	}
@@ -133,16 +133,16 @@ func (c *cluster) counterValue(x Expect, p *Phase) float64 {
 	total := x.Scope == "total"
 	switch x.Metric {
 	case "moves":
-		return either(total, c.moved, p.Moves)
+		return ifElse(total, c.moved, p.Moves)
 	case "transfers":
-		return either(total, c.transfers, p.Transfers)
+		return ifElse(total, c.transfers, p.Transfers)
 	case "twice":
-		return either(total, c.movedTwice, p.Twice)
+		return ifElse(total, c.movedTwice, p.Twice)
 	}
-	return either(total, int(c.bytesMoved), int(p.Bytes))
+	return ifElse(total, int(c.bytesMoved), int(p.Bytes))
 }
 
-func either(first bool, a, b int) float64 {
+func ifElse(first bool, a, b int) float64 {
 	if first {
 		return float64(a)
 	}

@@ -20,7 +20,7 @@ func meets(n *Node, q allocator.Constraint) bool {
 	return false
 }
 
-// allowed reports whether a node may hold any replica, by the constraints that apply to all replicas.
+// allowed reports whether a node satisfies the constraints that apply to all replicas of a range.
 func allowed(n *Node, constraints []allocator.Constraint) bool {
 	for _, q := range constraints {
 		switch {
@@ -96,7 +96,7 @@ func (c *cluster) wantedReplicas(p *allocator.Placement) int {
 	}
 	nodes := 0
 	for i := range c.nodes {
-		nodes += boolInt(c.nodes[i].inBalance())
+		nodes += boolInt(c.nodes[i].inBalancePool())
 	}
 	if nodes >= p.Replicas {
 		return p.Replicas
@@ -123,7 +123,7 @@ func (c *cluster) countUndiverse(key string) (n int) {
 	possible := make([]int, len(c.keyspaces))
 	for k := range c.keyspaces {
 		set := map[string]bool{}
-		for _, i := range c.eligible(c.keyspaces[k].Placement, (*node).inBalance) {
+		for _, i := range c.eligible(c.keyspaces[k].Placement, (*node).inBalancePool) {
 			set[values[i]] = true
 		}
 		possible[k] = min(len(set), c.keyspaces[k].Placement.Replicas)

@@ -22,7 +22,7 @@ type Live struct {
 func (s *Scenario) Load(l Live) error {
 	if len(s.Nodes) > 0 || len(s.Keyspaces) > 0 {
 		return errors.New("initial nodes and keyspaces come from the live cluster: " +
-			"remove them from the scenario, or add nodes at a time, as in: at 1m add 3 nodes zone=d")
+			"remove them from the scenario, or add nodes in an event, as in: at 1m add 3 nodes zone=d")
 	}
 	if l.Policy != nil {
 		s.Policy = *l.Policy

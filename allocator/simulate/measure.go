@@ -44,9 +44,9 @@ func (c *cluster) measure(p *phase) {
 	p.Bytes = c.bytesMoved - p.atStart.bytesMoved
 	p.Twice, p.Refused = c.movedTwice-p.atStart.movedTwice, c.refused-p.atStart.refused
 	p.Rest = max(0, c.lastActive.Seconds()-p.Seconds)
-	p.Resting = len(c.moves) == 0 && len(c.running) == 0 && c.idleTime() >= 3*c.scenario.PlanInterval
+	p.Resting = len(c.moves) == 0 && len(c.processes) == 0 && c.idleTime() >= 3*c.scenario.PlanInterval
 	p.Imbalance = c.imbalance()
-	p.Bound = c.bound(p.before)
+	p.Bound = c.minMoves(p.before)
 }
 
 // imbalance returns, for each dimension, the usage of the fullest node divided by the mean usage. Empty nodes count for
@@ -56,7 +56,7 @@ func (c *cluster) imbalance() Imbalance {
 	weights := 0.0
 	for i := range c.nodes {
 		n := &c.nodes[i]
-		if !n.inBalance() {
+		if !n.inBalancePool() {
 			continue
 		}
 		w := n.weight()
@@ -96,7 +96,7 @@ func (c *cluster) currentSample() Sample {
 			Leaders:   n.leaders,
 			Bytes:     n.bytes,
 			Load:      n.load,
-			InBalance: n.inBalance(),
+			InBalance: n.inBalancePool(),
 		}
 	}
 	return s

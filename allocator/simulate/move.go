@@ -129,7 +129,8 @@ func (c *cluster) transfer(i int32, x *allocator.Decision) error {
 	return nil
 }
 
-// stepMoves copies replicas for one step. The bandwidth of a node is shared evenly by its copies.
+// stepMoves copies replicas for one step. The bandwidth of a node is shared evenly by the replicas that it sends or
+// receives.
 func (c *cluster) stepMoves() error {
 	for _, m := range c.moves {
 		for k := range m.adds {

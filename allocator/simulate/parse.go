@@ -96,7 +96,7 @@ func fields(line string) (out []string, err error) {
 	return out, nil
 }
 
-// durations returns the statements that set a duration.
+// durations maps the keyword of each statement that sets a duration to the field that it sets.
 func (s *Scenario) durations() map[string]*time.Duration {
 	return map[string]*time.Duration{
 		"for":     &s.For,

@@ -202,8 +202,8 @@ func parseDistribution(v string, value func(string) (float64, error)) (d Distrib
 	return d, err
 }
 
-// draw returns n random values.
-func (d Distribution) draw(n int, r *base.Rand) []float64 {
+// sample returns n random values.
+func (d Distribution) sample(n int, r *base.Rand) []float64 {
 	out := make([]float64, n)
 	sum := 0.0
 	for i := range out {

@@ -8,7 +8,8 @@ import (
 )
 
 // The initial placement does not use the planner: each replica goes to the least loaded node among those that satisfy
-// the constraints and are far from the other replicas. The planner fixes the rest before the run starts (converge).
+// the constraints and are far from the other replicas. The planner corrects the remaining imbalance before the run
+// starts (converge).
 
 // placementCandidates is the maximum number of nodes compared for one replica. In a large cluster, a random subset
 // works as well.
@@ -20,8 +21,8 @@ func (c *cluster) createRanges(k int32) {
 	if ks.Ranges == 0 {
 		return
 	}
-	size, load := ks.Size.draw(ks.Ranges, c.rand), ks.Load.draw(ks.Ranges, c.rand)
-	candidates := c.eligible(ks.Placement, func(n *node) bool { return n.inBalance() && !n.Cordoned })
+	size, load := ks.Size.sample(ks.Ranges, c.rand), ks.Load.sample(ks.Ranges, c.rand)
+	candidates := c.eligible(ks.Placement, func(n *node) bool { return n.inBalancePool() && !n.Cordoned })
 	for i := range ks.Ranges {
 		g := group{
 			id:         base.RangeID(base.FirstFreeID + len(c.groups)),
@@ -45,7 +46,8 @@ func (c *cluster) createRanges(k int32) {
 	}
 }
 
-// eligible returns the nodes that satisfy f and the constraints for all replicas, or all nodes if none does.
+// eligible returns the nodes that f accepts and that the placement's constraints allow. If there are no such nodes, it
+// returns all nodes.
 func (c *cluster) eligible(p allocator.Placement, f func(*node) bool) (out []int32) {
 	for i := range c.nodes {
 		if f(&c.nodes[i]) && allowed(&c.nodes[i].Node, p.Constraints) {

@@ -185,17 +185,17 @@ func nodeName(n *Node) string {
 // Print writes the result as text.
 func (r *Result) Print(w io.Writer) error {
 	fmt.Fprintf(w, "%s: %d nodes, %d ranges, %s, seed %d, %s\n\n", r.Scenario, r.Nodes, r.Ranges,
-		pluralize(r.Schedulers, "scheduler"), r.Seed, seconds(r.Seconds))
+		pluralize(r.Schedulers, "scheduler"), r.Seed, formatSeconds(r.Seconds))
 	tw := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(tw,
 		"AT\tEVENT\tMOVES\tBOUND\tRATIO\tBYTES\tLEADERS\tIDLE AFTER\tIMBALANCE count\tbytes\tload\tleaders")
 	for _, p := range r.Events {
-		rest := seconds(p.Rest)
+		rest := formatSeconds(p.Rest)
 		if !p.Resting {
 			rest = "never"
 		}
 		fmt.Fprintf(tw, "%s\t%s\t%d\t%d\t%s\t%s\t%d\t%s\t%.3f\t%.3f\t%.3f\t%.3f\n",
-			seconds(p.Seconds), p.Event, p.Moves, p.Bound,
+			formatSeconds(p.Seconds), p.Event, p.Moves, p.Bound,
 			ratio(p.Moves, p.Bound), Bytes(p.Bytes), p.Transfers, rest, p.Imbalance.Count,
 			p.Imbalance.Bytes, p.Imbalance.Load, p.Imbalance.Leaders)
 	}
@@ -239,7 +239,7 @@ func ratio(moves, bound int) string {
 	return fmt.Sprintf("%.3f", float64(moves)/float64(bound))
 }
 
-func seconds(s float64) string {
+func formatSeconds(s float64) string {
 	text := (time.Duration(math.Round(s)) * time.Second).String()
 	if short := strings.TrimSuffix(text, "m0s"); short != text {
 		text = short + "m"

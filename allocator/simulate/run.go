@@ -83,8 +83,9 @@ func (c *cluster) finished(eventsDone bool) bool {
 	return eventsDone && c.now >= last && (c.idle() || c.now >= last+settleTimeout)
 }
 
-// idle reports whether no work is in progress, and planners have been idle for a while. It is false while a node is
-// dead but not yet failed, or slow but not yet for long, because the planners will act on that.
+// idle reports whether no work is in progress, and planners have been idle for a while. It is false while a dead node
+// has not been declared failed yet, or a slow node has not reached SlowAfter yet, because the planners will then move
+// its replicas.
 func (c *cluster) idle() bool {
 	slowAfter := c.schedulers[0].snapshot.Policy().SlowAfter
 	for i := range c.nodes {
@@ -96,7 +97,7 @@ func (c *cluster) idle() bool {
 			return false
 		}
 	}
-	return len(c.moves) == 0 && len(c.running) == 0 && c.now-max(c.lastActive, c.lastChange) >= quietPeriod
+	return len(c.moves) == 0 && len(c.processes) == 0 && c.now-max(c.lastActive, c.lastChange) >= quietPeriod
 }
 
 // converge runs the planners until they converge, before the simulation starts. It does nothing if the scenario defines
@@ -159,7 +160,7 @@ func (c *cluster) runPlanners() error {
 	return nil
 }
 
-// updateHealth marks dead nodes as suspect and then as failed, like the leader of `sys`.
+// updateHealth marks dead nodes as suspect and then as failed, as the leader of `sys` would in a live cluster.
 func (c *cluster) updateHealth() {
 	for i := range c.nodes {
 		n := &c.nodes[i]

@@ -86,13 +86,13 @@ func (r *Result) SVG() ([]byte, error) {
 		Title: fmt.Sprintf("%s: %s, %s, seed %d",
 			r.Scenario, pluralize(r.Nodes, "node"), pluralize(r.Ranges, "range"), r.Seed),
 	}
-	d.events()
+	d.drawEvents()
 	formatCount := func(v float64) string { return fmt.Sprintf("%.0f", v) }
 	formatBytes := func(v float64) string { return Bytes(int64(v)) }
-	d.spread("replicas", func(n *NodeSample) float64 { return float64(n.Count) }, formatCount)
-	d.spread("bytes", func(n *NodeSample) float64 { return float64(n.Bytes) }, formatBytes)
-	d.spread("load of leaders, requests/s", func(n *NodeSample) float64 { return n.Load }, formatCount)
-	d.areas("moves: in progress, and completed (scaled to the maximum)", []series{
+	d.drawSpread("replicas", func(n *NodeSample) float64 { return float64(n.Count) }, formatCount)
+	d.drawSpread("bytes", func(n *NodeSample) float64 { return float64(n.Bytes) }, formatBytes)
+	d.drawSpread("load of leaders, requests/s", func(n *NodeSample) float64 { return n.Load }, formatCount)
+	d.drawAreas("moves: in progress, and completed (scaled to the maximum)", []series{
 		{"completed", "#6a9a3b", scaled(r.Samples, func(s *Sample) float64 { return float64(s.Moves) })},
 		{"in progress", "#b4690e", scaled(r.Samples, func(s *Sample) float64 { return float64(s.UnderWay) })},
 	}, fmt.Sprintf("at most %s at once, %d completed", pluralize(mostUnderWay(r.Samples), "move"), r.Total.Moves))
@@ -103,13 +103,13 @@ func (r *Result) SVG() ([]byte, error) {
 	scaledCount := func(f func(s *Sample) int) func(i int) float64 {
 		return func(i int) float64 { return float64(f(&r.Samples[i])) / float64(peak) }
 	}
-	d.areas("ranges with too few live replicas, with a violated constraint, without a quorum", []series{
+	d.drawAreas("ranges with too few live replicas, with a violated constraint, without a quorum", []series{
 		{"too few live replicas", "#d08a2c", scaledCount(func(s *Sample) int { return s.UnderReplicated })},
 		{"violated constraint", "#7b4fa3", scaledCount(func(s *Sample) int { return s.Violations })},
 		{"without a quorum", "#b3261e", scaledCount(func(s *Sample) int { return s.Unavailable })},
 	}, fmt.Sprintf("worst %d, %d, %d", r.Worst.UnderReplicated, r.Worst.Violations, r.Worst.Unavailable))
-	d.heat()
-	d.ticks()
+	d.drawHeatMap()
+	d.drawTicks()
 	t, err := template.New("simulation").Parse(svgTemplate)
 	if err != nil {
 		return nil, err
@@ -150,15 +150,15 @@ func (d *drawing) x(at float64) float64 {
 	return round1(svgLeft + (svgRight-svgLeft)*min(1, max(0, at/d.end)))
 }
 
-// events draws one line of text per event, so that simultaneous events stay readable.
-func (d *drawing) events() {
+// drawEvents draws one line of text per event, so that simultaneous events stay readable.
+func (d *drawing) drawEvents() {
 	for _, e := range d.result.Events[1:] {
 		x := d.x(e.Seconds)
 		d.picture.Events = append(d.picture.Events, svgEvent{
 			X:     x,
 			TextX: min(x+3, svgRight-200),
 			TextY: d.nextY + svgEventHeight - 3,
-			Label: seconds(e.Seconds) + " " + e.Event,
+			Label: formatSeconds(e.Seconds) + " " + e.Event,
 		})
 		d.nextY += svgEventHeight
 	}
@@ -181,8 +181,8 @@ func (d *drawing) panel(name, scaleMax, summary string) *svgPlot {
 	return &d.picture.Panels[len(d.picture.Panels)-1]
 }
 
-// spread draws the maximum, mean and minimum node of one dimension.
-func (d *drawing) spread(name string, value func(*NodeSample) float64, text func(float64) string) {
+// drawSpread draws the maximum, mean and minimum node of one dimension.
+func (d *drawing) drawSpread(name string, value func(*NodeSample) float64, text func(float64) string) {
 	samples := d.result.Samples
 	largest, mean, least := make([]float64, len(samples)), make([]float64, len(samples)), make([]float64, len(samples))
 	top := 0.0
@@ -213,7 +213,7 @@ func (d *drawing) spread(name string, value func(*NodeSample) float64, text func
 	}
 	p := d.panel(name, text(top), last)
 	line := func(v []float64) string { return d.points(p, func(i int) float64 { return v[i] / top }) }
-	p.Band = line(largest) + " " + d.backwards(p, func(i int) float64 { return least[i] / top })
+	p.Band = line(largest) + " " + d.pointsReversed(p, func(i int) float64 { return least[i] / top })
 	p.Lines = []svgShape{
 		{"largest", line(largest), "#b3261e"},
 		{"least", line(least), "#14518c"},
@@ -221,7 +221,7 @@ func (d *drawing) spread(name string, value func(*NodeSample) float64, text func
 	}
 }
 
-func (d *drawing) areas(name string, allSeries []series, summary string) {
+func (d *drawing) drawAreas(name string, allSeries []series, summary string) {
 	p := d.panel(name, "", summary)
 	for _, s := range allSeries {
 		first, end := d.x(0), d.x(d.end)
@@ -239,7 +239,7 @@ func (d *drawing) points(p *svgPlot, at func(i int) float64) string {
 	return strings.Join(out, " ")
 }
 
-func (d *drawing) backwards(p *svgPlot, at func(i int) float64) string {
+func (d *drawing) pointsReversed(p *svgPlot, at func(i int) float64) string {
 	var out []string
 	for i := len(d.result.Samples) - 1; i >= 0; i-- {
 		out = append(out, d.point(p, i, at(i)))
@@ -251,8 +251,8 @@ func (d *drawing) point(p *svgPlot, i int, share float64) string {
 	return fmt.Sprintf("%g,%g", d.x(d.result.Samples[i].Seconds), round1(p.Bottom-share*(p.Height-4)))
 }
 
-// heat draws each node's replicas relative to the mean: blue is below, red is above, grey is dead or leaving.
-func (d *drawing) heat() {
+// drawHeatMap draws each node's replicas relative to the mean: blue is below, red is above, grey is dead or leaving.
+func (d *drawing) drawHeatMap() {
 	samples, nodes := d.result.Samples, len(d.result.Names)
 	if len(samples) == 0 || nodes == 0 {
 		return
@@ -329,12 +329,12 @@ func (d *drawing) colour(s *Sample, from, to int) (colour string, exists bool) {
 	return shade(2*deviation, 179, 38, 30), exists
 }
 
-func (d *drawing) ticks() {
+func (d *drawing) drawTicks() {
 	d.picture.EventsBottom = d.nextY
 	d.picture.TickBottom, d.picture.TickText, d.picture.Height = d.nextY+5, d.nextY+18, d.nextY+28
 	step := d.tickStep()
 	for at := time.Duration(0); at.Seconds() <= d.end; at += step {
-		d.picture.Ticks = append(d.picture.Ticks, svgTick{d.x(at.Seconds()), seconds(at.Seconds())})
+		d.picture.Ticks = append(d.picture.Ticks, svgTick{d.x(at.Seconds()), formatSeconds(at.Seconds())})
 	}
 }
 

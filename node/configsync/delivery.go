@@ -1,6 +1,6 @@
-// Package configsync brings this node to its targets, and reports which settings are in effect. The targets say which
-// version of each configuration document the node should use, and whether it should restart. meta/rollout decides them,
-// and they arrive in the answers to heartbeats.
+// Package configsync applies the configuration that the cluster assigns to this node, and reports which settings are in
+// effect. The node's targets say which version of each configuration document the node should use, and whether it
+// should restart. meta/rollout decides them, and they arrive in the answers to heartbeats.
 //
 // The package hands documents to their receivers (a database or a file), reads the settings back, runs the checks of a
 // rollout, and asks the process to restart.
@@ -57,7 +57,7 @@ type Process interface {
 
 // Host is the node that Delivery runs on.
 type Host interface {
-	// OwnRecord returns the node's record, which selects its overlays.
+	// OwnRecord returns the node's record, which determines the per-node overrides (overlays) of a document that apply.
 	OwnRecord() *metapb.NodeRecord
 	// Problem returns why the node's copies of shards are not healthy, or "".
 	Problem() string
@@ -68,7 +68,7 @@ type Host interface {
 // Config configures Delivery.
 type Config struct {
 	Incarnation base.Incarnation
-	// StoreDir has the directories config (stable versions, for a start without `sys`), secrets and checks.
+	// StoreDir has the directories config (the versions to use if `sys` is unreachable at startup), secrets and checks.
 	StoreDir  string
 	Receivers []Receiver
 	Process   Process // nil: the node cannot restart
@@ -156,10 +156,10 @@ func (d *Delivery) OnTargets(t *metapb.Targets, age time.Duration) {
 }
 
 func (d *Delivery) restart(t *metapb.RestartTarget) {
-	d.record("restarting for operation %d", t.OpId)
+	d.recordEvent("restarting for operation %d", t.OpId)
 	if err := d.cfg.Process.Restart(t); err != nil {
-		d.record("cannot restart: %v", err)
-		d.update(func() {
+		d.recordEvent("cannot restart: %v", err)
+		d.withLock(func() {
 			d.core.OnRestartFailed()
 			d.restartFailure = &metapb.RestartFailure{
 				OpId:   t.OpId,
@@ -190,7 +190,7 @@ func (d *Delivery) Report() *metapb.NodeReport {
 func (d *Delivery) run() {
 	select {
 	case <-d.wake:
-	case <-time.After(startPatience):
+	case <-time.After(firstTargetsTimeout):
 	case <-d.ctx.Done():
 		return
 	}
@@ -211,24 +211,24 @@ func (d *Delivery) run() {
 		}
 		ready()
 		report := d.inspect(t)
-		d.update(func() { d.report = report })
+		d.withLock(func() { d.report = report })
 		select {
 		case <-d.wake:
 		case <-tick.C:
-			d.update(d.core.Retry)
+			d.withLock(d.core.Retry)
 		case <-d.ctx.Done():
 			return
 		}
 	}
 }
 
-func (d *Delivery) update(f func()) {
+func (d *Delivery) withLock(f func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	f()
 }
 
-func (d *Delivery) record(format string, args ...any) {
+func (d *Delivery) recordEvent(format string, args ...any) {
 	message := fmt.Sprintf(format, args...)
 	d.cfg.Logger.Info("rollout target", "what", message)
 	d.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_ROLLOUT, Message: message})

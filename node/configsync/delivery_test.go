@@ -198,8 +198,8 @@ func TestStartWithoutSysUsesLastStableVersion(t *testing.T) {
 		n.Stop()
 
 		n, began := startNode(t, dir), time.Now()
-		if <-n.Ready(); time.Since(began) != startPatience {
-			t.Errorf("ready after %s, want %s", time.Since(began), startPatience)
+		if <-n.Ready(); time.Since(began) != firstTargetsTimeout {
+			t.Errorf("ready after %s, want %s", time.Since(began), firstTargetsTimeout)
 		}
 		n.want(`{"x":1}`, `{"x":1}`)
 	})

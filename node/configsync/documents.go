@@ -46,7 +46,7 @@ func (d *Delivery) current(name string) *version {
 func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	var needed bool
 	var before *metapb.DocumentStatus
-	if d.update(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed && !d.mustUndo(t, before) {
+	if d.withLock(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed && !d.mustUndo(t, before) {
 		d.store(t)
 		return
 	}
@@ -56,40 +56,41 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 		err = d.configure(t.Name, v, t.OpId != 0)
 	}
 	if err == nil {
-		d.update(func() {
+		d.withLock(func() {
 			d.core.OnApplied(t)
 			d.documents[t.Name] = v
 			close(d.changed)
 			d.changed = make(chan struct{})
 		})
-		d.record("applied %s v%d", t.Name, t.Version)
+		d.recordEvent("applied %s v%d", t.Name, t.Version)
 		d.store(t)
 		return
 	}
 	refused, reason := !errors.Is(err, shard.ErrBusy), clip(err.Error())
-	previous, running := d.fallback(t.Name), d.current(t.Name).Number > 0
-	// After a start, the copies of shards lead even if the target cannot be applied, so give the receivers the stored
-	// version. Do not do that if a receiver is only busy, because the other receivers already have the target.
-	useStored := !running && previous.Number > 0 && previous.Number != t.Version &&
+	previous, appliedSinceStart := d.fallback(t.Name), d.current(t.Name).Number > 0
+	// After a restart, a local copy of a shard may become leader even if the target cannot be applied. Apply the
+	// version on disk, so that the copy does not serve unconfigured. If a receiver is only busy, wait for it instead,
+	// because the other receivers already have the target.
+	useStored := !appliedSinceStart && previous.Number > 0 && previous.Number != t.Version &&
 		(refused || !fetched) && d.ctx.Err() == nil
-	if useStored || refused && (t.OpId != 0 || running) {
-		if err := d.configure(t.Name, previous, false); err != nil {
+	if useStored || refused && (t.OpId != 0 || appliedSinceStart) {
+		if err := d.configure(t.Name, previous, false /* trial */); err != nil {
 			reason += "; returning to the previous version failed too: " + clip(err.Error())
 		}
 	}
-	d.update(func() { d.core.OnFailed(t, reason, refused) })
+	d.withLock(func() { d.core.OnFailed(t, reason, refused) })
 	if refused && reason != before.Pending && d.ctx.Err() == nil {
-		d.record("refused %s v%d: %s", t.Name, t.Version, reason)
+		d.recordEvent("refused %s v%d: %s", t.Name, t.Version, reason)
 	}
 }
 
-// mustUndo reports whether the first version of a document was delivered before this start, and has been rolled back
-// since.
+// mustUndo reports whether the first version of a document was delivered before the node restarted, and has been rolled
+// back since.
 func (d *Delivery) mustUndo(t *metapb.DocumentTarget, status *metapb.DocumentStatus) bool {
 	return t.Version == 0 && status.Refusal == "" && exists(d.path(t.Name, deliveredFile))
 }
 
-// fallback returns the last version that all receivers took, possibly before this start.
+// fallback returns the last version that all receivers accepted, possibly before the node restarted.
 func (d *Delivery) fallback(name string) *version {
 	if stored := d.load(name); stored != nil && d.current(name).Number == 0 {
 		return stored
@@ -97,7 +98,7 @@ func (d *Delivery) fallback(name string) *version {
 	return d.current(name)
 }
 
-// fetch returns the version of a target, from `sys` unless the node has it.
+// fetch returns the version of a target, and reads it from `sys` unless it is in memory or on disk.
 func (d *Delivery) fetch(t *metapb.DocumentTarget) (v *version, err error) {
 	for _, known := range []*version{d.current(t.Name), d.load(t.Name)} {
 		if known != nil && known.Number == t.Version {
@@ -120,9 +121,9 @@ type busyError struct{ error }
 
 func (busyError) Is(target error) bool { return target == shard.ErrBusy }
 
-// configure calls the receivers of a document. trial is set while a rollout tries the version out. Otherwise configure
-// skips the receivers whose settings stay the same, because many nodes may get such a version at once. A refusal takes
-// precedence over a receiver that is busy.
+// configure calls the receivers of a document. trial is set while a rollout tries the version out. Outside a rollout, a
+// version may reach all nodes at once. So configure then skips the receivers whose settings stay the same, to avoid
+// reloading every server together. If one receiver is busy and another one refuses, it returns the refusal.
 func (d *Delivery) configure(name string, v *version, trial bool) (result error) {
 	if v.Number > 0 && !exists(d.path(name, deliveredFile)) {
 		if err := writeState(d.path(name, deliveredFile), nil); err != nil {
@@ -185,7 +186,7 @@ func (d *Delivery) Watch(
 		case <-d.ctx.Done():
 			return base.ErrStopped
 		}
-		d.update(func() { changed = d.changed }) // before reading, so as not to miss a change
+		d.withLock(func() { changed = d.changed }) // before reading, so as not to miss a change
 		if v := d.current(name); sent == nil || v.Number != sent.Number || !slices.Equal(v.Features, sent.Features) {
 			settings := v.parsed.Resolve(d.cfg.Host.OwnRecord(), group)
 			resp := &clusterpb.WatchConfigResponse{Version: v.Number, Settings: settings.JSON(), Features: v.Features}

@@ -17,9 +17,9 @@ import (
 )
 
 // File is a receiver that keeps a file current: JSON if its name ends in .json, otherwise YAML. It replaces the file
-// atomically, and keeps its mode, and its owner and group if the node may set them. A new file is readable only by the
-// node's user, because it may contain secrets. If the first version is rolled back, the file returns to its original
-// state.
+// atomically, and preserves its mode. It also preserves the owner and group if the node has the permission. A new file
+// is readable only by the node's user, because it may contain secrets. If the first version is rolled back, the file
+// returns to its original state.
 type File struct {
 	Path string
 	// Reload is a shell command that makes the program read the file, such as "systemctl reload db" or "pkill -HUP db".
@@ -33,7 +33,7 @@ type File struct {
 const (
 	originalSuffix = ".original" // a copy of the file from before the first version
 	absentSuffix   = ".absent"   // exists instead of that copy if there was no file
-	reloadSuffix   = ".reload"   // exists from a change until Reload has succeeded
+	reloadSuffix   = ".reload"   // exists while the file has changed and Reload has not succeeded yet
 )
 
 // Configure implements shard.Configurable.
@@ -61,7 +61,7 @@ func (f *File) Configure(ctx context.Context, c shard.Config) error {
 		}
 	}
 	if err == nil && f.Reload != "" && exists(f.statePrefix+reloadSuffix) {
-		if out, failure := output(exec.CommandContext(ctx, "/bin/sh", "-c", f.Reload)); failure != nil {
+		if out, failure := runCommand(exec.CommandContext(ctx, "/bin/sh", "-c", f.Reload)); failure != nil {
 			err = fmt.Errorf("%s: %w: %s", f.Reload, failure, out)
 		}
 	}

@@ -9,8 +9,9 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// handOver hands over shards whose leaders need a restart for a version, if a rollout waits for that. It prefers
-// successors that have the version, because any other successor would have to hand over again.
+// handOver moves the leadership of shards away from this node, because their local copies must restart to apply a
+// version. It does so only if a rollout is waiting for this node. It prefers successors that already have the version,
+// because any other successor would have to hand over again.
 func (d *Delivery) handOver(r Receiver, t *metapb.Targets, version uint64, ids []shard.ID) {
 	if r.HandOver == nil || len(t.Rollouts) == 0 {
 		return
@@ -21,6 +22,7 @@ func (d *Delivery) handOver(r Receiver, t *metapb.Targets, version uint64, ids [
 	for _, op := range ops {
 		if waitsFor(op, d.cfg.Host.OwnRecord().NodeId, r.Document, version) {
 			r.HandOver(ctx, r.Group, ids, func(node uint64) bool {
+				// Passed lists the nodes with the new version. A rollback prefers the other nodes.
 				return slices.Contains(op.Rollout.Passed, node) != op.Rollout.Reverting
 			})
 		}

@@ -31,7 +31,7 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	}
 	statuses := map[string]*metapb.DocumentStatus{}
 	for _, target := range t.Documents {
-		d.update(func() { statuses[target.Name] = d.core.Status(target) })
+		d.withLock(func() { statuses[target.Name] = d.core.Status(target) })
 		report.Documents = append(report.Documents, statuses[target.Name])
 	}
 	if len(t.Rollouts) > 0 {
@@ -53,7 +53,7 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	return report
 }
 
-// verify adds what a receiver reads back to the status of its document, and to the report.
+// verify asks receiver i which settings are in effect, and records the answer in status and report.
 func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatus, report *metapb.NodeReport) {
 	r := d.cfg.Receivers[i]
 	v := d.current(r.Document)
@@ -131,7 +131,7 @@ func (d *Delivery) check(check string) *metapb.CheckResult {
 
 // runProgram runs only programs that are installed on the node: starting a rollout must not give anybody a shell.
 func runProgram(ctx context.Context, dir, name string) (failure string, err error) {
-	out, err := output(exec.CommandContext(ctx, filepath.Join(dir, filepath.Base(name))))
+	out, err := runCommand(exec.CommandContext(ctx, filepath.Join(dir, filepath.Base(name))))
 	if exit := (*exec.ExitError)(nil); errors.As(err, &exit) {
 		return strings.TrimSuffix(fmt.Sprintf("%v: %s", exit, out), ": "), nil
 	}
@@ -158,8 +158,8 @@ func getURL(ctx context.Context, _, url string) (failure string, err error) {
 	return "", nil
 }
 
-// output runs a command, and returns the start of what it printed.
-func output(cmd *exec.Cmd) (string, error) {
+// runCommand runs a command, and returns the start of what it printed.
+func runCommand(cmd *exec.Cmd) (string, error) {
 	r, w := io.Pipe()
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = w, w, time.Second
 	printed := make(chan []byte)

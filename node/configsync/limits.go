@@ -4,18 +4,18 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// startPatience is how long a node that starts waits for its targets before it uses the stored targets. It is
-	// longer than an election of `sys`.
-	startPatience = 2 * time.Second
-	// inspectInterval is the interval at which settings are read back outside a rollout, which is how long drift stays
-	// unnoticed.
+	// firstTargetsTimeout is how long a starting node waits for fresh targets from `sys` before it uses the versions on
+	// its disk. It is longer than an election of `sys`.
+	firstTargetsTimeout = 2 * time.Second
+	// inspectInterval is the interval at which settings are read back outside a rollout. A setting that was changed by
+	// hand can stay unnoticed for this long.
 	inspectInterval = 10 * time.Second
 	// configureTimeout limits a call of Configure, which may reload a server.
 	configureTimeout = 30 * time.Second
-	// inspectTimeout limits a call of Verify, and a check.
+	// inspectTimeout is the timeout of each Verify call, and of each health check of a rollout.
 	inspectTimeout = 5 * time.Second
-	// maxText limits each text from a database or a check, and maxItems the length of each list of such texts, because
-	// heartbeats carry them.
+	// Heartbeats carry messages from databases and health checks, so these must be small. maxText is the maximum length
+	// of a message in bytes, and maxItems the maximum number of messages in a list.
 	maxText  = 300
 	maxItems = 8
 )

@@ -15,9 +15,10 @@ import (
 
 // Each document has a directory in the store, config/NAME, with these files and the state of its File receivers.
 const (
-	stableFile = "stable.json" // the last stable version, for a start without `sys`
-	// deliveredFile exists while the receivers may have a version. Receivers in other processes keep their version when
-	// the node restarts.
+	stableFile = "stable.json" // the last stable version, used if `sys` is unreachable at startup
+	// deliveredFile is an empty marker that exists once a version may have reached the receivers. Receivers in other
+	// processes keep their version when the node restarts, so the node must remember that a rollback has something to
+	// undo.
 	deliveredFile = "delivered"
 )
 
@@ -37,8 +38,8 @@ func writeState(path string, content []byte) error {
 	return renameio.WriteFile(path, content, 0o600)
 }
 
-// store keeps an applied version for the next start, if it is the stable one. A version that is still being tried out
-// may be what crashes the node.
+// store keeps an applied version for the next start, if it is stable, which means that no rollout is trying it out. A
+// version that is still being tried out may be what crashes the node.
 func (d *Delivery) store(t *metapb.DocumentTarget) {
 	v := d.current(t.Name)
 	if t.OpId != 0 || v.Number != t.Version || v.stored {
@@ -72,14 +73,14 @@ func (d *Delivery) load(name string) *version {
 }
 
 func (d *Delivery) storedNames() (names []string) {
-	dirs, _ := os.ReadDir(d.path("", "")) // there may be none
+	dirs, _ := os.ReadDir(filepath.Join(d.cfg.StoreDir, "config")) // the directory may not exist
 	for _, dir := range dirs {
 		names = append(names, dir.Name())
 	}
 	return names
 }
 
-// storedTargets returns the stable versions from before this start.
+// storedTargets returns targets for the stable versions on disk.
 func (d *Delivery) storedTargets() *metapb.Targets {
 	t := &metapb.Targets{}
 	for _, name := range d.storedNames() {
@@ -99,7 +100,7 @@ func (d *Delivery) forgetDeleted(t *metapb.Targets) {
 	deleted := func(name string) bool {
 		return !slices.ContainsFunc(t.Documents, func(t *metapb.DocumentTarget) bool { return t.Name == name })
 	}
-	d.update(func() { maps.DeleteFunc(d.documents, func(name string, _ *version) bool { return deleted(name) }) })
+	d.withLock(func() { maps.DeleteFunc(d.documents, func(name string, _ *version) bool { return deleted(name) }) })
 	for _, name := range d.storedNames() {
 		if deleted(name) {
 			_ = os.RemoveAll(d.path(name, "")) // tried again with the next targets

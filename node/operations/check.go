@@ -31,7 +31,7 @@ func (c *cluster) check(op *metapb.Operation) error {
 		return c.checkDrain(op)
 	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
 		return c.refuseFindings("cannot decommission "+operation.FormatNodes(op.Nodes),
-			allocator.CanDecommission(c.snapshot(), ids(op.Nodes)))
+			allocator.CanDecommission(c.snapshot(), nodeIDs(op.Nodes)))
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		return c.checkRelocate(op)
 	case metapb.OperationKind_OPERATION_KIND_HOLD:
@@ -40,7 +40,7 @@ func (c *cluster) check(op *metapb.Operation) error {
 	return nil
 }
 
-func ids(nodes []uint64) []base.NodeID {
+func nodeIDs(nodes []uint64) []base.NodeID {
 	out := make([]base.NodeID, len(nodes))
 	for i, n := range nodes {
 		out[i] = base.NodeID(n)
@@ -74,12 +74,12 @@ func (c *cluster) lowerReplicas(ks base.KeyspaceID, replicas int) string {
 	if ks >= base.KeyspaceDefault && policy.Of(c.policies, ks).GetPlacement().GetReplicas() == 0 {
 		return fmt.Sprintf("cairn policy set replicas=%d", replicas)
 	}
-	return fmt.Sprintf("cairn policy set --keyspace %s replicas=%d", c.name(ks), replicas)
+	return fmt.Sprintf("cairn policy set --keyspace %s replicas=%d", c.keyspaceName(ks), replicas)
 }
 
 // formatFinding formats a finding, for example as "r104 and 3 others: …".
 func (c *cluster) formatFinding(f allocator.Finding) string {
-	what := f.Describe(c.name)
+	what := f.Describe(c.keyspaceName)
 	switch {
 	case f.Range == 0:
 		return what
@@ -111,14 +111,15 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 		if hasDrainedVoter && !hasSuccessor {
 			return refuse(fmt.Sprintf(
 				"%s of %s would have no leader, because no other voter is on a node that may lead",
-				base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId))),
+				base.RangeID(r.RangeId), c.keyspaceName(base.KeyspaceID(r.KeyspaceId))),
 				"drain fewer nodes at once, restart the others, or add a node first")
 		}
 	}
 	return nil
 }
 
-// isUnfitSuccessor reports whether the range's leader is among the drained nodes, and a node could not take over.
+// isUnfitSuccessor reports whether the range's leader is on a drained node, and the given node could not take over from
+// it.
 func (r *rangeState) isUnfitSuccessor(node uint64, drained []uint64) bool {
 	return slices.Contains(drained, r.leader) && slices.Contains(r.unfit, base.NodeID(node))
 }
@@ -162,8 +163,8 @@ func (r *rangeState) lacksQuorum(without ...base.NodeID) bool {
 	})
 }
 
-// mayRemove requires that the node is dead, unless force is set, and that each of its ranges has a quorum without it.
-func (c *cluster) mayRemove(n *metapb.NodeRecord, force bool) error {
+// checkRemove requires that the node is dead, unless force is set, and that each of its ranges has a quorum without it.
+func (c *cluster) checkRemove(n *metapb.NodeRecord, force bool) error {
 	name := base.NodeID(n.NodeId)
 	h := c.health[n.NodeId]
 	_, silent := c.unreachable[n.NodeId]
@@ -178,20 +179,20 @@ func (c *cluster) mayRemove(n *metapb.NodeRecord, force bool) error {
 		holds := slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return p.NodeId == n.NodeId })
 		if holds && r.lacksQuorum() {
 			return refuse(fmt.Sprintf("%s of %s has lost its quorum, and may need %s to recover it",
-				base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
+				base.RangeID(r.RangeId), c.keyspaceName(base.KeyspaceID(r.KeyspaceId)), name),
 				fmt.Sprintf("restart %s with its store, or restart the range's other nodes first", name))
 		}
 		if holds && r.lacksQuorum(name) {
 			return refuse(fmt.Sprintf("%s of %s would have no quorum without %s",
-				base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
+				base.RangeID(r.RangeId), c.keyspaceName(base.KeyspaceID(r.KeyspaceId)), name),
 				fmt.Sprintf("restart the range's other nodes first, or run cairn node decommission %s", name))
 		}
 	}
 	return nil
 }
 
-// checkPolicy rejects required and forbidden constraints that the present nodes cannot satisfy. Preferences that they
-// cannot satisfy are warnings.
+// checkPolicy returns an error if the present nodes cannot satisfy a hard constraint (+ or -) of the policy. For a
+// preference (~) that they cannot satisfy, it returns a warning.
 func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnings []string, err error) {
 	effective := c.policyWith(p)
 	placement := effective.Default
@@ -284,7 +285,7 @@ func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.Node
 	if d == nil {
 		return nil, noRange(id)
 	}
-	r, err := m.read(ctx)
+	r, err := m.readRecords(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -311,7 +312,7 @@ func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.Node
 		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to),
 			fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
 	}
-	if m.leaderships(ctx, []uint64{uint64(to)}, false)[uint64(to)].Silent != "" {
+	if m.leaderships(ctx, []uint64{uint64(to)}, false /* withExamples */)[uint64(to)].Silent != "" {
 		return nil, refuse(fmt.Sprintf("%s does not respond", to), "check it with cairn status, or choose another node")
 	}
 	return d, checkShardTargets(d, r.nodes, uint64(to))

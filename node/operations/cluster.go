@@ -25,15 +25,17 @@ type Cluster interface {
 	sysrecords.KV
 	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
-	// NodeStatus requests the status of a node.
+	// NodeStatus requests the status of a node. If ranges is set, the status lists the node's replicas.
 	NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error)
 	// Report requests the sizes of the ranges that a node leads.
 	Report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error)
 	// Explain asks the scheduler of a range for its decision, and returns it with the scheduler's node.
 	Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
-	// Health returns the known health of the nodes. Some may be missing.
+	// Health returns the known health of the nodes. Healthy nodes may be missing. It also returns the node that judged
+	// the health, and the age of that judgement.
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
-	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	// WantAllHealth makes Health include the healthy nodes too. It blocks until their data has arrived, or for the
+	// given time at most.
 	WantAllHealth(wait time.Duration)
 }
 
@@ -41,11 +43,12 @@ type Cluster interface {
 type Members interface {
 	NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error)
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
-	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	// WantAllHealth makes Health include the healthy nodes too. It blocks until their data has arrived, or for the
+	// given time at most.
 	WantAllHealth(wait time.Duration)
 }
 
-// NewCluster returns the cluster that a router reaches.
+// NewCluster returns a Cluster that sends its requests through the router.
 func NewCluster(rt *router.Router, m Members) Cluster { return remoteCluster{rt, m} }
 
 type remoteCluster struct {
@@ -101,12 +104,12 @@ type Store interface {
 }
 
 // CheckSuccessor is the dry run of Transfer. It returns an error if the target's copy of a shard could not take over,
-// or does not catch up within catchUpPatience.
+// or does not catch up within catchUpWait.
 func (m *Manager) CheckSuccessor(ctx context.Context, id base.RangeID, to base.NodeID) error {
 	if err := m.checkObstacle(id, to); err != nil {
 		return err
 	}
-	for deadline := time.Now().Add(catchUpPatience); m.cfg.Store.Lags(ctx, id, to); {
+	for deadline := time.Now().Add(catchUpWait); m.cfg.Store.Lags(ctx, id, to); {
 		if time.Now().After(deadline) {
 			return refuse(fmt.Sprintf("the copy on %s has not caught up", to),
 				"see the reason with cairn shard show "+id.String())

@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// SetConfig stores a new version of a document, unless its latest version is the same.
+// SetConfig stores a new version of a document, unless the latest version has the same text and schema.
 func (m *Manager) SetConfig(
 	ctx context.Context, req *clusterpb.SetConfigRequest,
 ) (resp *clusterpb.SetConfigResponse, err error) {
@@ -26,8 +26,8 @@ func (m *Manager) SetConfig(
 	if len(req.Author)+len(req.Comment) > maxCommentBytes {
 		return nil, malformed(fmt.Errorf("author and comment exceed %d bytes", maxCommentBytes))
 	}
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
-		s := r.state()
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		s := r.rolloutState()
 		doc := &metapb.Document{Name: req.Name}
 		proto.Merge(doc, s.Document(req.Name))
 		if doc.Latest == 0 && len(s.Documents) >= config.MaxDocuments {
@@ -40,7 +40,7 @@ func (m *Manager) SetConfig(
 		}
 		isNew := doc.Latest == 0
 		if isNew {
-			if doc.Latest, err = m.lastDeleted(ctx, doc.Name); err != nil {
+			if doc.Latest, err = m.lastDeletedVersion(ctx, doc.Name); err != nil {
 				return false, err
 			}
 		}
@@ -78,13 +78,14 @@ func (m *Manager) SetConfig(
 	return resp, err
 }
 
-// lastDeleted returns the last version of a deleted document with this name, so that version numbers are not reused.
-func (m *Manager) lastDeleted(ctx context.Context, name string) (uint64, error) {
+// lastDeletedVersion returns the last version of a deleted document with this name, so that version numbers are not
+// reused.
+func (m *Manager) lastDeletedVersion(ctx context.Context, name string) (uint64, error) {
 	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.DeletedDocumentCounter(name))
 	if err != nil {
 		return 0, err
 	}
-	return sysrecords.Counter(kv, 1)
+	return sysrecords.Counter(kv, 1 /* first */)
 }
 
 // DeleteConfig deletes a document with all its versions. It needs force if any version has been rolled out.
@@ -92,8 +93,8 @@ func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) err
 	if _, err := m.document(ctx, name); err != nil {
 		return err
 	}
-	return m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
-		s := r.state()
+	return m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		s := r.rolloutState()
 		doc := s.Document(name)
 		switch {
 		case doc == nil:
@@ -204,9 +205,9 @@ func (m *Manager) document(ctx context.Context, name string) (*metapb.Document, 
 	return doc, sysrecords.Decode(kv, doc)
 }
 
-// withDocument returns a copy of a requested rollout with the document's features, and with the nodes that are exempt
-// because their settings do not change. Nodes may have joined since the version was stored, so it checks the schema
-// again.
+// withDocument returns a copy of a requested rollout with two fields filled in: the features that the new version
+// switches on, and the nodes that the rollout skips because their settings do not change. Nodes may have joined since
+// the version was stored, so it checks the schema again.
 func (m *Manager) withDocument(
 	ctx context.Context, request *metapb.Rollout, s *rollout.State,
 ) (*metapb.Rollout, error) {

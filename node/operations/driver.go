@@ -20,7 +20,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// driver is the state that run keeps between passes. Losing it is harmless. Rollouts have a rollout.Driver instead.
+// driver is the state that Manager.run keeps between its passes over the operations. It is only in memory, because the
+// next leader of `sys` can rebuild it. Rollouts have a rollout.Driver instead.
 type driver struct {
 	replicas *operation.ReplicaCounts // result of the last index scan
 	nextScan time.Time                // earliest time of the next one
@@ -31,12 +32,12 @@ type driver struct {
 	sizes     map[uint64]int64                   // size of that range when first found
 }
 
-// retain forgets all operations but the active ones among ops.
+// retain drops the state of every operation that has ended or is missing from ops.
 func (d *driver) retain(ops []*metapb.Operation) {
-	d.pace, d.relocated, d.sizes = ofActive(d.pace, ops), ofActive(d.relocated, ops), ofActive(d.sizes, ops)
+	d.pace, d.relocated, d.sizes = onlyActive(d.pace, ops), onlyActive(d.relocated, ops), onlyActive(d.sizes, ops)
 }
 
-func ofActive[V any](byID map[uint64]V, ops []*metapb.Operation) map[uint64]V {
+func onlyActive[V any](byID map[uint64]V, ops []*metapb.Operation) map[uint64]V {
 	out := make(map[uint64]V)
 	for _, op := range ops {
 		if v, ok := byID[op.OpId]; ok && operation.Active(op) {
@@ -59,9 +60,9 @@ func (m *Manager) run() {
 		case <-timer.C:
 		}
 		timer.Stop()
-		if !m.leads() {
-			// Keep the measurements. Otherwise frequent leader changes would restart every wait, and a decommission or
-			// hold might never end.
+		if !m.leadsSys() {
+			// Keep each operation's Pace, which records how long it has waited. Otherwise frequent leader changes would
+			// restart every wait, and a decommission or hold might never end.
 			m.driver = driver{pace: m.driver.pace}
 			m.counts.running.Store(0)
 			m.counts.paused.Store(0)
@@ -78,14 +79,14 @@ func (m *Manager) run() {
 func (m *Manager) stepAll() (time.Duration, bool) {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
-	r, err := m.read(ctx)
+	r, err := m.readRecords(ctx)
 	if err != nil {
 		m.cfg.Logger.Debug("cannot read the operations; trying again", "error", err)
 		return operationPoll, true
 	}
 	m.driver.retain(r.ops)
 	m.countActive(r.ops)
-	wait, timed := time.Duration(0), false
+	wait, needsTimer := time.Duration(0), false
 	for _, op := range r.ops {
 		if op.Rollout != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
 			continue
@@ -93,11 +94,11 @@ func (m *Manager) stepAll() (time.Duration, bool) {
 		if err := m.step(op, r); err != nil && m.ctx.Err() == nil {
 			m.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
 		}
-		if next := m.nextStep(op); !timed || next < wait {
-			wait, timed = next, true
+		if next := m.nextStep(op); !needsTimer || next < wait {
+			wait, needsTimer = next, true
 		}
 	}
-	return wait, timed
+	return wait, needsTimer
 }
 
 // nextStep returns the time until the next step of a running operation.
@@ -127,7 +128,7 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 	if c.Op == nil { // the changes to the nodes require that the operation is still active
 		t.At(sysrecords.OperationKey(op.OpId), r.revision[string(sysrecords.OperationKey(op.OpId))])
 	}
-	r.add(&t, c)
+	r.addChange(&t, c)
 	// The commit gets its own timeout, because observe may have taken long.
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
@@ -150,12 +151,12 @@ func (m *Manager) countEnded(op *metapb.Operation) {
 	if !operation.Active(op) {
 		m.cfg.Logger.Info("operation ended",
 			"id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
-		m.record(op, strings.TrimSuffix(operation.State(op.State)+": "+op.Outcome, ": "))
+		m.recordEvent(op, strings.TrimSuffix(operation.State(op.State)+": "+op.Outcome, ": "))
 	}
 }
 
-// record records an event of an operation. Rollouts record their steps themselves.
-func (m *Manager) record(op *metapb.Operation, what string) {
+// recordEvent records an event of an operation. Rollouts record their steps themselves.
+func (m *Manager) recordEvent(op *metapb.Operation, what string) {
 	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
 		m.cfg.Events.Record(&eventpb.Event{
 			Kind:    eventpb.Kind_KIND_OPERATION,
@@ -220,7 +221,7 @@ func (m *Manager) scanIndex() error {
 
 // scanPause returns the time until the next scan of the index.
 func scanPause(took time.Duration, ranges uint64) time.Duration {
-	return min(took, time.Duration(ranges)*operationScanRange) * operationScanShare
+	return min(took, time.Duration(ranges)*scanTimePerRange) * scanPauseFactor
 }
 
 // leaderships returns the number of ranges that each node leads. If withExamples is set, it also names a few of these
@@ -238,7 +239,7 @@ func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples 
 				answers[i].Silent = err.Error()
 				return nil
 			}
-			answers[i] = leads(st)
+			answers[i] = leadsFromStatus(st)
 			return nil
 		})
 	}
@@ -250,7 +251,7 @@ func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples 
 	return out
 }
 
-func leads(st *clusterpb.NodeStatusResponse) operation.Leads {
+func leadsFromStatus(st *clusterpb.NodeStatusResponse) operation.Leads {
 	l := operation.Leads{Ranges: st.GetStore().GetLeaders()}
 	for _, r := range st.Replicas {
 		if r.Leader && len(l.Examples) < operation.MaxExamples {
@@ -286,7 +287,7 @@ func (m *Manager) locate(ctx context.Context, op *metapb.Operation, state *opera
 	if op.Leader == 0 {
 		return nil
 	}
-	if st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(op.Leader), true); err == nil {
+	if st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(op.Leader), true /* ranges */); err == nil {
 		for _, r := range st.Replicas {
 			if r.Leader && r.Descriptor_.GetRangeId() == op.RangeId {
 				state.Leader = op.Leader
@@ -311,7 +312,7 @@ func (m *Manager) rangeSize(ctx context.Context, d *metapb.RangeDescriptor) int6
 
 // delayReason returns the scheduler's reason for not moving a range.
 func (m *Manager) delayReason(ctx context.Context, id uint64) string {
-	e, _, err := m.Explain(ctx, base.RangeID(id), 0)
+	e, _, err := m.Explain(ctx, base.RangeID(id), 0 /* from */)
 	if err != nil {
 		return "cannot get the reason from the scheduler: " + err.Error()
 	}
@@ -324,9 +325,9 @@ func (m *Manager) delayReason(ctx context.Context, id uint64) string {
 	return strings.TrimPrefix(e.Reason, "waiting because ")
 }
 
-// Explain returns what the range's scheduler would decide now, and the scheduler's node. The parameter from is that of
-// allocator.Explain. Explain works even if the range has no leader. If ctx allows stale reads, this node runs the
-// planner itself, and returns node 0.
+// Explain returns what the range's scheduler would decide now, and the scheduler's node. The argument from selects the
+// voter whose replacement is explained, and 0 leaves that choice to the planner. Explain works even if the range has no
+// leader. If ctx allows stale reads, this node runs the planner itself, and returns node 0.
 func (m *Manager) Explain(
 	ctx context.Context, id base.RangeID, from base.NodeID,
 ) (*metapb.Explanation, base.NodeID, error) {
@@ -339,7 +340,7 @@ func (m *Manager) Explain(
 	case !router.StaleAllowed(ctx):
 		return m.cfg.Cluster.Explain(ctx, d, from)
 	}
-	r, err := m.read(ctx)
+	r, err := m.readRecords(ctx)
 	if err != nil {
 		return nil, 0, err
 	}

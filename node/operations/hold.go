@@ -29,7 +29,7 @@ func (m *Manager) SafeToStop(
 			Instead: fmt.Sprintf("hold for at most %s and repeat that, or decommission the nodes", maxHold),
 		}
 	}
-	first, err := m.judgeStop(ctx, nodes, hold)
+	first, err := m.checkStopOnce(ctx, nodes, hold)
 	if err != nil || first.HoldOpId == 0 {
 		return first, err
 	}
@@ -37,7 +37,7 @@ func (m *Manager) SafeToStop(
 	case <-time.After(m.cfg.Settle):
 	case <-ctx.Done():
 	}
-	resp, err := m.judgeStop(ctx, nodes, 0)
+	resp, err := m.checkStopOnce(ctx, nodes, 0 /* hold */)
 	if err == nil && resp.Safe {
 		resp.HoldOpId = first.HoldOpId
 		return resp, nil
@@ -46,18 +46,19 @@ func (m *Manager) SafeToStop(
 	releaseCtx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
 	const cancelHold = clusterpb.OperationChange_OPERATION_CHANGE_CANCEL
-	if _, err := m.Change(releaseCtx, first.HoldOpId, cancelHold, false); err != nil {
+	if _, err := m.Change(releaseCtx, first.HoldOpId, cancelHold, false /* dryRun */); err != nil {
 		m.cfg.Logger.Warn("cannot release a hold that was not granted", "id", first.HoldOpId, "error", err)
 	}
 	return resp, err
 }
 
-// judgeStop checks once whether the nodes are safe to stop. If they are and hold is positive, it also reserves them.
-func (m *Manager) judgeStop(
+// checkStopOnce checks once whether the nodes are safe to stop. If they are and hold is positive, it also reserves
+// them.
+func (m *Manager) checkStopOnce(
 	ctx context.Context, nodes []uint64, hold time.Duration,
 ) (resp *clusterpb.SafeToStopResponse, err error) {
 	var state *cluster
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		now := m.cfg.UnixMicros()
 		request := &metapb.Operation{
 			Kind:            metapb.OperationKind_OPERATION_KIND_HOLD,
@@ -78,7 +79,7 @@ func (m *Manager) judgeStop(
 			}
 		}
 		resp = state.safeToStop(operation.NodesOnHold(append(slices.Clip(r.ops), c.Op)), c.Op.Nodes)
-		if why := r.state().Conflict(c.Op.Nodes, metapb.OperationKind_OPERATION_KIND_ROLLOUT); why != "" {
+		if why := r.rolloutState().Conflict(c.Op.Nodes, metapb.OperationKind_OPERATION_KIND_ROLLOUT); why != "" {
 			resp.Safe, resp.Findings = false, append(resp.Findings, &clusterpb.StopFinding{
 				What: why,
 				Next: "wait for the rollout, or pause it between two batches (cairn op pause)",
@@ -89,7 +90,7 @@ func (m *Manager) judgeStop(
 		}
 		resp.HoldOpId = c.Op.OpId
 		r.requireUnchanged(t)
-		r.begin(t, c)
+		r.addNewOperation(t, c)
 		return true, nil
 	})
 	return resp, err
@@ -97,14 +98,14 @@ func (m *Manager) judgeStop(
 
 // safeToStop checks whether nodes can stop together. nodes consists of the requested nodes and those already on hold.
 func (c *cluster) safeToStop(nodes, requested []uint64) *clusterpb.SafeToStopResponse {
-	findings := allocator.SafeToStop(c.snapshot(), ids(nodes))
+	findings := allocator.SafeToStop(c.snapshot(), nodeIDs(nodes))
 	resp := &clusterpb.SafeToStopResponse{Safe: len(findings) == 0, Ranges: uint64(len(c.ranges))}
 	keyspace := make(map[uint64]string, len(c.ranges))
 	for i := range c.ranges {
-		keyspace[c.ranges[i].RangeId] = c.name(base.KeyspaceID(c.ranges[i].KeyspaceId))
+		keyspace[c.ranges[i].RangeId] = c.keyspaceName(base.KeyspaceID(c.ranges[i].KeyspaceId))
 	}
 	for _, f := range findings {
-		what := f.Describe(c.name)
+		what := f.Describe(c.keyspaceName)
 		if f.Count > 1 {
 			what += fmt.Sprintf(" (and %s)", plural(f.Count-1, "other range", "other ranges"))
 		}

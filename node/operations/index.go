@@ -19,7 +19,7 @@ import (
 // from that range, and all others from the range index. The result is not a consistent snapshot: a range that splits or
 // merges meanwhile may appear twice, with different bounds.
 func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor) bool) error {
-	root, err := m.root(ctx)
+	root, err := m.readRootDescriptor(ctx)
 	if err != nil {
 		return fmt.Errorf("cannot read the descriptor of root: %w", err)
 	}
@@ -29,7 +29,7 @@ func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor)
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
 		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.CheckIndexPage}
 		for {
-			resp, err := m.page(ctx, index, req)
+			resp, err := m.readIndexPage(ctx, index, req)
 			if err != nil {
 				return fmt.Errorf("cannot read the range index in %s: %w", index, err)
 			}
@@ -51,15 +51,17 @@ func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor)
 	return nil
 }
 
-// root reads the descriptor of the root range. Like page, it waits no longer for an unavailable range than a client
-// would, so that the caller gets an error that names the range.
-func (m *Manager) root(ctx context.Context) (*metapb.RangeDescriptor, error) {
+// readRootDescriptor reads the descriptor of the root range. It has its own timeout, so that an unavailable range
+// causes an error that names the range before the caller's deadline expires.
+func (m *Manager) readRootDescriptor(ctx context.Context) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	return m.cfg.Cluster.Descriptor(ctx, base.KeyspaceRoot, nil)
 }
 
-func (m *Manager) page(ctx context.Context, index base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+func (m *Manager) readIndexPage(
+	ctx context.Context, index base.KeyspaceID, req *pb.RangeRequest,
+) (*pb.RangeResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	return m.cfg.Cluster.Range(ctx, index, req)
@@ -73,7 +75,7 @@ func (m *Manager) FindRange(ctx context.Context, id base.RangeID) (*metapb.Range
 		return nil, err
 	}
 	ks := base.KeyspaceID(indexed.KeyspaceId)
-	shortCtx, cancel := context.WithTimeout(ctx, leaderPatience)
+	shortCtx, cancel := context.WithTimeout(ctx, leaderWait)
 	defer cancel()
 	current, err := m.cfg.Cluster.Descriptor(shortCtx, ks, indexed.Start)
 	if err != nil {
@@ -116,7 +118,7 @@ func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeD
 		}
 		start, end := route.IndexSpan(base.KeyspaceID(k.KeyspaceId), desc.ShardKey(uint32(n)))
 		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1, Serializable: true}
-		if resp, _ := m.page(ctx, base.KeyspaceMeta, req); len(resp.GetKvs()) > 0 {
+		if resp, _ := m.readIndexPage(ctx, base.KeyspaceMeta, req); len(resp.GetKvs()) > 0 {
 			if d, err := desc.Decode(resp.Kvs[0].Value); err == nil && base.RangeID(d.RangeId) == id {
 				return d
 			}
@@ -125,13 +127,13 @@ func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeD
 	return nil
 }
 
-// checkQuorum returns a *base.Refused if too few nodes of a range answer for it to elect a leader.
+// checkQuorum returns a *base.Refused if a range cannot elect a leader because too few of its nodes answer.
 func (m *Manager) checkQuorum(ctx context.Context, d *metapb.RangeDescriptor) error {
 	var nodes []uint64
 	for _, r := range d.Replicas {
 		nodes = append(nodes, r.NodeId)
 	}
-	answers := m.leaderships(ctx, nodes, false)
+	answers := m.leaderships(ctx, nodes, false /* withExamples */)
 	silent := slices.DeleteFunc(nodes, func(n uint64) bool { return answers[n].Silent == "" })
 	if ctx.Err() != nil || desc.HasQuorum(d, func(n base.NodeID) bool { return !slices.Contains(silent, uint64(n)) }) {
 		return ctx.Err()

@@ -16,13 +16,15 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// List returns the active operations, or all if ended is set, sorted by id.
-func (m *Manager) List(ctx context.Context, ended bool) ([]*metapb.Operation, error) {
+// List returns the active operations, sorted by id. If includeEnded is set, it returns the ended operations too.
+func (m *Manager) List(ctx context.Context, includeEnded bool) ([]*metapb.Operation, error) {
 	ops, err := sysrecords.Operations(ctx, m.cfg.Cluster)
 	for _, op := range ops {
 		m.withProgress(op)
 	}
-	return slices.DeleteFunc(ops, func(op *metapb.Operation) bool { return !ended && !operation.Active(op) }), err
+	return slices.DeleteFunc(ops, func(op *metapb.Operation) bool {
+		return !includeEnded && !operation.Active(op)
+	}), err
 }
 
 // Operation returns the operation with this id.
@@ -40,7 +42,8 @@ func (m *Manager) Operation(ctx context.Context, id uint64) (*metapb.Operation, 
 }
 
 // Begin starts an operation. If an identical operation is already active, Begin returns that operation instead. It
-// rejects an operation that could not complete. With dryRun it changes nothing. steps describes what will be done.
+// rejects an operation that could not complete. With dryRun it changes nothing. The result steps describes what will be
+// done.
 func (m *Manager) Begin(
 	ctx context.Context, request *metapb.Operation, dryRun bool,
 ) (op *metapb.Operation, steps []string, err error) {
@@ -60,7 +63,7 @@ func (m *Manager) Begin(
 			return nil, nil, err
 		}
 	}
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		k := &operation.Known{NowMicros: m.cfg.UnixMicros(), Operations: r.ops, Nodes: r.nodes, Range: found}
 		c, err := operation.Start(request, r.lastOpID+1, k)
 		if err != nil {
@@ -79,8 +82,8 @@ func (m *Manager) Begin(
 		if err := state.check(op); err != nil {
 			return false, err
 		}
-		steps = state.steps(op, c.Nodes)
-		r.begin(t, c)
+		steps = state.describeSteps(op, c.Nodes)
+		r.addNewOperation(t, c)
 		return !dryRun, nil
 	})
 	if err != nil {
@@ -89,7 +92,7 @@ func (m *Manager) Begin(
 	if dryRun && isNew {
 		op.OpId = 0 // no operation was created
 	} else if isNew {
-		m.record(op, "started")
+		m.recordEvent(op, "started")
 	}
 	m.cfg.Logger.Info("operation", "id", op.OpId, "what", operation.Describe(op), "dry_run", dryRun)
 	return op, steps, nil
@@ -112,7 +115,7 @@ func (m *Manager) Change(
 		}
 	}
 	changed := false
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		if op, err = r.operation(id); err != nil {
 			return false, err
 		}
@@ -126,11 +129,11 @@ func (m *Manager) Change(
 			return false, err
 		}
 		op, changed = c.Op, !dryRun
-		r.add(t, c)
+		r.addChange(t, c)
 		return changed, nil
 	})
 	if err == nil && changed {
-		m.record(op, operation.State(op.State))
+		m.recordEvent(op, operation.State(op.State))
 	}
 	return op, err
 }
@@ -141,7 +144,7 @@ func (m *Manager) ChangeNode(
 	ctx context.Context, req *clusterpb.ChangeNodeRequest,
 ) (rec *metapb.NodeRecord, err error) {
 	var state *cluster
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		old, err := r.node(req.NodeId)
 		if err != nil {
 			return false, err
@@ -161,7 +164,7 @@ func (m *Manager) ChangeNode(
 					return false, err
 				}
 			}
-			if err := state.mayRemove(old, req.Force); err != nil {
+			if err := state.checkRemove(old, req.Force); err != nil {
 				return false, err
 			}
 		}
@@ -169,11 +172,11 @@ func (m *Manager) ChangeNode(
 		if rec != old {
 			c.Nodes = []*metapb.NodeRecord{rec}
 		}
-		r.add(t, c)
+		r.addChange(t, c)
 		ended := false
 		for _, op := range r.ops {
 			if operation.IsUndone(op, rec) {
-				r.add(t, operation.Change{Op: operation.Released(op, req.NodeId, now)})
+				r.addChange(t, operation.Change{Op: operation.Released(op, req.NodeId, now)})
 				ended = true
 			}
 		}

@@ -439,7 +439,7 @@ func TestForceRemoveLiveNode(t *testing.T) {
 
 // setState sets the state of a node, as the failure detector would.
 func (w *world) setState(t *testing.T, m *Manager, id uint64, s metapb.NodeState) {
-	r, err := m.read(t.Context())
+	r, err := m.readRecords(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -50,7 +50,7 @@ type Config struct {
 type Manager struct {
 	cfg Config
 
-	forecasting chan struct{} // capacity 1; held by WhatIf
+	forecasting chan struct{} // a semaphore that admits one call of WhatIf at a time
 
 	wake   chan struct{} // capacity 1
 	ctx    context.Context
@@ -113,8 +113,8 @@ func (m *Manager) OnApplied(a store.Applied) {
 	}
 }
 
-// leads reports whether this node leads `sys`.
-func (m *Manager) leads() bool {
+// leadsSys reports whether this node leads `sys`.
+func (m *Manager) leadsSys() bool {
 	st, ok := m.cfg.Store.State(base.RangeSys)
 	return ok && st.Role == raftgroup.Leader
 }

@@ -45,7 +45,7 @@ func (m *Manager) keyspace(ctx context.Context, name string) (base.KeyspaceID, e
 type policyScope struct {
 	keyspace base.KeyspaceID // 0: the cluster
 	shard    *uint32
-	rangeID  base.RangeID // of the shard
+	rangeID  base.RangeID // the shard's range, if shard is set
 }
 
 func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (policyScope, error) {
@@ -70,7 +70,7 @@ func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (po
 		keyspace, *shard)
 }
 
-// replace returns the record that results from setting p in this scope, with the generation of old.
+// replace returns the record that results from setting p in this scope. The result keeps the old record's generation.
 func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord, error) {
 	updated := proto.CloneOf(p)
 	updated.KeyspaceId = uint64(s.keyspace)
@@ -103,10 +103,10 @@ func (m *Manager) Policy(
 	if stored = s.stored(all); s.keyspace == 0 {
 		return stored, policy.Cluster(stored), nil
 	}
-	if effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0)); s.shard == nil {
+	if effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0 /* cluster */)); s.shard == nil {
 		return stored, effective, nil
 	}
-	return policy.Shard(stored, *s.shard, nil), policy.Shard(stored, *s.shard, effective.Placement), nil
+	return policy.Shard(stored, *s.shard, nil /* inherited */), policy.Shard(stored, *s.shard, effective.Placement), nil
 }
 
 // SetPolicy replaces a policy if its generation is still that of the request. It rejects a policy that the present
@@ -125,7 +125,7 @@ func (m *Manager) SetPolicy(
 		return nil, nil, err
 	}
 	key := sysrecords.PolicyKey(s.keyspace)
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		kv, err := sysrecords.Get(ctx, m.cfg.Cluster, key)
 		if err != nil {
 			return false, err
@@ -167,7 +167,7 @@ func (m *Manager) SetPolicy(
 		return nil, nil, err
 	}
 	if s.shard != nil {
-		updated = policy.Shard(updated, *s.shard, nil)
+		updated = policy.Shard(updated, *s.shard, nil /* inherited */)
 	}
 	if !req.DryRun {
 		m.cfg.Events.Record(&eventpb.Event{

@@ -26,7 +26,7 @@ type records struct {
 	nodes           []*metapb.NodeRecord
 	revision        map[string]int64 // the mod revisions of the operations and nodes, by key
 	nodeKeys        map[uint64][]byte
-	changed         []*metapb.Operation // the operations that add has put into a transaction
+	changed         []*metapb.Operation // the operations that addChange has put into a transaction
 
 	readRevision int64 // the revision of `sys` at which all records were read
 	documents    []*metapb.Document
@@ -34,7 +34,7 @@ type records struct {
 	policy       *metapb.ClusterPolicy
 }
 
-func (m *Manager) read(ctx context.Context) (*records, error) {
+func (m *Manager) readRecords(ctx context.Context) (*records, error) {
 	c := &sysrecords.Snapshot{Reader: m.cfg.Cluster}
 	counter, err := sysrecords.Get(ctx, c, sysrecords.OperationCounter())
 	if err != nil {
@@ -46,7 +46,7 @@ func (m *Manager) read(ctx context.Context) (*records, error) {
 		revision:        make(map[string]int64),
 		nodeKeys:        make(map[uint64][]byte),
 	}
-	if r.lastOpID, err = sysrecords.Counter(counter, 1); err != nil {
+	if r.lastOpID, err = sysrecords.Counter(counter, 1 /* first */); err != nil {
 		return nil, err
 	}
 	list := func(start, end []byte) ([]*mvccpb.KeyValue, error) {
@@ -80,11 +80,11 @@ func (m *Manager) read(ctx context.Context) (*records, error) {
 		return nil, err
 	}
 	policies, err := sysrecords.Policies(ctx, c)
-	r.version, r.policy = base.ClusterVersion(string(version.Value)), policy.Of(policies, 0).GetCluster()
+	r.version, r.policy = base.ClusterVersion(string(version.Value)), policy.Of(policies, 0 /* cluster */).GetCluster()
 	return r, err
 }
 
-func (r *records) state() *rollout.State {
+func (r *records) rolloutState() *rollout.State {
 	return &rollout.State{
 		Revision:      r.readRevision,
 		Version:       r.version,
@@ -107,16 +107,16 @@ func (r *records) requireUnchanged(t *sysrecords.Txn) {
 	}
 }
 
-// begin adds a new operation to a transaction.
-func (r *records) begin(t *sysrecords.Txn, c operation.Change) {
+// addNewOperation adds a new operation to a transaction.
+func (r *records) addNewOperation(t *sysrecords.Txn, c operation.Change) {
 	t.At(sysrecords.OperationCounter(), r.counterRevision)
 	t.PutCounter(sysrecords.OperationCounter(), c.Op.OpId)
-	r.add(t, c)
+	r.addChange(t, c)
 	r.prune(t)
 }
 
-// add adds a change to a transaction, on the condition that its records have not changed since they were read.
-func (r *records) add(t *sysrecords.Txn, c operation.Change) {
+// addChange adds a change to a transaction, on the condition that its records have not changed since they were read.
+func (r *records) addChange(t *sysrecords.Txn, c operation.Change) {
 	if c.Op != nil {
 		key := sysrecords.OperationKey(c.Op.OpId)
 		t.At(key, r.revision[string(key)])
@@ -166,7 +166,7 @@ func (r *records) node(id uint64) (*metapb.NodeRecord, error) {
 func (r *records) prune(t *sysrecords.Txn) {
 	ended := slices.DeleteFunc(slices.Clone(r.ops), operation.Active)
 	slices.SortFunc(ended, func(a, b *metapb.Operation) int { return cmp.Compare(a.OpId, b.OpId) })
-	// Each call comes with one new operation, so deleting up to two eventually removes any excess.
+	// This runs once for each new operation, so deleting up to two eventually removes any excess.
 	for i := 0; i < len(ended)-operationsKept && i < 2; i++ {
 		key := sysrecords.OperationKey(ended[i].OpId)
 		t.At(key, r.revision[string(key)])
@@ -174,12 +174,12 @@ func (r *records) prune(t *sysrecords.Txn) {
 	}
 }
 
-// change reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed
+// transact reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed
 // meanwhile, and after an ambiguous result: decide then sees whether the earlier attempt took effect. It commits
 // nothing if decide returns false.
-func (m *Manager) change(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
+func (m *Manager) transact(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
 	for range operationTries {
-		r, err := m.read(ctx)
+		r, err := m.readRecords(ctx)
 		if err != nil {
 			return err
 		}

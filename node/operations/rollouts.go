@@ -23,10 +23,10 @@ import (
 func (m *Manager) beginRollout(
 	ctx context.Context, request *metapb.Rollout, dryRun bool,
 ) (op *metapb.Operation, steps []string, err error) {
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
-		s, complete := r.state(), request
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
+		s, complete := r.rolloutState(), request
 		if request.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
-			// Only the expiry of a time to live sets Reason.
+			// Reason is set only if Cairn itself reverts a version whose time to live has expired.
 			if request.Reason != "" && s.Document(request.Document).GetStable() != request.From {
 				return false, refuse("another version has replaced the one that expired", "")
 			}
@@ -50,7 +50,7 @@ func (m *Manager) beginRollout(
 			return false, nil
 		}
 		r.requireUnchanged(t)
-		r.begin(t, operation.Change{Op: op})
+		r.addNewOperation(t, operation.Change{Op: op})
 		return true, nil
 	})
 	return op, steps, err
@@ -77,9 +77,9 @@ func (m *Manager) ClusterVersion(ctx context.Context) (base.Version, error) {
 
 // Finalize raises the cluster version to the one that all nodes run.
 func (m *Manager) Finalize(ctx context.Context, dryRun bool) (previous, version base.Version, err error) {
-	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
+	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
 		previous = r.version
-		version, err = rollout.Finalize(r.state())
+		version, err = rollout.Finalize(r.rolloutState())
 		r.requireUnchanged(t)
 		t.Put(sysrecords.ClusterVersionKey(), []byte(version.String()))
 		return version != previous && !dryRun, err
@@ -87,7 +87,8 @@ func (m *Manager) Finalize(ctx context.Context, dryRun bool) (previous, version 
 	return previous, version, err
 }
 
-// OnHeartbeat implements membership.Driver. It returns nil unless this node leads `sys`, and has read it in this term.
+// OnHeartbeat implements membership.Driver. It returns nil unless this node leads `sys`, and has read the records in
+// its current term.
 func (m *Manager) OnHeartbeat(h *metapb.HeartbeatRequest) (t *metapb.Targets) {
 	m.withDriver(func(d *rollout.Driver, now base.Instant) { t = d.OnHeartbeat(now, h) })
 	return t
@@ -110,8 +111,8 @@ func (m *Manager) withDriver(f func(*rollout.Driver, base.Instant)) *rollout.Dri
 	return d.driver
 }
 
-// runRollouts steps the rollouts while this node leads `sys`. It has its own goroutine, so that a slow scan for another
-// operation delays no rollback.
+// runRollouts steps the rollouts while this node leads `sys`. It has its own goroutine, so that another operation's
+// slow index scan cannot delay a rollback.
 func (m *Manager) runRollouts() {
 	for m.ctx.Err() == nil {
 		changed := m.nextChange()
@@ -147,11 +148,11 @@ func (m *Manager) stepRollouts() (wait time.Duration, err error) {
 	}
 	ctx, cancel := context.WithTimeout(m.ctx, rolloutStepTimeout)
 	defer cancel()
-	r, err := m.read(ctx)
+	r, err := m.readRecords(ctx)
 	if err != nil {
 		return 0, err
 	}
-	state, survey, needed := r.state(), &rolloutSurvey{cluster: &cluster{}}, false
+	state, survey, needed := r.rolloutState(), &rolloutSurvey{cluster: &cluster{}}, false
 	inTerm(func(now base.Instant) {
 		termDriver.SetState(now, state)
 		survey.began, needed = now, termDriver.NeedsSurvey(now)
@@ -168,13 +169,13 @@ func (m *Manager) stepRollouts() (wait time.Duration, err error) {
 		return rolloutPoll, m.commitStep(r, step)
 	}
 	for _, expired := range timers.Expired {
-		if _, _, err := m.beginRollout(ctx, expired, false); err != nil {
+		if _, _, err := m.beginRollout(ctx, expired, false /* dryRun */); err != nil {
 			m.cfg.Logger.Warn("cannot replace an expired version; trying again",
 				"document", expired.Document, "error", err)
 		}
 	}
 	if timers.Finalize {
-		_, _, err = m.Finalize(ctx, false)
+		_, _, err = m.Finalize(ctx, false /* dryRun */)
 	}
 	if len(state.Rollouts()) > 0 || len(timers.Expired) > 0 {
 		return max(rolloutPoll, scanPause(m.cfg.Store.Now().Sub(survey.began), uint64(len(survey.ranges)))), err
@@ -185,7 +186,7 @@ func (m *Manager) stepRollouts() (wait time.Duration, err error) {
 func (m *Manager) commitStep(r *records, c *rollout.Change) error {
 	var t sysrecords.Txn
 	r.requireUnchanged(&t)
-	r.add(&t, operation.Change{Op: c.Op})
+	r.addChange(&t, operation.Change{Op: c.Op})
 	if c.Document != nil {
 		t.PutMessage(sysrecords.DocumentKey(c.Document.Name), c.Document)
 	}
@@ -218,8 +219,8 @@ func (m *Manager) withProgress(op *metapb.Operation) *metapb.Operation {
 	return op
 }
 
-// rolloutSurvey implements rollout.Survey. If the survey has failed, no node counts as safe to stop, but the health
-// checks of a changed batch still work.
+// rolloutSurvey implements rollout.Survey. If the survey has failed, no node counts as safe to stop, but the rollout
+// can still check the health of the nodes that it has already changed.
 type rolloutSurvey struct {
 	*cluster
 	began   base.Instant
@@ -253,16 +254,17 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 		// Ignore copies that cannot take over: a change of settings never hands over to them.
 		c.ranges[i].unfit = nil
 	}
-	for _, f := range allocator.SafeToStop(c.snapshot(), ids(nodes)) {
+	for _, f := range allocator.SafeToStop(c.snapshot(), nodeIDs(nodes)) {
 		if f.Quorum {
-			return c.formatFinding(f) + c.absent(nodes, f.Range)
+			return c.formatFinding(f) + c.describeMissingVoters(nodes, f.Range)
 		}
 	}
 	return ""
 }
 
-// absent describes the voters that a range would lack, as a suffix for a message.
-func (c *cluster) absent(stopped []uint64, id base.RangeID) (text string) {
+// describeMissingVoters returns a suffix for a message that explains why voters of a range do not count, such as "; n2
+// is down".
+func (c *cluster) describeMissingVoters(stopped []uint64, id base.RangeID) (text string) {
 	r := &c.ranges[slices.IndexFunc(c.ranges, func(r rangeState) bool { return r.RangeId == uint64(id) })]
 	for _, n := range change.Voters(r.RangeDescriptor) {
 		switch _, silent := c.unreachable[uint64(n)]; {
@@ -284,7 +286,7 @@ func (s *rolloutSurvey) Behind(node uint64) string {
 	for i := range s.ranges {
 		if r := &s.ranges[i]; slices.Contains(r.behind, base.NodeID(node)) &&
 			slices.Contains(change.Voters(r.RangeDescriptor), base.NodeID(node)) {
-			return fmt.Sprintf("%s of %s", base.RangeID(r.RangeId), s.name(base.KeyspaceID(r.KeyspaceId)))
+			return fmt.Sprintf("%s of %s", base.RangeID(r.RangeId), s.keyspaceName(base.KeyspaceID(r.KeyspaceId)))
 		}
 	}
 	return s.failure

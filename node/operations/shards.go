@@ -17,7 +17,8 @@ import (
 )
 
 // CheckShardGroup returns an error if the nodes cannot hold a new shard group with the given placement. It first gives
-// nodes that are starting time to join. Nodes that are down count, because they get their copies when they return.
+// nodes that are starting time to join. A node that is down counts as available, because it gets its copies when it
+// returns.
 //
 // It returns nil if the name is already in use. A database may try to create its group at each start, and must then get
 // the error that the group exists, not an error about placement.
@@ -60,7 +61,7 @@ func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *m
 // created a new cluster, which are known to be running. It stops early enough for the refusal to reach the client
 // before its deadline.
 func (m *Manager) mayStillJoin(ctx context.Context, nodes []*metapb.NodeRecord, waited time.Duration) bool {
-	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < refusalTime {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < deadlineMargin {
 		return false
 	}
 	joined := 0
@@ -69,10 +70,10 @@ func (m *Manager) mayStillJoin(ctx context.Context, nodes []*metapb.NodeRecord, 
 			joined++
 		}
 	}
-	return waited < joinPatience || joined < m.cfg.Founders && waited < foundersPatience
+	return waited < joinWait || joined < m.cfg.Founders && waited < foundersWait
 }
 
-// checkAgents requires a storage agent for each copy of a shard.
+// checkAgents returns an error if fewer nodes have a storage agent for the group than each shard has copies.
 func (c *cluster) checkAgents(group string, copies int) error {
 	agents := 0
 	for _, n := range c.nodes {
@@ -128,7 +129,7 @@ func (m *Manager) copiedBytes(ctx context.Context, op *metapb.Operation, nodes [
 			continue
 		}
 		g.Go(func() error {
-			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(n.NodeId), false)
+			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(n.NodeId), false /* ranges */)
 			for _, c := range st.GetCopying() {
 				if c.Descriptor_.GetRangeId() == op.RangeId ||
 					slices.ContainsFunc(c.Descriptor_.GetReplicas(), leaves) {

@@ -19,7 +19,7 @@ func TestRolloutStepNeedsUnchangedRecords(t *testing.T) {
 		"the cluster version": sysrecords.ClusterVersionKey(),
 	} {
 		w, m := finalizedWorld(t)
-		r, err := m.read(t.Context())
+		r, err := m.readRecords(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}

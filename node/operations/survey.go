@@ -41,10 +41,10 @@ type rangeState struct {
 
 // survey collects the state of the cluster. A healthy voter seems to be behind for a moment while a shard is handed
 // over or a range moves, and a large cluster always has such voters. So survey samples repeatedly for up to
-// catchUpPatience, and a voter on a reachable node counts as behind only if every sample shows it behind.
+// catchUpWait, and a voter on a reachable node counts as behind only if every sample shows it behind.
 func (m *Manager) survey(ctx context.Context, r *records) (*cluster, error) {
 	c, err := m.sample(ctx, r)
-	for deadline := time.Now().Add(catchUpPatience); err == nil && c.catchingUp() && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(catchUpWait); err == nil && c.catchingUp() && time.Now().Before(deadline); {
 		select {
 		case <-time.After(catchUpPoll):
 		case <-ctx.Done():
@@ -162,16 +162,16 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 			}
 		}
 		for _, p := range r.Replicas {
-			if c.behind(p.NodeId, e, highestMatch) {
+			if c.isBehind(p.NodeId, e, highestMatch) {
 				r.behind = append(r.behind, base.NodeID(p.NodeId))
 			}
 		}
 	}
 }
 
-// behind reports whether a node's replica is unreachable or not caught up. If the leader does not report progress,
+// isBehind reports whether a node's replica is unreachable or not caught up. If the leader does not report progress,
 // every reachable replica counts as caught up.
-func (c *cluster) behind(node uint64, e *clusterpb.RangeEntry, highestMatch uint64) bool {
+func (c *cluster) isBehind(node uint64, e *clusterpb.RangeEntry, highestMatch uint64) bool {
 	if _, ok := c.unreachable[node]; ok || e == nil {
 		return true
 	}
@@ -190,7 +190,7 @@ func (c *cluster) meanBytes() int64 {
 	return int64(bytes / max(replicas, 1))
 }
 
-// snapshot converts the cluster for the allocator.
+// snapshot returns the cluster in the form that the planner takes.
 func (c *cluster) snapshot() *allocator.Snapshot {
 	s := allocator.NewSnapshot()
 	s.SetPolicy(scheduler.Policies(c.policies))
@@ -243,16 +243,16 @@ func (c *cluster) node(r *metapb.NodeRecord) allocator.Node {
 	return n
 }
 
-// name returns the name of a keyspace.
-func (c *cluster) name(ks base.KeyspaceID) string {
+// keyspaceName returns the name of a keyspace.
+func (c *cluster) keyspaceName(ks base.KeyspaceID) string {
 	if n := c.names[ks]; n != "" {
 		return n
 	}
 	return ks.String()
 }
 
-// steps describes what an operation will do.
-func (c *cluster) steps(op *metapb.Operation, marked []*metapb.NodeRecord) (out []string) {
+// describeSteps describes what an operation will do. marked lists the node records that its start changes.
+func (c *cluster) describeSteps(op *metapb.Operation, marked []*metapb.NodeRecord) (out []string) {
 	replicas, leaders, bytes := 0, 0, int64(0)
 	var currentNodes []uint64
 	for i := range c.ranges {

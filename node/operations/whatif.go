@@ -28,7 +28,7 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	r, err := m.read(ctx)
+	r, err := m.readRecords(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +81,7 @@ func (m *Manager) assumedPolicy(
 	policy := c.policyWith(updated)
 	if err := policy.Validate(); err != nil {
 		if invalid, ok := errors.AsType[*allocator.KeyspaceError](err); ok {
-			err = fmt.Errorf("keyspace %s: %w", c.name(invalid.Keyspace), invalid.Err)
+			err = fmt.Errorf("keyspace %s: %w", c.keyspaceName(invalid.Keyspace), invalid.Err)
 		}
 		return policy, &base.Refused{
 			For:     base.RefusedMalformed,
@@ -118,15 +118,15 @@ func (c *cluster) assume(
 			r.Busy = desc.ShardPaused
 		}
 		if from.Shard != nil && r.Bytes < scheduler.ReserveSmallBytes {
-			r.Bytes = 0 // as in the scheduler
+			r.Bytes = 0 // the scheduler also ignores the size of small shards
 		}
 		s.Put(r)
 	}
 	return s
 }
 
-func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.WhatIfResponse {
-	outcomes, finished := allocator.Forecast(s, more)
+func (c *cluster) forecast(s *allocator.Snapshot, keepGoing func() bool) *clusterpb.WhatIfResponse {
+	outcomes, finished := allocator.Forecast(s, keepGoing)
 	resp := &clusterpb.WhatIfResponse{Incomplete: !finished, RiskAfter: s.Risk()}
 	descriptors := map[base.RangeID]*metapb.RangeDescriptor{}
 	replicas, leaders := map[uint64]uint64{}, map[uint64]uint64{}
@@ -151,7 +151,7 @@ func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.W
 	for _, o := range outcomes {
 		f := &clusterpb.RangeForecast{
 			RangeId:     uint64(o.After.ID),
-			Keyspace:    c.name(o.After.Keyspace),
+			Keyspace:    c.keyspaceName(o.After.Keyspace),
 			Leader:      uint64(o.After.Leader),
 			Adds:        onlyIn(o.After, o.Before),
 			Removes:     onlyIn(o.Before, o.After),

@@ -312,7 +312,7 @@ func (w *world) advance(d time.Duration) {
 
 func (w *world) node(t *testing.T, m *Manager, id uint64) *metapb.NodeRecord {
 	t.Helper()
-	r, err := m.read(t.Context())
+	r, err := m.readRecords(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

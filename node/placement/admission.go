@@ -12,26 +12,26 @@ import (
 // admission decides whether this node accepts another replica. Schedulers do not know of each other, so each asks the
 // receiving node for a reservation, and the node counts all reservations together. The rules are in meta/scheduler.
 type admission struct {
-	room func() room
-	now  func() base.Instant
+	capacity func() capacity
+	now      func() base.Instant
 
 	mu           sync.Mutex
 	reservations *scheduler.Reservations
 }
 
-// room is a node's capacity for more replicas.
-type room struct {
+// capacity is a node's capacity for more replicas.
+type capacity struct {
 	scheduler.Capacity
 	incoming   []base.RangeID // snapshots that are being received
 	busyReason string         // if set, only urgent replicas are accepted
 }
 
-func newAdmission(room func() room, now func() base.Instant) *admission {
-	return &admission{room: room, now: now, reservations: scheduler.NewReservations()}
+func newAdmission(readCapacity func() capacity, now func() base.Instant) *admission {
+	return &admission{capacity: readCapacity, now: now, reservations: scheduler.NewReservations()}
 }
 
 func (a *admission) reserve(req *rangepb.ReserveRequest) *rangepb.ReserveResponse {
-	r := a.room() // before the lock, because it reads disk statistics
+	r := a.capacity() // before the lock, because it reads disk statistics
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now := a.now()
@@ -46,14 +46,14 @@ func (a *admission) reserve(req *rangepb.ReserveRequest) *rangepb.ReserveRespons
 	return a.reservations.Reserve(req, r.Capacity, now)
 }
 
-// room returns the current capacity of this node.
-func (p *Placement) room() room {
-	r := room{incoming: p.store.Receiving()}
+// capacity returns the current capacity of this node.
+func (p *Placement) capacity() capacity {
+	r := capacity{incoming: p.store.Receiving()}
 	load := p.members.Load()
 	r.DiskBytes, r.DiskUsed = int64(load.GetDiskBytes()), int64(load.GetDiskUsed())
 	p.mu.Lock()
-	r.Moves = p.stored.policy.MovesPerNode
-	policies := p.stored.policies
+	r.Moves = p.sysState.policy.MovesPerNode
+	policies := p.sysState.policies
 	p.mu.Unlock()
 	if why := scheduler.Overloaded(policies, load); why != "" {
 		r.busyReason = "is overloaded: " + why

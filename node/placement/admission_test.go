@@ -14,8 +14,8 @@ import (
 // urgent replicas.
 func TestReserve(t *testing.T) {
 	now := base.Instant(time.Second)
-	state := room{Capacity: scheduler.Capacity{Moves: 2}}
-	a := newAdmission(func() room { return state }, func() base.Instant { return now })
+	state := capacity{Capacity: scheduler.Capacity{Moves: 2}}
+	a := newAdmission(func() capacity { return state }, func() base.Instant { return now })
 	expect := func(when string, id uint64, urgent, accepted bool) {
 		t.Helper()
 		req := &rangepb.ReserveRequest{

@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// log records the outcome of a decision with its reason, so that the log explains where each replica is.
+// log counts and logs a scheduler's event with its reason, so that the log explains why each replica has moved.
 func (r *runner) log(e *scheduler.Event) {
 	r.placement.events[e.Kind].Add(1)
 	log := r.placement.cfg.Logger.With("index", r.index.id)
@@ -36,8 +36,8 @@ func (r *runner) log(e *scheduler.Event) {
 	}
 }
 
-// record records the outcome of a decision as an event.
-func (r *runner) record(e *scheduler.Event) {
+// recordEvent records the outcome of a decision as an event.
+func (r *runner) recordEvent(e *scheduler.Event) {
 	out := &eventpb.Event{
 		Kind:    eventpb.Kind_KIND_PLACEMENT,
 		RangeId: uint64(e.Range),
@@ -61,7 +61,7 @@ func (r *runner) record(e *scheduler.Event) {
 	r.placement.cfg.Events.Record(out)
 }
 
-// Counts counts this node's decisions since its start, and those that are pending.
+// Counts holds statistics of this node's schedulers. The first four fields count events since the node started.
 type Counts struct {
 	Decided, Done, GivenUp, Held uint64
 	UnderWay                     int // pending decisions, for all index ranges led here
@@ -79,7 +79,7 @@ func (p *Placement) Counts() Counts {
 	}
 	for _, r := range p.allRunners() {
 		c.UnderWay += int(r.pending.Load())
-		c.Withheld += int(r.withheld.Load())
+		c.Withheld += int(r.blocked.Load())
 	}
 	return c
 }

@@ -82,7 +82,7 @@ func (x *index) update(s replicaReader, sink descriptorSink) error {
 	if stale {
 		if err := x.read(s, sink); err != nil {
 			x.mu.Lock()
-			x.stale = true // without onChange: the caller decides when to try again
+			x.stale = true // do not call onChange, because the caller decides when to try again
 			x.mu.Unlock()
 			return err
 		}
@@ -124,7 +124,7 @@ func (x *index) read(s replicaReader, sink descriptorSink) error {
 		start = []byte{0}
 	}
 	if len(end) == 0 {
-		end = []byte{0} // to the end
+		end = []byte{0} // as in etcd, this means no upper bound
 	}
 	seen := make(map[string]struct{}, len(x.keys))
 	for {

@@ -38,7 +38,8 @@ type Members interface {
 	router.Nodes
 	// Health returns the known health of all nodes.
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
-	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	// WantAllHealth makes Health include the healthy nodes too. It blocks until their data has arrived, or for the
+	// given time at most.
 	WantAllHealth(wait time.Duration)
 	// Load returns the load of this node, or nil if it is unknown.
 	Load() *metapb.NodeLoad
@@ -58,27 +59,27 @@ type Shards interface {
 // The methods that report changes do not block.
 type Placement struct {
 	nodepb.UnimplementedSchedulerServer
-	cfg     Config
-	store   *store.Store
-	router  *router.Router
-	members Members
-	shards  Shards
-	admit   *admission
-	events  [scheduler.Freed + 1]atomic.Uint64 // by event kind
+	cfg       Config
+	store     *store.Store
+	router    *router.Router
+	members   Members
+	shards    Shards
+	admission *admission
+	events    [scheduler.Freed + 1]atomic.Uint64 // by event kind
 
-	wake   chan struct{} // capacity 1; signals a leader change of an index range
-	sys    chan struct{} // capacity 1; signals a change of the records in sys
-	loaded chan struct{} // closed when those records have been read for the first time
-	ctx    context.Context
-	cancel context.CancelFunc
-	wg     sync.WaitGroup
+	wake    chan struct{} // capacity 1; signals a leader change of an index range
+	sysWake chan struct{} // capacity 1; signals a change of the records in sys
+	loaded  chan struct{} // closed when those records have been read for the first time
+	ctx     context.Context
+	cancel  context.CancelFunc
+	wg      sync.WaitGroup
 
 	mu           sync.Mutex
 	started      uint64 // number of schedulers started
-	stored       *stored
+	sysState     *sysState
 	changed      map[base.RangeID]struct{} // index ranges to check
 	runners      map[base.RangeID]*runner
-	hadScheduler map[base.RangeID]struct{} // index ranges created by this process that had a scheduler here
+	hadScheduler map[base.RangeID]struct{} // newly created index ranges whose first scheduler has started
 }
 
 // New returns a Placement. Start runs it.
@@ -94,16 +95,16 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members, sh Shards) *P
 		members:      m,
 		shards:       sh,
 		wake:         make(chan struct{}, 1),
-		sys:          make(chan struct{}, 1),
+		sysWake:      make(chan struct{}, 1),
 		loaded:       make(chan struct{}),
 		ctx:          ctx,
 		cancel:       cancel,
-		stored:       &stored{},
+		sysState:     &sysState{},
 		changed:      make(map[base.RangeID]struct{}),
 		runners:      make(map[base.RangeID]*runner),
 		hadScheduler: make(map[base.RangeID]struct{}),
 	}
-	p.admit = newAdmission(p.room, s.Now)
+	p.admission = newAdmission(p.capacity, s.Now)
 	return p
 }
 
@@ -125,7 +126,7 @@ func (p *Placement) Reserve(_ context.Context, req *rangepb.ReserveRequest) (*ra
 	if reason := p.shards.Refusal(base.RangeID(req.RangeId)); reason != "" && !req.Release {
 		return &rangepb.ReserveResponse{Refused: reason, Final: true}, nil
 	}
-	return p.admit.reserve(req), nil
+	return p.admission.reserve(req), nil
 }
 
 // OnReplicaChanged implements store.ReplicaObserver.
@@ -133,12 +134,12 @@ func (p *Placement) OnReplicaChanged(c raftgroup.StateChange) {
 	ks := base.KeyspaceID(c.Descriptor.GetKeyspaceId())
 	p.mu.Lock()
 	r := p.runners[c.Range]
-	known := r != nil || ks == base.KeyspaceRoot || ks == base.KeyspaceMeta
-	if known {
+	isIndexRange := r != nil || ks == base.KeyspaceRoot || ks == base.KeyspaceMeta
+	if isIndexRange {
 		p.changed[c.Range] = struct{}{}
 	}
 	p.mu.Unlock()
-	if known {
+	if isIndexRange {
 		signal(p.wake)
 	}
 }
@@ -155,7 +156,8 @@ func (p *Placement) OnApplied(a store.Applied) {
 	}
 }
 
-// OnNodesChanged is called when node records have changed. It does not block. The runners poll the health of nodes.
+// OnNodesChanged is called when node records have changed. It does not block. Changes of a node's health need no such
+// call, because the runners poll for them.
 func (p *Placement) OnNodesChanged() {
 	for _, r := range p.allRunners() {
 		r.update(func(r *runner) { r.nodesChanged = true })
@@ -163,7 +165,7 @@ func (p *Placement) OnNodesChanged() {
 }
 
 // sysChanged makes watchSys read the records again.
-func (p *Placement) sysChanged() { signal(p.sys) }
+func (p *Placement) sysChanged() { signal(p.sysWake) }
 
 func signal(c chan struct{}) {
 	select {

@@ -5,9 +5,9 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// actionQueue holds the actions that wait to be sent. A scheduler repeats its requests on timers, also while they wait
-// here. A newer action therefore replaces a queued one with the same subject, and takes its place in the order. That
-// limits the queue to one report per node, one assignment per range, and one reservation per range and node.
+// actionQueue holds the actions that wait to be sent. A scheduler repeats its requests on timers, even if they are
+// still queued. A newer action therefore replaces a queued one with the same subject, and takes its place in the order.
+// That limits the queue to one report per node, one assignment per range, and one reservation per range and node.
 type actionQueue struct {
 	order   []subject
 	actions map[subject]scheduler.Action

@@ -31,13 +31,13 @@ type runner struct {
 	ended  chan struct{}
 
 	// The numbers of pending decisions and of blocked goals after the scheduler's last step, for Counts.
-	pending, withheld atomic.Int64
+	pending, blocked atomic.Int64
 
-	mu            sync.Mutex
-	descriptor    *metapb.RangeDescriptor // the descriptor of the index range
-	nodesChanged  bool                    // node records have changed
-	storedChanged bool                    // policies or operations have changed
-	calls         []func(*scheduler.Scheduler)
+	mu              sync.Mutex
+	descriptor      *metapb.RangeDescriptor // the descriptor of the index range
+	nodesChanged    bool                    // node records have changed
+	sysStateChanged bool                    // policies or operations have changed
+	calls           []func(*scheduler.Scheduler)
 
 	queue      actionQueue  // waiting to be sent; owned by run
 	inFlight   int          // owned by run
@@ -47,7 +47,7 @@ type runner struct {
 func newRunner(p *Placement, descriptor *metapb.RangeDescriptor, cfg scheduler.Config) *runner {
 	ctx, cancel := context.WithCancel(p.ctx)
 	r := &runner{
-		placement: p, scheduler: scheduler.New(cfg), descriptor: descriptor, nodesChanged: true, storedChanged: true,
+		placement: p, scheduler: scheduler.New(cfg), descriptor: descriptor, nodesChanged: true, sysStateChanged: true,
 		wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel, ended: make(chan struct{}),
 	}
 	r.index = newIndex(base.RangeID(descriptor.RangeId), func() { signal(r.wake) })
@@ -60,7 +60,7 @@ func (r *runner) stop() {
 	<-r.ended
 }
 
-// update changes the input of the next step.
+// update calls f under the lock, and wakes the runner so that it sees the change.
 func (r *runner) update(f func(*runner)) {
 	r.mu.Lock()
 	f(r)
@@ -103,7 +103,7 @@ func (r *runner) run() {
 		select {
 		case <-r.ctx.Done():
 			log.Info("scheduler stopped")
-			r.drain()
+			r.awaitInFlight()
 			return
 		case <-r.wake:
 		case <-timer.C:
@@ -120,10 +120,10 @@ func (r *runner) run() {
 		}
 		for i := range events {
 			r.log(&events[i])
-			r.record(&events[i])
+			r.recordEvent(&events[i])
 		}
 		r.pending.Store(int64(r.scheduler.Size()))
-		r.withheld.Store(int64(len(r.scheduler.Withheld())))
+		r.blocked.Store(int64(len(r.scheduler.Withheld())))
 		r.queue.push(actions)
 		r.send()
 		if next := r.scheduler.Wake(); next == base.Never {
@@ -137,12 +137,12 @@ func (r *runner) run() {
 // refresh passes all changes to the scheduler.
 func (r *runner) refresh() error {
 	r.mu.Lock()
-	descriptor, nodes, storedChanged, calls := r.descriptor, r.nodesChanged, r.storedChanged, r.calls
-	r.nodesChanged, r.storedChanged, r.calls = false, false, nil
+	descriptor, nodes, storedChanged, calls := r.descriptor, r.nodesChanged, r.sysStateChanged, r.calls
+	r.nodesChanged, r.sysStateChanged, r.calls = false, false, nil
 	r.mu.Unlock()
 	if storedChanged {
 		r.placement.mu.Lock()
-		stored := r.placement.stored
+		stored := r.placement.sysState
 		r.placement.mu.Unlock()
 		r.scheduler.SetPolicies(stored.policies)
 		r.scheduler.SetOperations(stored.operations)
@@ -150,7 +150,7 @@ func (r *runner) refresh() error {
 	// Node health is also refreshed periodically: its changes are not signaled, and the load changes all the time.
 	if now := r.placement.store.Now(); nodes || now.Sub(r.nodesSetAt) >= liveness.HeartbeatInterval {
 		r.nodesSetAt = now
-		r.placement.members.WantAllHealth(base.HeartbeatTimeout) // only a new scheduler has to wait
+		r.placement.members.WantAllHealth(base.HeartbeatTimeout) // blocks only in a scheduler's first step
 		health, _, _ := r.placement.members.Health()
 		r.scheduler.SetNodes(r.placement.members.Nodes(), health)
 	}
@@ -172,8 +172,8 @@ func (r *runner) send() {
 	}
 }
 
-// drain waits for the actions in flight, which end with the context.
-func (r *runner) drain() {
+// awaitInFlight waits for the actions in flight, which end with the context.
+func (r *runner) awaitInFlight() {
 	for r.inFlight > 0 {
 		<-r.wake
 		r.mu.Lock()
@@ -258,7 +258,7 @@ func (r *runner) report(
 		switch {
 		case err != nil:
 			return whole, nil
-		case page.All: // the node restarted, or too many ranges ended
+		case page.All: // the node restarted, or has truncated its journal, and sends a full report
 			whole = page
 		default:
 			mergePage(whole, page)

@@ -15,16 +15,16 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// stored holds the policies and operations from sys. It is immutable.
-type stored struct {
+// sysState holds the policies and operations from sys. It is immutable.
+type sysState struct {
 	policies   []*metapb.PolicyRecord
 	operations []*metapb.Operation
 	policy     allocator.Policy // the effective policy, derived from policies
 }
 
 // watchSys reads policies and operations when the local replica of sys signals a change, and periodically. A node
-// without a replica gets no signals. It polls more often while it runs a scheduler, because an operator may be waiting
-// for that scheduler to act.
+// without a replica of sys gets no signals, so it polls more often while it runs a scheduler, because an operator may
+// be waiting for that scheduler to act.
 func (p *Placement) watchSys() {
 	loaded := sync.OnceFunc(func() { close(p.loaded) })
 	for {
@@ -41,7 +41,7 @@ func (p *Placement) watchSys() {
 		select {
 		case <-p.ctx.Done():
 			return
-		case <-p.sys:
+		case <-p.sysWake:
 		case <-time.After(interval):
 		}
 	}
@@ -60,13 +60,13 @@ func (p *Placement) readSys() error {
 		return err
 	}
 	p.mu.Lock()
-	before := p.stored
-	current := &stored{policies: policies, operations: operations, policy: before.policy}
+	before := p.sysState
+	current := &sysState{policies: policies, operations: operations, policy: before.policy}
 	samePolicies := before.policy.Moves > 0 && sameRecords(before.policies, policies)
 	if !samePolicies {
 		current.policy = scheduler.Policies(policies)
 	}
-	p.stored = current
+	p.sysState = current
 	p.mu.Unlock()
 	if !samePolicies {
 		p.store.LimitSnapshots(clusterPolicy(policies).GetSnapshotBytesPerSecond())
@@ -74,7 +74,7 @@ func (p *Placement) readSys() error {
 	}
 	if !samePolicies || !sameRecords(before.operations, operations) {
 		for _, r := range p.allRunners() {
-			r.update(func(r *runner) { r.storedChanged = true })
+			r.update(func(r *runner) { r.sysStateChanged = true })
 		}
 	}
 	return nil

@@ -26,7 +26,7 @@ func (p *Placement) throttle() {
 		moving := current != before || current.Sending+current.Receiving > 0
 		before = current
 		p.mu.Lock()
-		policy := clusterPolicy(p.stored.policies)
+		policy := clusterPolicy(p.sysState.policies)
 		p.mu.Unlock()
 		p.store.LimitSnapshots(t.Observe(n, p99, moving, policy))
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // assign accepts a scheduler's assignment for a range that this node leads, and returns its progress. The scheduler
-// repeats the call to renew the assignment, which is cheap.
+// repeats the call to renew the assignment, and a renewal is cheap.
 func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.AssignResponse {
 	view := c.store.View(id)
 	if view == nil {
@@ -54,10 +54,11 @@ func (c *Controller) recentlyFailedOver() (nodes []base.NodeID) {
 	return nodes
 }
 
-// next returns the next step for a range that this node leads. An alignment with a neighbor comes first, then a
-// scheduler's assignment, and without either the range only leaves its joint configuration, if it is in one. done and
-// busy are as in Controller.step.
-func (c *Controller) next(
+// nextStep returns the next step for a range that this node leads. Moving the replicas to a neighbor's nodes for a
+// merge (an alignment) takes precedence over a scheduler's assignment. Without either, the only possible step is to
+// leave a joint configuration. The result done reports that no work remains, and busy is the reason why the scheduler
+// should leave the range alone, or "".
+func (c *Controller) nextStep(
 	st *raftgroup.Status, seen change.Observed, now base.Instant,
 ) (step change.Step, done bool, busy string) {
 	c.mu.Lock()

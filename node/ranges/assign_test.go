@@ -111,7 +111,7 @@ func TestWithdrawAssignment(t *testing.T) {
 	}
 	st, _, err := w.store.Status(t.Context(), base.RangeDefault)
 	must(t, err)
-	if step, done, _ := w.controller.next(&st, change.Observe(&st, nil), w.store.Now()); !done {
+	if step, done, _ := w.controller.nextStep(&st, change.Observe(&st, nil), w.store.Now()); !done {
 		t.Errorf("after the withdrawal: got step %+v, want none", step)
 	}
 	if now := w.descriptor(base.RangeDefault); !desc.Equal(now, before) {
@@ -133,10 +133,10 @@ func TestAlignmentExpires(t *testing.T) {
 	if resp := w.assign(1, 1, time.Minute, 2); resp.Refused != "" {
 		t.Fatalf("assignment during an alignment: got refusal %q", resp.Refused)
 	}
-	if step, done, busy := w.controller.next(&st, change.Observe(&st, nil), w.store.Now()); !done || busy == "" {
+	if step, done, busy := w.controller.nextStep(&st, change.Observe(&st, nil), w.store.Now()); !done || busy == "" {
 		t.Errorf("during an alignment: got step %+v, busy %q; want no step, and a reason", step, busy)
 	}
-	if step, _, busy := w.controller.next(&st, change.Observe(&st, nil),
+	if step, _, busy := w.controller.nextStep(&st, change.Observe(&st, nil),
 		w.store.Now().Add(change.AssignTimeout+time.Second)); step.Propose == nil || busy != "" {
 		t.Errorf("after an alignment: got step %+v, busy %q; want a step of the assignment", step, busy)
 	}

@@ -11,8 +11,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// candidates implements KeyspacesConfig.Nodes. It prefers the nodes with the fewest replicas. The planner would correct
-// a poor initial placement later, but at the cost of copying the data again.
+// candidates returns the nodes that could hold the first replicas of a new keyspace (KeyspacesConfig.Nodes). It prefers
+// the nodes with the fewest replicas. The planner would correct a poor initial placement later, but at the cost of
+// copying the data again.
 func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID) {
 	unreachable, load := c.unreachable(), c.store.Replicas()
 	records := slices.DeleteFunc(slices.Clone(c.nodeRecords(ctx)), func(r *metapb.NodeRecord) bool {
@@ -55,8 +56,8 @@ func withAgent(nodes []*metapb.NodeRecord, keyspace string) []*metapb.NodeRecord
 }
 
 // placementOrder returns the nodes for the initial replicas of a keyspace. It leaves out cordoned and draining nodes,
-// unless fewer than copies nodes would remain. It keeps the order of the nodes, except that adjacent nodes of the
-// result are in different localities where possible.
+// unless too few nodes would remain for the requested number of copies. It keeps the order of the nodes, except that
+// adjacent nodes of the result are in different localities where possible.
 func placementOrder(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) {
 	nodes = slices.Clone(nodes)
 	for i := len(nodes) - 1; i >= 0 && len(nodes) > copies; i-- {

@@ -47,8 +47,8 @@ type Peers interface {
 
 // Shards knows the data of the ranges that stand for shards of a database. shards.Shards implements it.
 type Shards interface {
-	// MayChange returns the replicas whose data has not caught up. wait is the reason why the range's replicas must not
-	// change now, or "" if they may.
+	// MayChange returns what holds up a change of the range's replicas. The replicas in lagging must not vote or lead
+	// yet, because their data has not caught up. If wait is not empty, it explains why no replica may change now.
 	MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string)
 	// HandOver starts a planned change of the leader. It does not wait for the result. It returns false if the range
 	// does not stand for a shard.
@@ -57,7 +57,7 @@ type Shards interface {
 	Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string
 	// Bytes returns the size of the local copy.
 	Bytes(base.RangeID) int64
-	// Sending returns the progress of the copy that a learner receives.
+	// Sending returns how many bytes of the shard's data have been sent to its learners.
 	Sending(*metapb.RangeDescriptor) (sent, total uint64)
 }
 
@@ -89,8 +89,8 @@ type Controller struct {
 	assignments map[base.RangeID]*change.Assignment
 }
 
-// state is what the controller remembers of a range between visits. Only the worker that visits the range uses the
-// state, except for the field work.
+// state is what the controller remembers of a range between visits. All fields except the last one belong to the worker
+// that visits the range.
 type state struct {
 	publishedGeneration uint64    // generation that the index has acknowledged
 	leaderlessSince     time.Time // since when the local replica has had no leader
@@ -105,9 +105,9 @@ type state struct {
 
 // work lists the extra tasks for the next visit of a range, besides its regular steps.
 type work struct {
-	size  bool       // the range was written: check its size
-	merge bool       // the range has been quiet: merge it with its neighbors if they are small
-	hot   *store.Hot // the range serves many requests: split it
+	checkSize bool       // the range was written: check its size
+	tryMerge  bool       // the range has been quiet: merge it with its neighbors if they are small
+	hot       *store.Hot // the range serves many requests: split it
 }
 
 // New returns a Controller. Start runs it.

@@ -37,8 +37,8 @@ func (m *Keyspaces) Convert(ctx context.Context, name string, to metapb.Conversi
 	return err
 }
 
-// Conversions returns the stages of `default` and of the given keyspaces, by name, if their conversion has started. It
-// reads the index.
+// Conversions returns the conversion stage of each keyspace whose conversion has started, by name. It looks up
+// `default` and the given keyspaces in the index.
 func (m *Keyspaces) Conversions(
 	ctx context.Context, created []*metapb.KeyspaceRecord,
 ) (map[string]metapb.Conversion, error) {

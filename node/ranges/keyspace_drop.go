@@ -52,7 +52,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	if err := m.dropIndexed(ctx, ks, gone, slow); err != nil {
 		return len(gone), err
 	}
-	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
+	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createBatch {
 		for _, d := range initialRanges(rec.KeyspaceRecord, first) {
 			if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
 				m.removeReplicas(ctx, d, slow)
@@ -81,7 +81,7 @@ func (m *Keyspaces) dropUnrecorded(ctx context.Context, id string) (ranges int, 
 	}
 	// Read the index before the records. Create writes the record first, so a new keyspace is never mistaken for one
 	// without a record.
-	indexed, err := m.indexed(ctx, ks)
+	indexed, err := m.indexedRanges(ctx, ks)
 	if err != nil {
 		return 0, err
 	}
@@ -114,11 +114,11 @@ func (m *Keyspaces) writeTombstone(ctx context.Context, ks base.KeyspaceID, name
 // slowNodes is the set of nodes that have not answered within majorityGrace during one Drop. Its keys are base.NodeIDs.
 type slowNodes = sync.Map
 
-// dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges
-// to gone.
+// dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and records the IDs
+// of the deleted ranges in the map gone.
 func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, slow *slowNodes) error {
 	for {
-		ds, err := m.indexed(ctx, ks)
+		ds, err := m.indexedRanges(ctx, ks)
 		if err != nil {
 			return err
 		}
@@ -163,7 +163,8 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*storedKeysp
 }
 
 // removeReplicas deletes the replicas of a range on all reachable nodes. Once the remaining replicas are too few to
-// elect a leader, it waits for them for at most majorityGrace, and not at all for the nodes in slow.
+// elect a leader, it waits at most majorityGrace for their nodes, and no longer waits for nodes that are known to be
+// slow.
 func (m *Keyspaces) removeReplicas(ctx context.Context, d *metapb.RangeDescriptor, slow *slowNodes) {
 	calls, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -213,8 +214,8 @@ func (m *Keyspaces) unpublish(ctx context.Context, d *metapb.RangeDescriptor) er
 	return err
 }
 
-// indexed returns the keyspace's ranges from the range index, in key order.
-func (m *Keyspaces) indexed(ctx context.Context, ks base.KeyspaceID) ([]*metapb.RangeDescriptor, error) {
+// indexedRanges returns the keyspace's ranges from the range index, in key order.
+func (m *Keyspaces) indexedRanges(ctx context.Context, ks base.KeyspaceID) ([]*metapb.RangeDescriptor, error) {
 	index, ok := route.IndexKeyspace(ks)
 	if !ok {
 		return nil, status.Errorf(codes.FailedPrecondition, "ranges of %s are not indexed", ks)
@@ -261,7 +262,7 @@ func (m *Keyspaces) Ranges(ctx context.Context, name string) ([]*clusterpb.Index
 	}
 	var out []*clusterpb.IndexedRange
 	for _, s := range spaces {
-		ds, err := m.indexed(ctx, s.id)
+		ds, err := m.indexedRanges(ctx, s.id)
 		if err != nil {
 			return nil, err
 		}

@@ -106,8 +106,8 @@ func (m *Keyspaces) MergeNow(
 	return m.drive(ctx, merge.Begin(left, right))
 }
 
-// ResumeMerge abandons the merge for which right is frozen, unless it has already happened. It returns no range if the
-// merge was abandoned.
+// ResumeMerge abandons the merge that has frozen the given right-hand range, unless the left range has already subsumed
+// it. It returns nil if the merge was abandoned.
 func (m *Keyspaces) ResumeMerge(ctx context.Context, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	return m.drive(ctx, merge.Resume(right))
 }

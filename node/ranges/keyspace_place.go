@@ -23,20 +23,22 @@ import (
 // A new range starts with all the voters that its policy asks for, so its first write is as durable as any later one. A
 // majority of the voters suffices to create the range. The other voters get their replicas from the range's leader.
 
-// firstNodes returns the nodes for a new keyspace, and the number of voters that each range starts with. It includes
+// initialNodes returns the nodes for a new keyspace, and the number of voters that each range starts with. It includes
 // nodes that are down only if there are too few others.
 //
 // If the cluster has too few nodes, a keyspace starts with fewer voters than its policy asks for, as Cairn's own ranges
 // do. A shard group is refused instead.
-func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) ([]base.NodeID, int, error) {
+func (m *Keyspaces) initialNodes(
+	ctx context.Context, req *clusterpb.CreateKeyspaceRequest,
+) ([]base.NodeID, int, error) {
 	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
 	if err != nil {
 		return nil, 0, err
 	}
 	own := &metapb.PolicyRecord{Placement: req.Placement}
-	want := int(policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0)).Placement.Replicas)
+	want := int(policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0 /* cluster */)).Placement.Replicas)
 	// Retry for a while, because this node may have just joined and not have heard of the other nodes yet.
-	for deadline := time.Now().Add(nodesPatience); ; {
+	for deadline := time.Now().Add(majorityWait); ; {
 		up, down := m.cfg.Nodes(ctx, req.Name, want)
 		members, voters := slices.Concat(up, down), want
 		if len(members) < want && req.ShardGroup == nil {
@@ -63,11 +65,12 @@ func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspac
 // stride is the distance between the copies of one shard in the group's list of nodes.
 //
 // With three copies and the strides 1, 2, 4, … 2^(k-1), a node shares shards with 2(k+1) other nodes. The policy's
-// scatter width limits the number of such peers, and k is chosen to leave room for two more, for other ranges. No
-// stride is a multiple of three, so the copies are in different zones if the list of nodes cycles through three zones.
+// scatter width limits the number of such peers, and k is chosen to leave room for two more peers, which ranges outside
+// the group may add. No stride is a multiple of three, so the copies are in different zones if the list of nodes cycles
+// through three zones.
 func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
 	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
-	width := policy.Cluster(policy.Of(stored, 0)).Cluster.ScatterWidth
+	width := policy.Cluster(policy.Of(stored, 0 /* cluster */)).Cluster.ScatterWidth
 	if err != nil || nodes <= int(width)+1 {
 		return 0, err
 	}
@@ -78,16 +81,16 @@ func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
 	return min(width/2-2, uint32(bits.Len(uint(nodes/3)))), err
 }
 
-// initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node
-// derives the same descriptors. The copies of shards rotate over the nodes, so that all nodes get the same number.
-// Without a limit on the strides, each pair of nodes shares some shards.
+// initialRanges returns up to createBatch initial descriptors of a keyspace, beginning at the shard whose number is
+// given. Every node derives the same descriptors. The copies of shards rotate over the nodes, so that all nodes get the
+// same number. Without a limit on the strides, each pair of nodes shares some shards.
 func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
 	g := rec.ShardGroup
 	if g == nil {
 		return []*metapb.RangeDescriptor{rec.First}
 	}
 	n := len(g.Nodes)
-	for i := first; i < min(first+createPage, rangeCount(rec)); i++ {
+	for i := first; i < min(first+createBatch, rangeCount(rec)); i++ {
 		d := proto.CloneOf(rec.First)
 		d.RangeId += uint64(i)
 		d.Shard = &metapb.ShardSettings{Group: rec.Name, Acks: g.Acks, Election: g.Election}
@@ -140,7 +143,7 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 		}
 	}
 	for node := range latest {
-		go m.placeOn(ctx, node, rec, first, answers)
+		go m.createReplicasOn(ctx, node, rec, first, answers)
 	}
 	allHaveQuorum := func(counts func(error) bool) bool {
 		return !slices.ContainsFunc(ranges, func(d *metapb.RangeDescriptor) bool {
@@ -169,9 +172,9 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 	}
 }
 
-// placeOn asks a node to create its replicas, and sends each answer. It asks again while the node cannot be reached,
-// because it may have just joined.
-func (m *Keyspaces) placeOn(
+// createReplicasOn asks a node to create its replicas, and sends the result of each attempt to the channel. It asks
+// again while the node cannot be reached, because it may have just joined.
+func (m *Keyspaces) createReplicasOn(
 	ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int, answers chan<- nodeAnswer,
 ) {
 	for {

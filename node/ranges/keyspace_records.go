@@ -35,8 +35,8 @@ func (m *Keyspaces) List(ctx context.Context) ([]*metapb.KeyspaceRecord, error) 
 	return sysrecords.Keyspaces(ctx, m.cfg.Cluster)
 }
 
-// write replaces the record read at revision, or creates one for revision 0. write returns false if the record has
-// changed since.
+// write stores the record of a keyspace if its mod revision is still the given one, and reports whether it did.
+// Revision 0 requires that no record exists.
 func (m *Keyspaces) write(ctx context.Context, name string, revision int64, rec *metapb.KeyspaceRecord) (bool, error) {
 	var t sysrecords.Txn
 	t.At(sysrecords.KeyspaceKey(name), revision)

@@ -19,7 +19,8 @@ import (
 // splitTries limits the proposals of a split when the range changes concurrently.
 const splitTries = 5
 
-// Split splits the range that holds key at key. With dryRun it only returns the expected result.
+// Split splits a range so that key becomes the first key of the right part. With dryRun it only returns the expected
+// result.
 func (m *Keyspaces) Split(
 	ctx context.Context, name string, key []byte, dryRun bool,
 ) (left, right *metapb.RangeDescriptor, err error) {
@@ -55,7 +56,7 @@ func (m *Keyspaces) Split(
 				return nil, nil, err
 			}
 		}
-		left, right, err = m.splitAt(ctx, d, key, base.RangeID(id), true)
+		left, right, err = m.splitAt(ctx, d, key, base.RangeID(id), true /* sticky */)
 		var stale *base.StaleGeneration
 		if errors.As(err, &stale) && try < splitTries {
 			continue // meanwhile the range was split at another key, or its replicas changed
@@ -71,7 +72,7 @@ func (m *Keyspaces) Split(
 func (m *Keyspaces) SplitNow(ctx context.Context, d *metapb.RangeDescriptor, key []byte) error {
 	id, err := m.allocateIDs(ctx, sysrecords.RangeCounter(), 1)
 	if err == nil {
-		_, _, err = m.splitAt(ctx, d, key, base.RangeID(id), false)
+		_, _, err = m.splitAt(ctx, d, key, base.RangeID(id), false /* sticky */)
 	}
 	return err
 }

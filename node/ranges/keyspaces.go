@@ -43,8 +43,8 @@ type Cluster interface {
 // KeyspacesConfig configures Keyspaces.
 type KeyspacesConfig struct {
 	Cluster Cluster
-	// Nodes returns the members that can hold a replica of a keyspace, preferred ones first: those that can take it
-	// now, and those that are down. copies is the number of replicas that each range should have.
+	// Nodes returns the members that can hold a replica of a keyspace, with the preferred ones first. Running nodes are
+	// in up, and the others in down. The argument copies is the number of replicas that each range should have.
 	Nodes      func(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID)
 	UnixMicros func() int64
 	Logger     *slog.Logger
@@ -124,7 +124,7 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 
 // createRanges creates the first ranges of a keyspace, and waits until they are usable.
 func (m *Keyspaces) createRanges(ctx context.Context, rec *metapb.KeyspaceRecord) error {
-	for first := 0; first < rangeCount(rec); first += createPage {
+	for first := 0; first < rangeCount(rec); first += createBatch {
 		if err := m.placeReplicas(ctx, rec, first); err != nil {
 			return err
 		}
@@ -239,7 +239,7 @@ func groupSettings(g *metapb.ShardGroup) *metapb.ShardGroup {
 
 // newRecord returns the record of a new keyspace.
 func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*storedKeyspace, error) {
-	nodes, want, err := m.firstNodes(ctx, req)
+	nodes, want, err := m.initialNodes(ctx, req)
 	if err != nil {
 		return nil, err
 	}

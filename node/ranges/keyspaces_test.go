@@ -453,7 +453,7 @@ func TestShardGroupIsSpread(t *testing.T) {
 }
 
 func TestLargeShardGroupIsCreatedInPages(t *testing.T) {
-	const shards = 2*createPage + 1
+	const shards = 2*createBatch + 1
 	m := newFakeCluster().keyspaces(3)
 	rec, err := m.Create(t.Context(), &clusterpb.CreateKeyspaceRequest{
 		Name:       "orders",
@@ -462,8 +462,8 @@ func TestLargeShardGroupIsCreatedInPages(t *testing.T) {
 	must(t, err)
 	all, err := m.Ranges(t.Context(), "orders")
 	must(t, err)
-	if page := len(initialRanges(rec, 0)); len(all) != shards || page != createPage {
-		t.Fatalf("got %d shards in pages of %d, want %d in pages of %d", len(all), page, shards, createPage)
+	if page := len(initialRanges(rec, 0)); len(all) != shards || page != createBatch {
+		t.Fatalf("got %d shards in pages of %d, want %d in pages of %d", len(all), page, shards, createBatch)
 	}
 	for i, r := range all {
 		if d, next := r.Descriptor_, all[(i+1)%shards].Descriptor_; d.RangeId != rec.First.RangeId+uint64(i) ||

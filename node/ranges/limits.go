@@ -7,8 +7,8 @@ const (
 	// keyspaceNameTTL is how long a node caches the ID of a keyspace name. So all nodes notice within that time that a
 	// keyspace was dropped or created again.
 	keyspaceNameTTL = 2 * time.Second
-	// MergeConfirmTime limits how long all nodes may take to confirm that they have the complete right range of a
-	// merge. That range takes no writes meanwhile. The time allows for a few syncs and an election, and after it the
+	// MergeConfirmTime limits how long all nodes may take to confirm that they have all data of a merge's right-hand
+	// range. That range takes no writes meanwhile. The time allows for a few syncs and an election, and after it the
 	// merge is aborted.
 	MergeConfirmTime = 2 * time.Second
 	// alignTime is how long a request to align a range's replicas with those of another range remains valid. The
@@ -20,8 +20,8 @@ const (
 	// failoverReportTime is how long heartbeats may take to tell the schedulers of a failover. Until then, the new
 	// leaders report the former leader's node as unfit to lead, so that it does not get the leadership back at once.
 	failoverReportTime = 4 * time.Second
-	// alignTries limits how often a merge follows a neighbor that the planner moves meanwhile. The planner rarely moves
-	// a range twice in a row.
+	// alignTries limits how often a merge tries to bring two ranges onto the same nodes. An attempt fails if the
+	// planner moves the left range meanwhile. The planner rarely moves a range twice in a row.
 	alignTries = 3
 	// MergePatience is how long a range may be frozen before its own leader determines the outcome of the merge and
 	// ends the freeze. It is longer than a merge may take.
@@ -40,8 +40,8 @@ const (
 	reportShare = 0.1
 	reportBytes = 1 << 20
 	reportRate  = 1.0
-	// reportShardRate replaces reportRate for shards: a database spreads its load over so many that small errors add
-	// up.
+	// reportShardRate replaces reportRate for shards: a database spreads its load over so many shards that small errors
+	// add up.
 	reportShardRate = 0.2
 	// reportPage limits the ranges of one report. Each range takes some 40 bytes and one size lookup, so a full page
 	// takes tens of milliseconds. maxEndedRanges limits how many ranges a node remembers after it has stopped leading
@@ -63,21 +63,21 @@ const (
 	// publishBatch limits the descriptors in one write to the index: about 100 KB.
 	publishBatch = 1000
 	// After a write to the index, a node collects changes for publishPause per written shard, up to maxPublishPause. So
-	// single changes are published at once, and a failover in large batches. Clients need not wait that long: the
-	// copies redirect them.
+	// single changes are published at once, and the many changes of a failover in large batches. The pause does not
+	// delay clients, because a shard's copies redirect them to the new leader.
 	publishPause    = 10 * time.Millisecond
 	maxPublishPause = 100 * time.Millisecond
-	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each
+	// createBatch is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each
 	// call far below base.RequestTimeout, and limits the concurrent elections.
-	createPage = 1000
+	createBatch = 1000
 	// majorityGrace is how long the creation or drop of ranges waits for the remaining nodes after a majority has
 	// answered. A healthy node answers after one sync, and a node with a stalled disk must not use up the client's
 	// time.
 	majorityGrace = time.Second
-	// nodesPatience is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to
+	// majorityWait is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to
 	// nodes that have just started.
-	nodesPatience = 5 * time.Second
-	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
+	majorityWait = 5 * time.Second
+	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. Concurrent drops share disk syncs.
 	dropsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was
 	// removed. It is ten election timeouts, so that an ordinary election causes no reads. It is also the interval at

@@ -50,7 +50,7 @@ type frozenSince struct {
 	firstSeen  time.Time
 }
 
-// unpublishMerged deletes the index entries of ranges that were merged into d. The index already has d.
+// unpublishMerged deletes the index entries of ranges that were merged into d. The caller must have published d first.
 func (c *Controller) unpublishMerged(ctx context.Context, index base.KeyspaceID, d *metapb.RangeDescriptor) error {
 	start, _ := route.IndexSpan(base.KeyspaceID(d.KeyspaceId), d.Start)
 	resp, err := c.router.Range(ctx, index, &pb.RangeRequest{Key: start, RangeEnd: route.DescriptorKey(d)})
@@ -113,7 +113,7 @@ func (c *Controller) merge(ctx context.Context, id base.RangeID) {
 	}
 	c.cfg.Logger.Info("ranges merged",
 		"reason", "size", "left", left.RangeId, "right", right.RangeId, "merged", desc.Format(whole))
-	c.addWork(base.RangeID(whole.RangeId), func(w *work) { w.merge = true })
+	c.addWork(base.RangeID(whole.RangeId), func(w *work) { w.tryMerge = true })
 }
 
 // retryMerge looks for a merge of the range again, when it has been quiet for long enough.

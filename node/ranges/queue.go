@@ -9,7 +9,7 @@ import (
 )
 
 // workers is the number of goroutines that visit ranges. Of these, urgentWorkers visit only urgent ranges (see
-// isUrgent), so that hanging visits of other ranges cannot delay an urgent range.
+// isUrgent), so that stuck visits to other ranges cannot delay an urgent range.
 const workers, urgentWorkers = 16, 4
 
 // queue holds the ranges to visit. A range is in it at most once, and one worker at a time visits it. Urgent ranges go
@@ -119,7 +119,7 @@ func (q *queue) take(onlyUrgent bool) (id base.RangeID, ok bool) {
 	}
 }
 
-// noWork is the pause of a range that has no work left.
+// noWork is what a visit returns instead of a pause if the range needs no further visit.
 const noWork = time.Duration(-1)
 
 // done ends a visit. The range is visited again after the pause, or when it is added.

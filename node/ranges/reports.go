@@ -61,7 +61,7 @@ type logEntry struct {
 const unknownSize = -1
 
 // NewReports returns an empty journal. measure returns the descriptor and approximate size of a local range, or false
-// if they are unknown. Versions start above 0, because a request after version 0 asks for everything.
+// if they are unknown. Versions start above 0, because a request with After = 0 asks for everything.
 func NewReports(inc base.Incarnation, measure func(base.RangeID) (*metapb.RangeDescriptor, int64, bool)) *Reports {
 	return &Reports{
 		incarnation: inc,
@@ -106,7 +106,7 @@ func (r *Reports) Sized(id base.RangeID, bytes int64) {
 	case l.bytes == unknownSize: // the latest version was not reported yet, so it can carry the size
 		l.bytes = bytes
 		r.led[id] = l
-	case differs(float64(l.bytes), float64(bytes), reportBytes):
+	case changedSignificantly(float64(l.bytes), float64(bytes), reportBytes):
 		l.bytes = bytes
 		r.record(id, l)
 	}
@@ -116,7 +116,7 @@ func (r *Reports) Sized(id base.RangeID, bytes int64) {
 func (r *Reports) CopyTime(id base.RangeID, d time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if l, ok := r.led[id]; ok && differs(l.copyTime.Seconds(), d.Seconds(), 1) {
+	if l, ok := r.led[id]; ok && changedSignificantly(l.copyTime.Seconds(), d.Seconds(), 1) {
 		l.copyTime = d
 		r.record(id, l)
 	}
@@ -161,14 +161,14 @@ func (r *Reports) setRate(id base.RangeID, rate float64) {
 	} else {
 		r.withRate[id] = struct{}{}
 	}
-	if ok && differs(l.rate, rate, minRate) {
+	if ok && changedSignificantly(l.rate, rate, minRate) {
 		l.rate = rate
 		r.record(id, l)
 	}
 }
 
-// differs reports whether a figure has changed significantly.
-func differs(old, now, minChange float64) bool {
+// changedSignificantly reports whether a figure has changed significantly.
+func changedSignificantly(old, now, minChange float64) bool {
 	return math.Abs(now-old) >= max(minChange, reportShare*old)
 }
 

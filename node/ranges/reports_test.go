@@ -123,8 +123,9 @@ func TestReportsAreComplete(t *testing.T) {
 			}
 			for id, x := range a.known {
 				is := led[base.RangeID(id)]
-				if x.Descriptor_.Generation != is.generation || differs(x.RequestsPerSecond, is.rate, 2*reportRate) ||
-					differs(float64(x.Bytes), float64(is.bytes), 2*reportBytes) {
+				if x.Descriptor_.Generation != is.generation ||
+					changedSignificantly(x.RequestsPerSecond, is.rate, 2*reportRate) ||
+					changedSignificantly(float64(x.Bytes), float64(is.bytes), 2*reportBytes) {
 					t.Fatalf("report on r%d: got %v, want %+v", id, x, is)
 				}
 			}

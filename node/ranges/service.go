@@ -24,7 +24,8 @@ func (c *Controller) CreateReplicas(
 	ctx context.Context, req *nodepb.CreateReplicasRequest,
 ) (*nodepb.CreateReplicasResponse, error) {
 	drainsThisNode := func(r *metapb.NodeRecord) bool { return base.NodeID(r.NodeId) == c.cfg.Node && r.Draining }
-	// Read the node records first. A wait after CheckCreating would leave more time for the keyspace to be dropped.
+	// Read the node records first. That read may be slow, and after CheckCreating it would widen the window in which
+	// the keyspace can be dropped unnoticed.
 	draining := slices.ContainsFunc(c.nodeRecords(ctx), drainsThisNode)
 	if err := c.keyspaces.CheckCreating(ctx, req.GetKeyspace()); err != nil {
 		return nil, err

@@ -26,10 +26,10 @@ func (c *Controller) watchSizes() {
 		}
 		written, quiet := c.writtenAndQuiet()
 		for _, id := range written {
-			c.addWork(id, func(w *work) { w.size = true })
+			c.addWork(id, func(w *work) { w.checkSize = true })
 		}
 		for _, id := range quiet {
-			c.addWork(id, func(w *work) { w.merge = true })
+			c.addWork(id, func(w *work) { w.tryMerge = true })
 		}
 	}
 }
@@ -57,8 +57,8 @@ func (c *Controller) writtenAndQuiet() (written, quiet []base.RangeID) {
 	return written, quiet
 }
 
-// checkSize reports the size of a range led by this node, and splits the range if it is too large. The halves are
-// checked again, as they may still be too large.
+// checkSize measures a range led by this node, records the size for its scheduler, and splits the range if it is too
+// large. The halves are checked again, as they may still be too large.
 func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 	view := c.store.View(id)
 	if view == nil {
@@ -84,7 +84,7 @@ func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 		c.splits.size.Add(1)
 		c.cfg.Logger.Info("range split", "reason", "size", "range", id, "bytes", bytes, "at", printable(key))
 	}
-	c.addWork(id, func(w *work) { w.size = true })
+	c.addWork(id, func(w *work) { w.checkSize = true })
 	return nil
 }
 

@@ -55,7 +55,8 @@ func (c *Controller) watchTombstones() {
 	}
 }
 
-// purgeSelf purges the local store. leaderAsks reports that the leader of `sys` will ask for any further purge.
+// purgeSelf purges the local store. The result leaderAsks is true if the cluster version is so new that the leader of
+// `sys` requests purges itself.
 func (c *Controller) purgeSelf(clean purgeReports) (leaderAsks bool, err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
@@ -71,7 +72,7 @@ func (c *Controller) purgeSelf(clean purgeReports) (leaderAsks bool, err error) 
 
 // collectTombstones purges all members and the index, and deletes the tombstones that are no longer needed.
 func (c *Controller) collectTombstones(clean purgeReports) error {
-	members, err := c.tombstoneMembers(clean)
+	members, err := c.membersToPurge(clean)
 	if err != nil || len(clean) == 0 {
 		return err
 	}
@@ -99,8 +100,9 @@ func (p purgeReports) allClean(ks base.KeyspaceID, nodes []base.NodeID) bool {
 	return !slices.ContainsFunc(nodes, func(n base.NodeID) bool { return !p[ks][n] })
 }
 
-// tombstoneMembers reads the tombstones into clean. If there are any, it returns the nodes that run or may return.
-func (c *Controller) tombstoneMembers(clean purgeReports) (members []base.NodeID, err error) {
+// membersToPurge calls readTombstones. If there are tombstones, it returns all nodes that have not been removed from
+// the cluster.
+func (c *Controller) membersToPurge(clean purgeReports) (members []base.NodeID, err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	if err := c.readTombstones(ctx, clean); err != nil || len(clean) == 0 {
@@ -117,7 +119,7 @@ func (c *Controller) tombstoneMembers(clean purgeReports) (members []base.NodeID
 	return members, err
 }
 
-// readTombstones updates clean so that its keys are exactly the keyspaces with a tombstone.
+// readTombstones updates the reports so that its keys are exactly the keyspaces with a tombstone.
 func (c *Controller) readTombstones(ctx context.Context, clean purgeReports) error {
 	dropped, err := sysrecords.Tombstones(ctx, c.router)
 	if err != nil {
@@ -134,7 +136,7 @@ func (c *Controller) readTombstones(ctx context.Context, clean purgeReports) err
 	return nil
 }
 
-// purge asks nodes in parallel to purge the keyspaces for which they are not clean yet, and records their reports.
+// purge asks nodes in parallel to purge the keyspaces that they may still hold, and records their reports.
 func (c *Controller) purge(clean purgeReports, nodes []base.NodeID) error {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()

@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// maxPause is the longest pause of a range whose visits fail.
+// maxPause limits the backoff between failed visits to a range.
 const maxPause = 30 * time.Second
 
 // visit visits one range, for at most base.RequestTimeout. It returns the pause before the next visit.
@@ -37,13 +37,13 @@ func (c *Controller) visit(id base.RangeID) time.Duration {
 	switch {
 	case ok && st.Role == raftgroup.Leader:
 		s.leaderlessSince = time.Time{}
-		done, err := c.visitLed(ctx, id, s, todo)
+		done, err := c.visitAsLeader(ctx, id, s, todo)
 		if err != nil { // retry the extra tasks at the next visit
 			c.mu.Lock()
-			s.work.size, s.work.merge = s.work.size || todo.size, s.work.merge || todo.merge
+			s.work.checkSize, s.work.tryMerge = s.work.checkSize || todo.checkSize, s.work.tryMerge || todo.tryMerge
 			c.mu.Unlock()
 		}
-		return c.pause(id, s, done, err)
+		return c.nextVisitDelay(id, s, done, err)
 	case ok && st.Leader == 0:
 		s.publishedGeneration = 0
 		return c.visitLeaderless(ctx, id, st.Replica, s)
@@ -52,9 +52,10 @@ func (c *Controller) visit(id base.RangeID) time.Duration {
 	return noWork
 }
 
-// pause returns the pause after a visit to a range that this node leads. The pause is short after a step, because a
-// replica may catch up within milliseconds, and no event reports that. It grows exponentially while visits fail.
-func (c *Controller) pause(id base.RangeID, s *state, done bool, err error) time.Duration {
+// nextVisitDelay returns the pause after a visit to a range that this node leads. The pause is short after a step,
+// because a replica may catch up within milliseconds, and no event reports that. It grows exponentially while visits
+// fail.
+func (c *Controller) nextVisitDelay(id base.RangeID, s *state, done bool, err error) time.Duration {
 	if err != nil && c.ctx.Err() == nil {
 		s.failures++
 		c.cfg.Logger.Info("cannot reconcile range; trying again", "range", id, "failures", s.failures, "error", err)
@@ -92,13 +93,13 @@ func (c *Controller) visitLeaderless(
 		return left
 	}
 	s.leaderlessSince = time.Now()
-	c.checkMembership(ctx, id, replica)
+	c.removeIfOrphaned(ctx, id, replica)
 	return OrphanAfter
 }
 
-// checkMembership removes a replica if its range has removed it, was merged, or was dropped. It consults the index, so
+// removeIfOrphaned removes a replica if its range has removed it, was merged, or was dropped. It consults the index, so
 // it skips the root range, which no index lists.
-func (c *Controller) checkMembership(ctx context.Context, id base.RangeID, replica base.ReplicaID) {
+func (c *Controller) removeIfOrphaned(ctx context.Context, id base.RangeID, replica base.ReplicaID) {
 	view := c.store.View(id)
 	if view == nil {
 		return
@@ -139,8 +140,8 @@ func (c *Controller) checkMembership(ctx context.Context, id base.RangeID, repli
 	}
 }
 
-// visitLed visits a range that this node leads. It reports whether no work is left.
-func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, todo work) (done bool, err error) {
+// visitAsLeader visits a range that this node leads. It reports whether no work is left.
+func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *state, todo work) (done bool, err error) {
 	st, ok, err := c.store.Status(ctx, id)
 	if err != nil || !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 		return false, err // a change of leader requeues the range
@@ -169,13 +170,13 @@ func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, to
 	} else {
 		err = errors.Join(err, publishErr)
 	}
-	if todo.size {
+	if todo.checkSize {
 		err = errors.Join(err, c.checkSize(ctx, id))
 	}
 	if todo.hot != nil {
 		c.splitHot(ctx, s, *todo.hot)
 	}
-	if todo.merge {
+	if todo.tryMerge {
 		c.merge(ctx, id)
 	}
 	return done && stepsDone, err
@@ -233,7 +234,7 @@ func (c *Controller) inIndex(ctx context.Context, index base.KeyspaceID, d *meta
 func (c *Controller) step(
 	ctx context.Context, s *state, st *raftgroup.Status, seen change.Observed,
 ) (done bool, busy string, err error) {
-	step, done, busy := c.next(st, seen, c.store.Now())
+	step, done, busy := c.nextStep(st, seen, c.store.Now())
 	switch {
 	case done:
 	case step.Transfer != 0 && c.shards.HandOver(st.Range, step.Transfer):

@@ -24,26 +24,26 @@ func TestFailingVisitsPauseLonger(t *testing.T) {
 	c := &Controller{cfg: Config{Logger: slog.New(slog.DiscardHandler)}, ctx: t.Context()}
 	s := &state{}
 	for i, want := range []time.Duration{1, 2, 4, 8, 16, 32, 64} {
-		if got := c.pause(7, s, false, errTest); got != want*base.ReconcileInterval {
+		if got := c.nextVisitDelay(7, s, false, errTest); got != want*base.ReconcileInterval {
 			t.Errorf("failed visit %d: got a pause of %s, want %s", i+1, got, want*base.ReconcileInterval)
 		}
 	}
 	for range 100 {
-		if got := c.pause(7, s, false, errTest); got != maxPause {
+		if got := c.nextVisitDelay(7, s, false, errTest); got != maxPause {
 			t.Fatalf("after many failed visits: got a pause of %s, want %s", got, maxPause)
 		}
 	}
-	if got := c.pause(7, s, false, nil); got != base.ReconcileInterval {
+	if got := c.nextVisitDelay(7, s, false, nil); got != base.ReconcileInterval {
 		t.Errorf("successful visit with work left: got a pause of %s, want %s", got, base.ReconcileInterval)
 	}
-	if got := c.pause(7, s, false, errTest); got != base.ReconcileInterval {
+	if got := c.nextVisitDelay(7, s, false, errTest); got != base.ReconcileInterval {
 		t.Errorf("failed visit after a successful one: got a pause of %s, want %s", got, base.ReconcileInterval)
 	}
 	s.lastStep = time.Now()
-	if got := c.pause(7, s, false, nil); got != stepInterval {
+	if got := c.nextVisitDelay(7, s, false, nil); got != stepInterval {
 		t.Errorf("visit just after a step: got a pause of %s, want %s", got, stepInterval)
 	}
-	if got := c.pause(7, s, true, nil); got != noWork {
+	if got := c.nextVisitDelay(7, s, true, nil); got != noWork {
 		t.Errorf("visit without work left: got a pause of %s, want none", got)
 	}
 }

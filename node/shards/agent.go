@@ -42,7 +42,7 @@ type agent struct {
 	config      *agentpb.Config // the settings from the last call of Configure
 }
 
-// session lasts from an Attach until a Lend or the Watch fails.
+// session lasts from an Attach call until a Lend call or the Watch stream fails.
 type session struct {
 	id       uint64
 	ctx      context.Context
@@ -72,8 +72,8 @@ func newAgent(g *Group, s *store.Store) (a *agent, err error) {
 }
 
 // setServing sets the right of a copy to serve clients, or revokes the right if v is nil. If the storage is an agent,
-// the lender passes the change on.
-func (c *localCopy) setServing(v *serving) {
+// it also grants or revokes the agent's loan of the range's lease.
+func (c *localCopy) setServing(v *servingRight) {
 	if c.serving.Swap(v) == v {
 		return
 	}
@@ -88,7 +88,7 @@ func (c *localCopy) setServing(v *serving) {
 func (a *agent) run(s *Shards) {
 	defer a.conn.Close()
 	silenceTimer := time.AfterFunc(lending.Timeout, func() {
-		a.report(s, eventpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.Timeout))
+		a.reportNotAttached(s, eventpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.Timeout))
 	})
 	for refusal := ""; s.ctx.Err() == nil; {
 		notBefore := time.After(base.RetryMax)
@@ -96,10 +96,10 @@ func (a *agent) run(s *Shards) {
 		silenceTimer.Stop()
 		if err == nil {
 			refusal = ""
-			a.report(s, eventpb.Kind_KIND_AGENT_DETACHED, a.serve(s, next))
+			a.reportNotAttached(s, eventpb.Kind_KIND_AGENT_DETACHED, a.serve(s, next))
 		} else if err.Error() != refusal {
 			refusal = err.Error()
-			a.report(s, eventpb.Kind_KIND_REFUSED, err)
+			a.reportNotAttached(s, eventpb.Kind_KIND_REFUSED, err)
 		}
 		select {
 		case <-notBefore:
@@ -133,27 +133,27 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	return &session{id: sent, features: resp.Features}, nil
 }
 
-// serve runs a session, and returns the reason for its end. The epochs in which the agent's copies lead end with the
-// session, because the database may have restarted.
+// serve runs a session, and returns the reason for its end. When the session ends, the agent's copies stop leading and
+// need a new epoch, because the database may have restarted.
 func (a *agent) serve(s *Shards, current *session) error {
 	ctx, end := context.WithCancelCause(s.ctx)
 	current.ctx = ctx
 	a.supervises.Store(slices.Contains(current.features, agentwire.FeatureSupervise))
 	s.applyFailoverAfter()
 	a.lender.OnAttached()
-	a.publish(s, current)
+	a.activateSession(s, current)
 	s.cfg.Logger.Info("storage agent attached", "group", a.group.Name)
 	s.cfg.Events.Record(&eventpb.Event{
 		Kind:    eventpb.Kind_KIND_AGENT_ATTACHED,
 		Group:   a.group.Name,
 		Message: a.group.Socket,
 	})
-	s.wakeGroup(a.group, false)
+	s.wakeGroup(a.group, false /* storageEnded */)
 	s.wg.Go(func() { end(a.watch(current.outgoing(ctx), s)) })
 	end(a.renew(ctx, s))
 	a.session.Store(nil)
 	a.lender.OnDetached()
-	s.wakeGroup(a.group, true)
+	s.wakeGroup(a.group, true /* storageEnded */)
 	return context.Cause(ctx)
 }
 
@@ -170,13 +170,13 @@ func (a *agent) watch(ctx context.Context, s *Shards) error {
 	return err
 }
 
-// renew sends the lender's requests, one at a time, until one fails.
+// renew keeps the agent's loans of leases alive: it sends one Lend request after another, until a request fails.
 func (a *agent) renew(ctx context.Context, s *Shards) error {
 	var handedOver atomic.Bool
 	handOver := sync.OnceFunc(func() {
 		s.cfg.Logger.Info("the database is stopping; handing over its shards", "group", a.group.Name)
 		s.wg.Go(func() {
-			s.handOver(ctx, func() []*localCopy { return s.ofGroup(a.group) })
+			s.handOver(ctx, func() []*localCopy { return s.copiesOfGroup(a.group) })
 			handedOver.Store(true)
 		})
 	})
@@ -206,8 +206,8 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 	}
 }
 
-// lend sends one request of the lender, and counts the client requests that the agent reports in its answer. stopping
-// reports that the database is shutting down.
+// lend sends one request of the lender, and counts the client requests that the agent reports in its answer. The result
+// stopping reports that the database is shutting down.
 func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (stopping bool, err error) {
 	failoverAfter := s.failoverAfter(a.group)
 	req.FailoverAfter = uint64(failoverAfter)
@@ -224,7 +224,7 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 	}
 	a.lender.OnAnswered()
 	for _, load := range resp.Loads {
-		if c := s.owner(name{a.group.Name, shard.ID(load.Shard)}); c != nil {
+		if c := s.owner(shardName{a.group.Name, shard.ID(load.Shard)}); c != nil {
 			if l, ok := s.store.Lease(c.id); ok {
 				l.CountRequests(c.id, load.Requests)
 			}
@@ -233,8 +233,8 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 	return resp.Stopping, nil
 }
 
-// report records why the agent is not attached.
-func (a *agent) report(s *Shards, kind eventpb.Kind, err error) {
+// reportNotAttached records why the agent is not attached.
+func (a *agent) reportNotAttached(s *Shards, kind eventpb.Kind, err error) {
 	if s.ctx.Err() == nil {
 		s.cfg.Logger.Warn("storage agent is not attached",
 			"group", a.group.Name, "socket", a.group.Socket, "reason", reasonOf(err))

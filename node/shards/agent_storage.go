@@ -76,7 +76,7 @@ func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 
 // Latency implements shard.Throttler.
 func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
-	if a.lacks(agentwire.FeatureThrottle) {
+	if a.lacksFeature(agentwire.FeatureThrottle) {
 		return 0, errors.ErrUnsupported
 	}
 	resp, err := a.client.Latency(ctx, &agentpb.LatencyRequest{})
@@ -85,7 +85,7 @@ func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
 
 // LimitCopying implements shard.Throttler.
 func (a *agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
-	if a.lacks(agentwire.FeatureThrottle) {
+	if a.lacksFeature(agentwire.FeatureThrottle) {
 		return errors.ErrUnsupported
 	}
 	_, err := a.client.LimitCopying(ctx, &agentpb.LimitCopyingRequest{BytesPerSecond: bytesPerSecond})
@@ -94,7 +94,7 @@ func (a *agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
 
 // PrepareYield implements shard.Supervisor.
 func (a *agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
-	if a.lacks(agentwire.FeatureSupervise) {
+	if a.lacksFeature(agentwire.FeatureSupervise) {
 		return nil
 	}
 	_, err := a.client.PrepareYield(ctx, &agentpb.PrepareYieldRequest{
@@ -107,15 +107,15 @@ func (a *agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 
 // SetPaused implements shard.Supervisor.
 func (a *agent) SetPaused(ctx context.Context, id shard.ID, paused bool) error {
-	if a.lacks(agentwire.FeatureSupervise) {
+	if a.lacksFeature(agentwire.FeatureSupervise) {
 		return nil
 	}
 	_, err := a.client.SetPaused(ctx, &agentpb.SetPausedRequest{Shard: uint32(id), Paused: paused})
 	return err
 }
 
-// lacks reports whether the agent is attached, and does not support a feature.
-func (a *agent) lacks(feature string) bool {
+// lacksFeature reports whether the agent is attached, and does not support a feature.
+func (a *agent) lacksFeature(feature string) bool {
 	s := a.session.Load()
 	return s != nil && !slices.Contains(s.features, feature)
 }
@@ -142,6 +142,7 @@ func (a *agent) inSession(
 	return invoke(s.outgoing(ctx), method, req, resp, conn, opts...)
 }
 
+// outgoing adds the session's header to the metadata of a call.
 func (s *session) outgoing(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, agentwire.SessionHeader, strconv.FormatUint(s.id, 10))
 }

@@ -15,10 +15,11 @@ import (
 // shard before its first call of the storage, and releases the claim after the storage has deleted the data. This gives
 // three guarantees:
 //
-//   - Data is deleted only if a replica of this store has used it and was removed, even if the node stops in between. A
-//     Fence counts as use, even of data that is older than the group. Any other data is reported and kept.
+//   - Data is deleted only if a replica of this store has used it and was removed, even if the node restarts between
+//     the removal and the deletion. A call of Fence counts as use, even if the data existed before the group did.
+//     Unclaimed data is reported and kept.
 //   - A group that is created again under the same name never sees the data of its predecessor.
-//   - A copy that is missing although its replica had one is known to be lost.
+//   - If the storage lacks a copy that it once had, the node knows that the copy is lost and not new.
 
 var (
 	errNoStorage = errors.New("this node has no storage for the shard group")
@@ -28,14 +29,14 @@ var (
 func (s *Shards) loadClaims() error {
 	records, err := s.store.ShardCopies()
 	for _, r := range records {
-		c := s.add(base.RangeID(r.RangeId), name{r.Group, shard.ID(r.Shard)})
-		c.record, s.owners[c.name] = r, c
+		c := s.add(base.RangeID(r.RangeId), shardName{r.Group, shard.ID(r.Shard)})
+		c.record, s.owners[c.shardName] = r, c
 	}
 	return err
 }
 
 // owner returns the copy that has claimed a shard, or nil.
-func (s *Shards) owner(n name) *localCopy {
+func (s *Shards) owner(n shardName) *localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.owners[n]
@@ -51,11 +52,11 @@ func (s *Shards) claim(c *localCopy, replica uint64) error {
 		return nil
 	}
 	s.mu.Lock()
-	if s.owners[c.name] == nil {
-		s.owners[c.name] = c
+	if s.owners[c.shardName] == nil {
+		s.owners[c.shardName] = c
 	}
 	s.mu.Unlock()
-	if s.owner(c.name) != c {
+	if s.owner(c.shardName) != c {
 		return errClaimed
 	}
 	record := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
@@ -66,14 +67,15 @@ func (s *Shards) claim(c *localCopy, replica uint64) error {
 	return nil
 }
 
-// markCopy records that the copy of a replica may acknowledge writes from now on, and reports whether it could before.
-func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.ReplicaID) (hadCopy bool, err error) {
+// markMayAck records that the copy of a replica may acknowledge writes from now on, and reports whether it may already
+// have acknowledged some.
+func (s *Shards) markMayAck(ctx context.Context, c *localCopy, replica base.ReplicaID) (hadCopy bool, err error) {
 	if err := c.recordLock.Acquire(ctx, 1); err != nil {
 		return false, err
 	}
 	defer c.recordLock.Release(1)
 	if c.record.GetReplicaId() != uint64(replica) {
-		c.update(func() { c.creating = true })
+		c.updateUnlessRestarted(func() { c.creating = true })
 	}
 	return c.mayHaveAcked(replica), s.claim(c, uint64(replica))
 }
@@ -103,7 +105,7 @@ func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 			return err
 		}
 		c.record = nil
-		s.record(c.name, &eventpb.Event{
+		s.recordEvent(c.shardName, &eventpb.Event{
 			Kind:    eventpb.Kind_KIND_COPY_DELETED,
 			Message: "the shard has moved, or its group was dropped",
 		})
@@ -114,8 +116,8 @@ func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 	defer c.mu.Unlock()
 	s.bytes.Add(-c.status.Bytes)
 	c.removed, c.started, c.core, c.status, c.failures = false, false, leadership.Copy{}, shard.Status{}, failures{}
-	if s.owners[c.name] == c {
-		delete(s.owners, c.name)
+	if s.owners[c.shardName] == c {
+		delete(s.owners, c.shardName)
 	}
 	if _, replaced := s.store.State(c.id); !replaced {
 		delete(s.copies, c.id)

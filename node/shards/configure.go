@@ -34,7 +34,7 @@ func (s *Shards) awaitSettings(ctx context.Context, g *Group) error {
 	if _, ok := g.Storage.(shard.Configurable); !ok || s.configured == nil {
 		return nil
 	}
-	if a, ok := g.Storage.(*agent); ok && a.lacks(agentwire.FeatureConfigure) {
+	if a, ok := g.Storage.(*agent); ok && a.lacksFeature(agentwire.FeatureConfigure) {
 		return nil
 	}
 	select {
@@ -52,22 +52,22 @@ func (s *Shards) Problem() (problem string) {
 			return fmt.Sprintf("the storage agent of %s is not attached", g.Name)
 		}
 	}
-	for _, c := range s.all() {
+	for _, c := range s.allCopies() {
 		if failure := s.latestStatus(c.id).Failure; failure != "" {
-			problem = max(problem, fmt.Sprintf("%s: %s", c.name, failure)) // max makes the choice deterministic
+			problem = max(problem, fmt.Sprintf("%s: %s", c.shardName, failure)) // max makes the choice deterministic
 		}
 	}
 	return problem
 }
 
 // HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a
-// shard unless all other voters have caught up, because the copy may not return. A successor on a preferred node is
-// chosen if there is one.
+// shard unless all other voters have caught up, because the local copy may fail to start again. A successor on a
+// preferred node is chosen if there is one.
 func (s *Shards) HandOverForRestart(
 	ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool,
 ) {
 	for _, id := range ids {
-		if c := s.owner(name{group, id}); c != nil {
+		if c := s.owner(shardName{group, id}); c != nil {
 			s.startHandOver(ctx, c, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
 				return restartSuccessors(candidates, others, preferred)
 			})
@@ -97,7 +97,7 @@ func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 	}
 	defer a.configuring.Release(1)
-	if a.config = agentwire.EncodeConfig(c); a.lacks(agentwire.FeatureConfigure) {
+	if a.config = agentwire.EncodeConfig(c); a.lacksFeature(agentwire.FeatureConfigure) {
 		return errors.ErrUnsupported
 	}
 	session := a.session.Load()
@@ -114,7 +114,7 @@ func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 
 // Verify implements shard.Configurable.
 func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
-	if a.lacks(agentwire.FeatureConfigure) {
+	if a.lacksFeature(agentwire.FeatureConfigure) {
 		return shard.Verification{}, errors.ErrUnsupported
 	}
 	if !a.configuring.TryAcquire(1) { // the agent gets one call at a time
@@ -128,9 +128,9 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	return agentwire.DecodeVerification(resp), nil
 }
 
-// publish makes a new session the current one, and gives the agent its settings again, because it may have restarted.
-// Copies do not lead meanwhile.
-func (a *agent) publish(s *Shards, current *session) {
+// activateSession makes a new session the current one, and gives the agent its settings again, because it may have
+// restarted. Copies do not lead meanwhile.
+func (a *agent) activateSession(s *Shards, current *session) {
 	_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 	defer a.configuring.Release(1)
 	if config := a.config; config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
@@ -154,7 +154,8 @@ func (a *agent) reconfigure(current *session) (retry bool, err error) {
 	return status.Code(err) == codes.Unavailable || status.Code(err) == codes.DeadlineExceeded, err
 }
 
-// retryConfigure repeats config until the agent takes or refuses it, the session ends, or Configure replaces it.
+// retryConfigure sends the configuration again until the agent accepts or refuses it, the session ends, or Configure
+// replaces it.
 func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Config) {
 	var err error
 	for retry := true; retry; {

@@ -77,7 +77,7 @@ func attachAgain(t *testing.T, client *scriptedAgent, published func(*agent)) {
 		config:      &agentpb.Config{Version: 1},
 		configuring: semaphore.NewWeighted(1),
 	}
-	a.publish(s, &session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
+	a.activateSession(s, &session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
 	published(a)
 	s.wg.Wait()
 }

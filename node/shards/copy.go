@@ -20,11 +20,11 @@ import (
 
 // localCopy is the copy of a shard on this node.
 type localCopy struct {
-	name
+	shardName
 	id      base.RangeID
-	group   *Group                  // nil: this node has no storage for the group
-	serving atomic.Pointer[serving] // nil unless the copy leads
-	woken   chan struct{}           // capacity 1: something has changed since the current step started
+	group   *Group                       // nil: this node has no storage for the group
+	serving atomic.Pointer[servingRight] // nil unless the copy leads
+	woken   chan struct{}                // capacity 1: something has changed since the current step started
 
 	// recordLock guards record, and serializes Fence and Drop. It is a semaphore so that a wait for it can be
 	// cancelled.
@@ -33,7 +33,7 @@ type localCopy struct {
 
 	mu         sync.Mutex
 	core       leadership.Copy
-	running    bool         // a goroutine takes steps
+	running    bool         // a goroutine is executing Shards.run for this copy
 	removed    bool         // the replica was removed: delete its data
 	retired    bool         // its data is deleted, and a new replica gets a new localCopy
 	waitReason string       // why the latest step could not complete, or ""
@@ -46,10 +46,10 @@ type localCopy struct {
 	paused        *bool // the value last passed to SetPaused; nil before the first call
 	failures      failures
 	handOver      handOver
-	peerObstacles map[base.ReplicaID]obstacle // the obstacles that the other copies have reported
+	peerObstacles map[base.ReplicaID]obstacle // why other copies could not take over (obstacles.go)
 	failover      raftgroup.Failover          // the failover that ended the latest epoch, if this replica took part
 
-	hasLearner bool // the range has a learner; a hibernated replica would have to read the disk to tell
+	hasLearner bool // cached, because the descriptor of a hibernated replica is only on disk
 
 	// The remaining fields describe the current step.
 	role     role
@@ -65,8 +65,9 @@ type role struct {
 
 func roleOf(st *raftgroup.StateChange) role { return role{st.Term, st.Role == raftgroup.Leader} }
 
-// serving is the right of a copy to serve clients at an epoch, for as long as its replica holds the lease of a term.
-type serving struct {
+// servingRight is the right of a copy to serve clients at an epoch, for as long as its replica holds the lease of a
+// term.
+type servingRight struct {
 	epoch uint64
 	term  uint64
 	lease atomic.Pointer[store.Lease]
@@ -124,7 +125,7 @@ func (s *Shards) run(c *localCopy) {
 		}
 		if pause = min(max(2*pause, base.RetryMin), base.RetryMax); pause == base.RetryMax && !logged {
 			logged = true
-			s.cfg.Logger.Info("shard is waiting", "shard", c.name, "reason", err)
+			s.cfg.Logger.Info("shard is waiting", "shard", c.shardName, "reason", err)
 		}
 		select {
 		case <-time.After(pause):
@@ -134,7 +135,7 @@ func (s *Shards) run(c *localCopy) {
 	}
 }
 
-// step takes the next step of a copy. done reports that there was none.
+// step takes the next step of a copy. It returns true if no step was left to take.
 func (s *Shards) step(c *localCopy) (done bool, err error) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
@@ -199,8 +200,9 @@ func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.Rep
 	return f
 }
 
-// update records the result of the current step under c.mu, unless the storage has restarted since the step started.
-func (c *localCopy) update(f func()) {
+// updateUnlessRestarted records the result of the current step under c.mu, unless the storage has restarted since the
+// step started.
+func (c *localCopy) updateUnlessRestarted(f func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.obsolete {

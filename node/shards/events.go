@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// record records an event about a copy. It also logs the event if it indicates a problem.
-func (s *Shards) record(n name, e *eventpb.Event) {
+// recordEvent records an event about a copy. It also logs the event if it indicates a problem.
+func (s *Shards) recordEvent(n shardName, e *eventpb.Event) {
 	if e.Kind != eventpb.Kind_KIND_LEADER_CHANGED && e.Kind != eventpb.Kind_KIND_COPY_DELETED {
 		s.cfg.Logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
 	}
@@ -20,7 +20,7 @@ func (s *Shards) record(n name, e *eventpb.Event) {
 	s.cfg.Events.Record(e)
 }
 
-// recordLeader records a new epoch, and the writes that it may have lost. before is the descriptor with the previous
+// recordLeader records a new epoch, and the writes that it may have lost. The given descriptor still has the previous
 // epoch.
 func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
 	c.mu.Lock()
@@ -41,14 +41,14 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = fmt.Sprintf("failover: the copy on %s has stopped leading; the events of that node have the reason",
 			base.NodeID(previous.NodeId))
 	}
-	s.record(c.name, &eventpb.Event{
+	s.recordEvent(c.shardName, &eventpb.Event{
 		Kind:       eventpb.Kind_KIND_LEADER_CHANGED,
 		Epoch:      l.Epoch,
 		PeerNodeId: previous.GetNodeId(),
 		Message:    cause,
 	})
 	if loss := leadership.PossibleLoss(before, l); loss != "" {
-		s.record(c.name, &eventpb.Event{
+		s.recordEvent(c.shardName, &eventpb.Event{
 			Kind:       eventpb.Kind_KIND_POSSIBLE_LOSS,
 			Epoch:      l.Epoch,
 			PeerNodeId: previous.GetNodeId(),

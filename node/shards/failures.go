@@ -27,10 +27,9 @@ func (f *failures) add(cause error) {
 }
 
 // refusal returns the reason for the last failure if the storage keeps failing, or "".
-//
-// started reports that the copy has started since that failure. This ends the refusal only if the failure was a
-// detached agent, which has evidently returned. After any other failure, a copy may start and then fail in the
-// background again and again.
+// The argument started is true if the copy has started since that failure. If the failure was a detached agent, a start
+// proves that the agent is back, and ends the refusal. After any other failure a start proves nothing, because a copy
+// may keep starting and then failing in the background.
 func (f *failures) refusal(started bool) string {
 	failing := f.last.Sub(f.first)
 	if errors.Is(f.cause, errDetached) && (started || failing < agentRestartTime) {
@@ -42,8 +41,8 @@ func (f *failures) refusal(started bool) string {
 	return reasonOf(f.cause)
 }
 
-// backoff returns the last failure while it is too early to use the copy again.
-func (c *localCopy) backoff() error {
+// backoffError returns the last failure while it is too early to use the copy again.
+func (c *localCopy) backoffError() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Now().Before(c.failures.retryAt) {
@@ -61,7 +60,7 @@ func (s *Shards) onFailed(c *localCopy, reason string) {
 	c.failures.retryAt = time.Now().Add(min(base.RetryMin<<min(c.failures.count, 16), base.RetryMax))
 	c.mu.Unlock()
 	if !repeated {
-		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: reason})
+		s.recordEvent(c.shardName, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: reason})
 	}
 	c.onStorageEnded()
 	s.wake(c)
@@ -69,7 +68,7 @@ func (s *Shards) onFailed(c *localCopy, reason string) {
 
 // Refusal returns the reason why the storage refuses the copy of a range, or "". It records a refusal as an event.
 func (s *Shards) Refusal(id base.RangeID) string {
-	c := s.copy(id)
+	c := s.findCopy(id)
 	if c == nil {
 		return ""
 	}
@@ -77,7 +76,7 @@ func (s *Shards) Refusal(id base.RangeID) string {
 	reason := c.failures.refusal(c.started)
 	c.mu.Unlock()
 	if reason != "" {
-		s.record(c.name, &eventpb.Event{
+		s.recordEvent(c.shardName, &eventpb.Event{
 			Kind:    eventpb.Kind_KIND_REFUSED,
 			Message: "the storage refuses a new copy: " + reason,
 		})
@@ -85,5 +84,5 @@ func (s *Shards) Refusal(id base.RangeID) string {
 	return reason
 }
 
-// reasonOf returns the text of an error without the code of gRPC.
+// reasonOf returns the text of an error without its gRPC status code.
 func reasonOf(err error) string { return status.Convert(err).Message() }

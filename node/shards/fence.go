@@ -25,12 +25,13 @@ type fenceAnswer struct {
 	err     error
 }
 
-// fence asks the nodes of several replicas what they hold, until the answers suffice for the next step. If an operator
-// has accepted the loss of copies, any majority may lack writes, so fence waits for all replicas.
+// fence makes several copies reject the former leader, and asks each how much data it holds. It returns when the
+// answers suffice to choose the next leader. If an operator has accepted the loss of copies, any majority may lack
+// writes, so fence waits for all replicas.
 func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	answers := make(chan fenceAnswer, len(step.Replicas))
 	for _, id := range step.Replicas {
-		s.wg.Go(func() { answers <- s.ask(c, f, desc.Replica(f.Descriptor, id)) })
+		s.wg.Go(func() { answers <- s.fenceReplica(c, f, desc.Replica(f.Descriptor, id)) })
 	}
 	next, pending := step, slices.Clone(step.Replicas)
 	isUp := func(id base.ReplicaID) bool { return !slices.Contains(f.Down, id) }
@@ -45,7 +46,7 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 			if a.err != nil {
 				problems = append(problems, fmt.Sprintf("%s: %s", base.NodeID(a.replica.NodeId), reasonOf(a.err)))
 			}
-			c.update(func() {
+			c.updateUnlessRestarted(func() {
 				if a.err == nil {
 					c.core.OnHeld(step.Epoch, id, a.held)
 				} else if id == f.Replica {
@@ -77,8 +78,9 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 	return fmt.Errorf("%s (%s)", next.Reason, strings.Join(problems, "; "))
 }
 
-// ask fences one replica. The call outlives its step, because the copy should refuse the former leader in any case.
-func (s *Shards) ask(c *localCopy, f leadership.Facts, r *metapb.Replica) fenceAnswer {
+// fenceReplica fences one replica. The call is not cancelled with the current step, because the copy should refuse the
+// former leader in any case.
+func (s *Shards) fenceReplica(c *localCopy, f leadership.Facts, r *metapb.Replica) fenceAnswer {
 	ctx, cancel := context.WithTimeout(s.ctx, fenceTimeout)
 	defer cancel()
 	req := &nodepb.FenceRequest{RangeId: uint64(c.id), ReplicaId: r.ReplicaId, Term: f.Term}
@@ -105,7 +107,7 @@ func (s *Shards) ask(c *localCopy, f leadership.Facts, r *metapb.Replica) fenceA
 // Fence implements nodepb.ShardsServer.
 func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.FenceResponse, error) {
 	id, replica := base.RangeID(req.RangeId), base.ReplicaID(req.ReplicaId)
-	c := s.copy(id)
+	c := s.findCopy(id)
 	if c == nil {
 		return nil, fmt.Errorf("%s is not a shard of this node", id)
 	}
@@ -140,7 +142,7 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 func (s *Shards) fenceStorage(
 	ctx context.Context, c *localCopy, replica base.ReplicaID, epoch uint64,
 ) (shard.Held, error) {
-	if err := errors.Join(c.backoff(), s.claim(c, c.record.GetReplicaId())); err != nil {
+	if err := errors.Join(c.backoffError(), s.claim(c, c.record.GetReplicaId())); err != nil {
 		return shard.Held{}, err
 	}
 	held, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch))

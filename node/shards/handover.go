@@ -37,27 +37,29 @@ func (h *handOver) successor() base.ReplicaID {
 // everything. It does not wait for the result. It returns false if the range does not stand for a shard. The leader
 // continues if the hand-over does not succeed in time.
 func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
-	return s.requestHandOver(id, to, false)
+	return s.requestHandOver(id, to, false /* forced */)
 }
 
 // ForceHandOver is like HandOver, but ignores obstacles. The storage can still refuse.
-func (s *Shards) ForceHandOver(id base.RangeID, to base.ReplicaID) { s.requestHandOver(id, to, true) }
+func (s *Shards) ForceHandOver(id base.RangeID, to base.ReplicaID) {
+	s.requestHandOver(id, to, true /* forced */)
+}
 
 // PreparesHandOver reports whether the storage of a shard gets a call before its leader stops for a hand-over.
 func (s *Shards) PreparesHandOver(id base.RangeID) bool {
-	c := s.copy(id)
+	c := s.findCopy(id)
 	if c == nil || c.group == nil {
 		return false
 	}
 	if a, ok := c.group.Storage.(*agent); ok {
-		return !a.lacks(agentwire.FeatureSupervise)
+		return !a.lacksFeature(agentwire.FeatureSupervise)
 	}
 	_, ok := c.group.Storage.(shard.Supervisor)
 	return ok
 }
 
 func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool) bool {
-	c := s.copy(id)
+	c := s.findCopy(id)
 	if c == nil {
 		return false
 	}
@@ -78,7 +80,7 @@ func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool
 func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	epoch, to := shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To))
 	// An obstacle may also appear during the preparation, which can take a minute.
-	if s.refuseUnfit(c, f, step.To) || !s.prepareYield(ctx, c, epoch, to) || s.refuseUnfit(c, f, step.To) {
+	if s.cancelIfUnfit(c, f, step.To) || !s.prepareYield(ctx, c, epoch, to) || s.cancelIfUnfit(c, f, step.To) {
 		return nil
 	}
 	s.store.KeepAwake(c.id) // wake the range now, while the copy still serves clients
@@ -90,10 +92,10 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	defer cancel()
 	at, err := c.group.Storage.Yield(ctx, c.shard, epoch, to)
 	if err != nil {
-		s.cfg.Logger.Info("hand-over failed; the leader continues", "shard", c.name, "reason", reasonOf(err))
+		s.cfg.Logger.Info("hand-over failed; the leader continues", "shard", c.shardName, "reason", reasonOf(err))
 		c.releaseSlot()
 	}
-	c.update(func() {
+	c.updateUnlessRestarted(func() {
 		if err != nil || leadership.DatabaseElects(f.Descriptor) {
 			c.handOver.target = 0
 			c.core.OnYielded(step.Epoch, nil)
@@ -106,8 +108,8 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	return nil
 }
 
-// refuseUnfit ends the request for a hand-over if the successor could not take over, and reports whether it did.
-func (s *Shards) refuseUnfit(c *localCopy, f leadership.Facts, to base.ReplicaID) bool {
+// cancelIfUnfit ends the request for a hand-over if the successor could not take over, and reports whether it did.
+func (s *Shards) cancelIfUnfit(c *localCopy, f leadership.Facts, to base.ReplicaID) bool {
 	if s.Obstacles(f.Descriptor)[to] == "" {
 		return false
 	}
@@ -120,7 +122,8 @@ func (s *Shards) refuseUnfit(c *localCopy, f leadership.Facts, to base.ReplicaID
 }
 
 // prepareYield lets the storage do the slow part of a hand-over. That time does not count against the deadline of the
-// hand-over. If the storage refuses, the request ends after a pause, because the requester would repeat it at once.
+// hand-over. If the storage refuses, prepareYield pauses before it cancels the hand-over. Otherwise the requester would
+// retry in a tight loop.
 func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, to shard.Member) (ok bool) {
 	supervisor, ok := c.group.Storage.(shard.Supervisor)
 	if !ok {
@@ -128,11 +131,14 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 	}
 	call, cancel := context.WithTimeout(ctx, prepareTimeout)
 	defer cancel()
-	c.update(func() { c.handOver.until = time.Now().Add(prepareTimeout) })
+	c.updateUnlessRestarted(func() { c.handOver.until = time.Now().Add(prepareTimeout) })
 	err := supervisor.PrepareYield(call, c.shard, e, to)
 	if reason := reasonOf(err); ctx.Err() == nil && reason != c.handOver.refusal {
 		if c.handOver.refusal = reason; err != nil {
-			s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: "cannot hand over: " + reason})
+			s.recordEvent(c.shardName, &eventpb.Event{
+				Kind:    eventpb.Kind_KIND_REFUSED,
+				Message: "cannot hand over: " + reason,
+			})
 		}
 	}
 	if err != nil {
@@ -149,8 +155,8 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 	return err == nil
 }
 
-// acquireSlot waits until few other copies have stopped for a hand-over, so that the clients of each shard wait only
-// briefly. It returns false if the request has expired.
+// acquireSlot limits the number of concurrent hand-overs. A shard serves no clients during its hand-over, and too many
+// at once would prolong each outage. It returns false if the request has expired.
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	weight := int64(1)
 	if s.store.Rate(c.id) > 0 {
@@ -166,7 +172,7 @@ func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.handOver.release = sync.OnceFunc(func() { s.handOvers.Release(weight) })
-	time.AfterFunc(handOverSlot, c.handOver.release)
+	time.AfterFunc(handOverSlotTimeout, c.handOver.release)
 	return true
 }
 
@@ -179,15 +185,15 @@ func (c *localCopy) releaseSlot() {
 	}
 }
 
-// HandOverAll transfers the leadership of all shards that this node leads. It returns when none is left that another
-// copy could lead, or when ctx ends.
-func (s *Shards) HandOverAll(ctx context.Context) { s.handOver(ctx, s.all) }
+// HandOverAll transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
+// copy that could take over, or when ctx ends.
+func (s *Shards) HandOverAll(ctx context.Context) { s.handOver(ctx, s.allCopies) }
 
 func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 	for ctx.Err() == nil {
 		inProgress := false
 		for _, c := range copies() {
-			inProgress = s.startHandOver(ctx, c, nil) || inProgress
+			inProgress = s.startHandOver(ctx, c, nil /* filter */) || inProgress
 		}
 		if !inProgress {
 			return
@@ -200,10 +206,10 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 }
 
 // startHandOver hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
-// hand-over is in progress. The choice spreads the shards of a node over the other nodes. narrow, unless it is nil,
-// selects among those voters; it also gets the number of all other voters.
+// hand-over is in progress. The choice spreads the shards of a node over the other nodes. An optional filter reduces
+// the candidates further.
 func (s *Shards) startHandOver(
-	ctx context.Context, c *localCopy, narrow func(candidates []*metapb.Replica, otherVoters int) []*metapb.Replica,
+	ctx context.Context, c *localCopy, filter func(candidates []*metapb.Replica, otherVoters int) []*metapb.Replica,
 ) bool {
 	st, _ := s.store.State(c.id)
 	if st.Role != raftgroup.Leader {
@@ -235,8 +241,8 @@ func (s *Shards) startHandOver(
 			candidates = append(candidates, r)
 		}
 	}
-	if narrow != nil {
-		candidates = narrow(candidates, otherVoters)
+	if filter != nil {
+		candidates = filter(candidates, otherVoters)
 	}
 	return len(candidates) > 0 && s.HandOver(c.id, base.ReplicaID(candidates[int(c.shard)%len(candidates)].ReplicaId))
 }

@@ -24,7 +24,7 @@ func (s *Shards) Inspect(
 		if err != nil {
 			a.Problem = reasonOf(err)
 		}
-		for _, c := range s.ofGroup(g) {
+		for _, c := range s.copiesOfGroup(g) {
 			if !s.store.Has(c.id) {
 				continue
 			}
@@ -48,7 +48,7 @@ func (s *Shards) Inspect(
 
 // Copying returns the progress of the new copies of the shards that this node leads.
 func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
-	for _, c := range s.all() {
+	for _, c := range s.allCopies() {
 		c.mu.Lock()
 		hasLearner := c.hasLearner
 		c.mu.Unlock()
@@ -128,7 +128,7 @@ type GroupCounts struct {
 	Group                   string
 	Attached                bool // the storage is in this process, or its agent is connected
 	Copies, Leaders, Failed int
-	AtRisk                  int // copies with an obstacle, or with a risk for the next failover
+	AtRisk                  int // copies that could not take over, or that report a risk to the next failover
 	Bytes                   uint64
 	Rate                    float64 // requests per second
 }
@@ -140,11 +140,11 @@ func (s *Shards) Counts() (out []GroupCounts) {
 		g := &s.cfg.Groups[i]
 		a, remote := g.Storage.(*agent)
 		n := GroupCounts{Group: g.Name, Attached: !remote || a.session.Load() != nil}
-		for _, c := range s.ofGroup(g) {
+		for _, c := range s.copiesOfGroup(g) {
 			if !s.store.Has(c.id) {
 				continue
 			}
-			st := s.inspectCopy(c, nil, "")
+			st := s.inspectCopy(c, nil /* status */, "" /* problem */)
 			n.Copies, n.Bytes, n.Rate = n.Copies+1, n.Bytes+st.Bytes, n.Rate+st.Rate
 			if st.Serves && n.Attached {
 				n.Leaders++

@@ -17,7 +17,7 @@ const (
 	callTimeout     = 10 * time.Second
 	longCallTimeout = 5 * time.Minute
 	// A storage refuses a copy after refusalFailures failures over at least refusalTime. The refusal holds for
-	// refusalTime after the last failure, which is longer than the interval at which a scheduler asks. Failures are
+	// refusalTime after the last failure, so that the scheduler's next request for a reservation sees it. Failures are
 	// forgotten after failureTTL.
 	refusalFailures = 3
 	refusalTime     = 4 * time.Second
@@ -31,7 +31,7 @@ const (
 	monitorInterval = time.Second
 	sweepTicks      = 5
 	sweepCopies     = 64
-	// statusBatch limits the copies of one call of Status, to keep messages small.
+	// statusBatch limits the number of copies in one call of Status, to keep messages small.
 	statusBatch = 1000
 	// transferRetry is how long a leader waits for a transfer of leadership before it tries again. It allows for
 	// several syncs. The leader adds the time of transferRoundTrips network round trips.
@@ -39,23 +39,24 @@ const (
 	transferRoundTrips = 4
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
-	// A node repeats the obstacles of its copies every obstacleInterval, and the other nodes forget an obstacle after
-	// obstacleTTL. So an obstacle outlasts a few lost reports, and ends even if the report of its end is lost.
+	// An obstacle is a reason why a copy could not take over. A node reports those of its copies every
+	// obstacleInterval, and the other nodes forget an obstacle after obstacleTTL. So an obstacle outlasts a few lost
+	// reports, and ends even if the report of its end is lost.
 	obstacleInterval = 2 * time.Second
 	obstacleTTL      = 4 * obstacleInterval
 	// prepareTimeout limits PrepareYield, which may write a large buffer pool to disk.
 	prepareTimeout = time.Minute
-	// coresPerHandOver limits the copies of a node that have stopped for a hand-over to one per this many CPU cores. A
+	// coresPerHandOver limits a node's concurrent hand-overs to one per this many CPU cores. A
 	// hand-over takes some 10 ms of CPU time on the nodes of the shard, so more at once only make all pauses longer.
 	coresPerHandOver = 2
 	// idleHandOvers is the number of idle shards that count as one busy shard towards that limit. No client waits for
 	// the hand-over of an idle shard.
 	idleHandOvers = 32
-	// handOverPoll is the interval at which a node that stops looks for shards that it still leads.
+	// handOverPoll is the interval at which a stopping node looks for shards that it still leads.
 	handOverPoll = 50 * time.Millisecond
-	// handOverSlot is the longest time for which a hand-over delays others. A hand-over that takes longer is waiting
-	// for its storage, not for the CPU.
-	handOverSlot = 250 * time.Millisecond
+	// handOverSlotTimeout is the longest time for which a hand-over delays others. A hand-over that takes longer is
+	// waiting for its storage, not for the CPU.
+	handOverSlotTimeout = 250 * time.Millisecond
 	// reconfigureTimeout limits the call that gives an agent its settings when it attaches. Its copies wait for the
 	// first attempt. shard.Configurable allows a call this much time.
 	reconfigureTimeout = 30 * time.Second

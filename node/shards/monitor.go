@@ -16,18 +16,18 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// monitor reads the status of one storage's copies, and paces their copying. It reads a copy when the storage asks for
-// that, regularly while the copy is in use, and rarely otherwise.
+// monitor reads the status of one storage's copies, and throttles the transfer of data to new copies. It reads a copy's
+// status when the storage asks for that, regularly while the copy is in use, and rarely otherwise.
 type monitor struct {
 	shards   *Shards
 	group    *Group
 	notified chan struct{} // wakes run; capacity 1
 
 	// Only the goroutine of run uses these fields.
-	surveyed bool         // the storage has listed all its copies
-	sweep    []*localCopy // the copies not yet read in the current round over all copies
-	pacer    scheduler.Pacer
-	limit    int64 // the limit for copying, in bytes per second, that the storage has accepted
+	listedAll bool         // the storage has listed all its copies
+	sweep     []*localCopy // the copies not yet read in the current round over all copies
+	pacer     scheduler.Pacer
+	limit     int64 // the limit for copying, in bytes per second, that the storage has accepted
 
 	mu          sync.Mutex
 	stale       map[shard.ID]bool  // copies to read
@@ -81,7 +81,7 @@ func (m *monitor) onTick(sweep bool) {
 	var active []shard.ID
 	inUse := false // some shard on this node serves requests, in any group
 	for id := range m.shards.store.Rates() {
-		if c := m.shards.copy(id); c != nil {
+		if c := m.shards.findCopy(id); c != nil {
 			if inUse = true; c.group == m.group {
 				active = append(active, c.shard)
 			}
@@ -92,11 +92,11 @@ func (m *monitor) onTick(sweep bool) {
 	if !sweep {
 		return
 	}
-	if !m.surveyed {
-		m.survey()
+	if !m.listedAll {
+		m.reportUnclaimed()
 	}
 	if len(m.sweep) == 0 {
-		m.sweep = m.shards.ofGroup(m.group)
+		m.sweep = m.shards.copiesOfGroup(m.group)
 	}
 	n := min(len(m.sweep), sweepCopies)
 	for _, c := range m.sweep[:n] {
@@ -123,8 +123,8 @@ func (m *monitor) readCopying() map[uint32]int64 {
 	return sizes
 }
 
-// pace sets the storage's limit for copying. It repeats the limit while there is copying, because the storage may have
-// restarted.
+// pace sets the storage's limit for copying. While data is being copied, it sends the limit even if it is unchanged,
+// because a restarted storage would have forgotten it.
 func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	t, ok := m.group.Storage.(shard.Throttler)
 	if !ok {
@@ -134,9 +134,9 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	defer cancel()
 	var latency time.Duration
 	if inUse {
-		latency, _ = t.Latency(ctx) // without a reading there is no reason to pause
+		latency, _ = t.Latency(ctx) // after an error the latency is 0, and copying continues
 	}
-	policy := policy.Of(*m.shards.policies.Load(), 0).GetCluster()
+	policy := policy.Of(*m.shards.policies.Load(), 0 /* cluster */).GetCluster()
 	reason := m.pacer.Observe(latency, copying, policy)
 	m.mu.Lock()
 	m.pauseReason, m.latency = reason, latency
@@ -152,13 +152,13 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	}
 }
 
-// survey reports the copies that no range of this node has claimed.
-func (m *monitor) survey() {
+// reportUnclaimed reports the copies that no range of this node has claimed.
+func (m *monitor) reportUnclaimed() {
 	all, err := m.read(m.shards.ctx)
-	m.surveyed = err == nil
+	m.listedAll = err == nil
 	for i := range all {
-		if n := (name{m.group.Name, all[i].ID}); m.shards.owner(n) == nil && !all[i].Held.Missing {
-			m.shards.record(n, &eventpb.Event{
+		if n := (shardName{m.group.Name, all[i].ID}); m.shards.owner(n) == nil && !all[i].Held.Missing {
+			m.shards.recordEvent(n, &eventpb.Event{
 				Kind:    eventpb.Kind_KIND_COPY_UNKNOWN,
 				Message: "the storage has a copy that this node never requested; it is kept",
 			})
@@ -194,7 +194,7 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	}
 	copying := map[shard.ID]int64{}
 	for i := range all {
-		if c := m.shards.owner(name{m.group.Name, all[i].ID}); c != nil {
+		if c := m.shards.owner(shardName{m.group.Name, all[i].ID}); c != nil {
 			m.shards.onStatus(c, all[i], requestedAt)
 			if m.shards.isCopying(c, &all[i]) {
 				copying[c.shard] = all[i].Bytes
@@ -235,7 +235,10 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) 
 		s.onFailed(c, st.Failure)
 	}
 	if st.SetAside != "" && st.SetAside != old.SetAside {
-		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_POSSIBLE_LOSS, Message: "set aside: " + st.SetAside})
+		s.recordEvent(c.shardName, &eventpb.Event{
+			Kind:    eventpb.Kind_KIND_POSSIBLE_LOSS,
+			Message: "set aside: " + st.SetAside,
+		})
 	}
 	if st.Obstacle != old.Obstacle {
 		s.onObstacle(c)

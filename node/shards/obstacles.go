@@ -29,7 +29,7 @@ type obstacle struct {
 
 // Obstacles returns why other replicas of a shard that this node leads must not take over now. It sends no message.
 func (s *Shards) Obstacles(d *metapb.RangeDescriptor) map[base.ReplicaID]string {
-	c, own := s.copy(base.RangeID(d.GetRangeId())), desc.ReplicaOn(d, s.cfg.Node)
+	c, own := s.findCopy(base.RangeID(d.GetRangeId())), desc.ReplicaOn(d, s.cfg.Node)
 	if c == nil || own == nil {
 		return nil
 	}
@@ -67,7 +67,7 @@ func (s *Shards) ReportObstacles(
 	_ context.Context, req *nodepb.ReportObstaclesRequest,
 ) (*nodepb.ReportObstaclesResponse, error) {
 	for _, o := range req.Obstacles {
-		c, id := s.copy(base.RangeID(o.RangeId)), base.ReplicaID(o.ReplicaId)
+		c, id := s.findCopy(base.RangeID(o.RangeId)), base.ReplicaID(o.ReplicaId)
 		if c == nil {
 			continue
 		}
@@ -115,7 +115,7 @@ func (s *Shards) reportObstacles() {
 			wg.Go(func() {
 				client := nodepb.NewShardsClient(s.router.Conn(node))
 				for batch := range slices.Chunk(all, statusBatch) {
-					// The node may be down, or too old for this call. The next round tries again.
+					// The node may be down, or run a release without this call. The next round tries again.
 					_, _ = client.ReportObstacles(ctx, &nodepb.ReportObstaclesRequest{Obstacles: batch})
 				}
 			})

@@ -9,7 +9,7 @@
 //	fence.go     both sides of Fence
 //	handover.go  planned changes of the leader
 //	obstacles.go which copies could not take over
-//	patience.go  how long a silent leader is waited for
+//	failover.go   how long to wait for an unresponsive leader
 //	claim.go     which range owns the data of a shard, and its deletion
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
@@ -113,19 +113,19 @@ type Shards struct {
 	mu      sync.Mutex
 	running bool
 	copies  map[base.RangeID]*localCopy
-	owners  map[name]*localCopy // the copies that have data in a storage (see claim)
+	owners  map[shardName]*localCopy // the copies that have data in a storage (see claim)
 
 	obstructed      map[*localCopy]bool // copies whose obstacle, or its end, has to be reported; guarded by mu
 	obstacleChanged chan struct{}       // wakes reportObstacles; capacity 1
 }
 
-// name identifies a shard for its storage and for users.
-type name struct {
+// shardName identifies a shard for its storage and for users.
+type shardName struct {
 	groupName string
 	shard     shard.ID
 }
 
-func (n name) String() string { return fmt.Sprintf("%s/%d", n.groupName, n.shard) }
+func (n shardName) String() string { return fmt.Sprintf("%s/%d", n.groupName, n.shard) }
 
 // New returns the shards of a node. Start runs them.
 func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards, error) {
@@ -153,7 +153,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 		monitors:        make(map[*Group]*monitor),
 		handOvers:       semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
 		copies:          make(map[base.RangeID]*localCopy),
-		owners:          make(map[name]*localCopy),
+		owners:          make(map[shardName]*localCopy),
 		obstructed:      make(map[*localCopy]bool),
 		obstacleChanged: make(chan struct{}, 1),
 	}
@@ -171,12 +171,12 @@ func (s *Shards) Observe(o Observer) { s.observer = o }
 // The store must have started.
 func (s *Shards) Start() {
 	for _, v := range s.store.Views() {
-		s.copyOf(v.Descriptor)
+		s.getOrCreateCopy(v.Descriptor)
 	}
 	s.mu.Lock()
 	s.running = s.ctx.Err() == nil
 	s.mu.Unlock()
-	for _, c := range s.all() {
+	for _, c := range s.allCopies() {
 		c.mu.Lock()
 		c.removed = c.removed || !s.store.Has(c.id)
 		c.mu.Unlock()
@@ -206,9 +206,9 @@ func (s *Shards) Stop() {
 
 // OnReplicaChanged implements store.ReplicaObserver.
 func (s *Shards) OnReplicaChanged(ch raftgroup.StateChange) {
-	c := s.copy(ch.Range)
+	c := s.findCopy(ch.Range)
 	if c == nil && !ch.Destroyed {
-		c = s.copyOf(ch.Descriptor)
+		c = s.getOrCreateCopy(ch.Descriptor)
 	}
 	if c != nil {
 		c.onReplicaChanged(&ch)
@@ -218,32 +218,32 @@ func (s *Shards) OnReplicaChanged(ch raftgroup.StateChange) {
 
 // OnApplied implements store.ApplyObserver. A new leader may take over when it has applied an entry of its term.
 func (s *Shards) OnApplied(a store.Applied) {
-	if c := s.copy(a.Range); c != nil {
+	if c := s.findCopy(a.Range); c != nil {
 		s.wake(c)
 	}
 }
 
-// copy returns the copy of a range, or nil.
-func (s *Shards) copy(id base.RangeID) *localCopy {
+// findCopy returns the copy of a range, or nil.
+func (s *Shards) findCopy(id base.RangeID) *localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.copies[id]
 }
 
-// copyOf returns the copy of a range, and creates it if necessary. It returns nil if the range does not stand for a
-// shard.
-func (s *Shards) copyOf(d *metapb.RangeDescriptor) *localCopy {
+// getOrCreateCopy returns the copy of a range, and creates it if necessary. It returns nil if the range does not stand
+// for a shard.
+func (s *Shards) getOrCreateCopy(d *metapb.RangeDescriptor) *localCopy {
 	if d.GetShard() == nil {
 		return nil
 	}
-	return s.add(base.RangeID(d.RangeId), name{d.Shard.Group, shard.ID(desc.ShardNumber(d))})
+	return s.add(base.RangeID(d.RangeId), shardName{d.Shard.Group, shard.ID(desc.ShardNumber(d))})
 }
 
-func (s *Shards) add(id base.RangeID, n name) *localCopy {
+func (s *Shards) add(id base.RangeID, n shardName) *localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.copies[id] == nil {
-		c := &localCopy{id: id, name: n, woken: make(chan struct{}, 1), recordLock: semaphore.NewWeighted(1)}
+		c := &localCopy{id: id, shardName: n, woken: make(chan struct{}, 1), recordLock: semaphore.NewWeighted(1)}
 		if i := slices.IndexFunc(s.cfg.Groups, func(g Group) bool { return g.Name == n.groupName }); i >= 0 {
 			c.group = &s.cfg.Groups[i]
 		}
@@ -252,21 +252,21 @@ func (s *Shards) add(id base.RangeID, n name) *localCopy {
 	return s.copies[id]
 }
 
-func (s *Shards) all() []*localCopy {
+func (s *Shards) allCopies() []*localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Values(s.copies))
 }
 
-// ofGroup returns the copies of a group.
-func (s *Shards) ofGroup(g *Group) []*localCopy {
-	return slices.DeleteFunc(s.all(), func(c *localCopy) bool { return c.group != g })
+// copiesOfGroup returns the copies of a group.
+func (s *Shards) copiesOfGroup(g *Group) []*localCopy {
+	return slices.DeleteFunc(s.allCopies(), func(c *localCopy) bool { return c.group != g })
 }
 
-// wakeGroup makes the copies of a group continue after its agent has attached, or has ended.
-func (s *Shards) wakeGroup(g *Group, ended bool) {
-	for _, c := range s.ofGroup(g) {
-		if ended {
+// wakeGroup wakes all copies of a group after its agent has attached or detached.
+func (s *Shards) wakeGroup(g *Group, storageEnded bool) {
+	for _, c := range s.copiesOfGroup(g) {
+		if storageEnded {
 			c.onStorageEnded()
 		}
 		s.wake(c)

@@ -13,16 +13,18 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// MayChange returns in wait why the replicas of a shard's range must not change now, or "" if they may. lagging lists
-// the replicas whose data has not caught up, as the leader's storage sees it: they must not vote or lead yet.
+// MayChange returns what holds up a change of a shard's replicas. The replicas in lagging must not vote or lead yet,
+// because the leader's storage reports that their data has not caught up. If wait is not empty, it explains why no
+// replica may change now.
 func (s *Shards) MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
 	const notReady = "the shard's leader is not ready"
-	c := s.copy(st.Range)
+	c := s.findCopy(st.Range)
 	if c == nil {
 		return nil, notReady
 	}
 	c.mu.Lock()
-	confirmed, waiting := c.core.Confirmed(s.facts(c, st.Descriptor, st.Replica, role{st.Term, true})), c.waitReason
+	confirmed, waiting := c.core.Confirmed(s.facts(c, st.Descriptor, st.Replica, role{term: st.Term, leads: true})),
+		c.waitReason
 	c.mu.Unlock()
 	switch {
 	case !confirmed && waiting != "":
@@ -40,9 +42,9 @@ func (s *Shards) MayChange(ctx context.Context, st *raftgroup.Status) (lagging [
 	return lagging, ""
 }
 
-// Lagging asks the storage which other replicas of a shard that this node leads have not caught up.
+// Lagging asks the storage which followers of a shard have not caught up. This node must lead the shard.
 func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []base.ReplicaID, err error) {
-	c := s.copy(base.RangeID(d.RangeId))
+	c := s.findCopy(base.RangeID(d.RangeId))
 	if c == nil || c.group == nil {
 		return nil, errNoStorage
 	}
@@ -76,7 +78,7 @@ func follower(st *shard.Status, r *metapb.Replica) shard.Follower {
 // Bytes returns the size of a local copy, as of its latest status.
 func (s *Shards) Bytes(id base.RangeID) int64 { return s.latestStatus(id).Bytes }
 
-// Sending returns the progress of the copies that the learners of a shard receive from this node.
+// Sending returns how many bytes of a shard's data this node has sent to the shard's learners.
 func (s *Shards) Sending(d *metapb.RangeDescriptor) (sent, total uint64) {
 	st := s.latestStatus(base.RangeID(d.RangeId))
 	for _, r := range d.Replicas {
@@ -89,7 +91,7 @@ func (s *Shards) Sending(d *metapb.RangeDescriptor) (sent, total uint64) {
 }
 
 func (s *Shards) latestStatus(id base.RangeID) shard.Status {
-	c := s.copy(id)
+	c := s.findCopy(id)
 	if c == nil {
 		return shard.Status{}
 	}

@@ -54,16 +54,16 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 // follow makes the copy follow the leader that the descriptor names.
 func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) error {
 	defer c.releaseSlot()
-	if err := c.backoff(); err != nil {
+	if err := c.backoffError(); err != nil {
 		return err
 	}
 	if err := s.callFollow(ctx, c, f); err != nil {
 		if ctx.Err() == nil {
-			c.update(func() { c.failures.add(err) })
+			c.updateUnlessRestarted(func() { c.failures.add(err) })
 		}
 		return err
 	}
-	c.update(func() {
+	c.updateUnlessRestarted(func() {
 		c.started, c.creating = true, false
 		c.core.OnFollowing(f.Descriptor.ShardLeader.GetEpoch())
 		c.core.OnMember(f.Descriptor.Generation)
@@ -75,11 +75,11 @@ func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) e
 func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Facts) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	hadCopy, err := s.markCopy(ctx, c, f.Replica)
+	hadCopy, err := s.markMayAck(ctx, c, f.Replica)
 	if err != nil {
 		return err
 	}
-	goal, err := s.goal(c, f)
+	goal, err := s.desiredCopy(c, f)
 	if err != nil {
 		return err
 	}
@@ -94,7 +94,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 		return err
 	}
 	if goal.Lost {
-		s.record(c.name, &eventpb.Event{
+		s.recordEvent(c.shardName, &eventpb.Event{
 			Kind:    eventpb.Kind_KIND_COPY_LOST,
 			Message: "the storage no longer has the data, and copies it again",
 		})
@@ -104,7 +104,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 
 // lead opens the copy for clients. If the storage fails, the epoch ends, and another copy gets the chance to lead.
 func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) error {
-	goal, err := s.goal(c, f)
+	goal, err := s.desiredCopy(c, f)
 	if err == nil {
 		err = s.awaitSettings(ctx, c.group)
 	}
@@ -125,21 +125,22 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 		return err
 	}
 	// Mark the copy only after Lead has succeeded. Otherwise a copy that was never created would count as lost.
-	if _, err := s.markCopy(ctx, c, f.Replica); err != nil {
+	if _, err := s.markMayAck(ctx, c, f.Replica); err != nil {
 		return err
 	}
-	c.update(func() {
+	c.updateUnlessRestarted(func() {
 		c.started, c.creating = true, false
 		if c.core.OnLeading(epoch, goal.Generation); c.core.Serves(f) {
-			c.setServing(&serving{epoch: epoch, term: f.Term})
+			c.setServing(&servingRight{epoch: epoch, term: f.Term})
 		}
 	})
 	s.observer.OnShardChanged(c.id)
 	return nil
 }
 
-// awaitStall returns when ctx ends, or when the followers have made no progress for longCallTimeout. A new leader may
-// have to wait for hours until a copy is complete, and a new epoch would restart that copy.
+// awaitStall returns when ctx ends, or when the followers have made no progress for longCallTimeout. Lead has no fixed
+// timeout, because a new leader may have to wait for hours until a follower has received all data. A timeout would
+// begin a new epoch, and that transfer would start over.
 func awaitStall(ctx context.Context, read func() []shard.Follower) {
 	for previous := []shard.Follower(nil); ; {
 		select {
@@ -166,7 +167,7 @@ func (s *Shards) readFollowers(ctx context.Context, c *localCopy) []shard.Follow
 
 // confirm tells the storage of the leading copy the shard's current members, and waits until the storage uses them.
 func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
-	goal, err := s.goal(c, f)
+	goal, err := s.desiredCopy(c, f)
 	if err != nil {
 		return err
 	}
@@ -175,7 +176,7 @@ func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, 
 	if err := c.group.Storage.Confirm(ctx, goal); err != nil {
 		return fmt.Errorf("the storage has not confirmed the members: %s", reasonOf(err))
 	}
-	c.update(func() { c.core.OnConfirmed(step.Epoch, goal.Generation) })
+	c.updateUnlessRestarted(func() { c.core.OnConfirmed(step.Epoch, goal.Generation) })
 	s.observer.OnShardChanged(c.id)
 	return nil
 }
@@ -197,23 +198,23 @@ func (c *localCopy) setPaused(ctx context.Context, paused bool) error {
 	if err := supervisor.SetPaused(ctx, c.shard, paused); err != nil {
 		return err
 	}
-	c.update(func() { c.paused = &paused })
+	c.updateUnlessRestarted(func() { c.paused = &paused })
 	return nil
 }
 
 // transfer transfers the leadership of the range, and waits for the change of role that cancels ctx.
 func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Step) {
-	s.cfg.Logger.Debug("transferring leadership", "shard", c.name, "to", step.To, "reason", step.Reason)
+	s.cfg.Logger.Debug("transferring leadership", "shard", c.shardName, "to", step.To, "reason", step.Reason)
 	s.store.Transfer(c.id, step.To)
-	c.update(func() { c.core.OnTransfer(step.Epoch) })
+	c.updateUnlessRestarted(func() { c.core.OnTransfer(step.Epoch) })
 	select {
 	case <-ctx.Done():
 	case <-time.After(transferRetry + transferRoundTrips*s.store.RoundTrip()):
 	}
 }
 
-// goal translates the range's descriptor into the shard.Copy that the storage should run.
-func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
+// desiredCopy translates the range's descriptor into the shard.Copy that the storage should run.
+func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 	d, leader := f.Descriptor, f.Descriptor.ShardLeader
 	goal := shard.Copy{
 		Group:         c.groupName,
@@ -235,7 +236,7 @@ func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 			m.Endpoint = leader.Endpoint
 			goal.Leader = m
 		}
-		if m.Endpoint == "" && leadership.DatabaseElects(d) { // otherwise followers connect to the leader
+		if m.Endpoint == "" && leadership.DatabaseElects(d) { // if Cairn elects, only the leader's endpoint is needed
 			return goal, unknownEndpoint(r.NodeId)
 		}
 		goal.Members = append(goal.Members, m)

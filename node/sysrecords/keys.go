@@ -20,8 +20,8 @@ const (
 	alarmPrefix     = "alarm/"
 )
 
-// SecretPrefix starts the keys of records that hold secrets. It sorts after all other keys, and clients' reads of `sys`
-// end before it.
+// SecretPrefix starts the keys of records that hold secrets. It sorts after all other keys, and a client's range read
+// of `sys` is cut off before this prefix.
 const SecretPrefix = "~"
 
 // OperationSpan returns the span of all operations. The values are metapb.Operation.

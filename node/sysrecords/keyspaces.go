@@ -107,9 +107,9 @@ func KeyspaceDropped(ctx context.Context, r Reader, ks base.KeyspaceID) (bool, e
 	return true, nil
 }
 
-// KeyspaceRecords returns the initial contents of `sys` for a cluster that starts with recs, each with a single range;
-// range ids count from base.FirstFreeID. No keyspace id up to last is used again.
-func KeyspaceRecords(recs []*metapb.KeyspaceRecord, last uint64) (out []*mvccpb.KeyValue, err error) {
+// KeyspaceRecords returns the initial contents of `sys` for a cluster that starts with the given keyspaces. Each has a
+// single range, and range ids count from base.FirstFreeID. Later keyspaces get ids above lastKeyspaceID.
+func KeyspaceRecords(recs []*metapb.KeyspaceRecord, lastKeyspaceID uint64) (out []*mvccpb.KeyValue, err error) {
 	for _, r := range recs {
 		raw, err := proto.Marshal(r)
 		if err != nil {
@@ -117,10 +117,10 @@ func KeyspaceRecords(recs []*metapb.KeyspaceRecord, last uint64) (out []*mvccpb.
 		}
 		out = append(out, &mvccpb.KeyValue{Key: KeyspaceKey(r.Name), Value: raw})
 	}
-	counter := func(key []byte, last uint64) {
-		out = append(out, &mvccpb.KeyValue{Key: key, Value: binary.BigEndian.AppendUint64(nil, last)})
+	counter := func(key []byte, lastKeyspaceID uint64) {
+		out = append(out, &mvccpb.KeyValue{Key: key, Value: binary.BigEndian.AppendUint64(nil, lastKeyspaceID)})
 	}
-	counter(KeyspaceCounter(), last)
+	counter(KeyspaceCounter(), lastKeyspaceID)
 	counter(RangeCounter(), base.FirstFreeID-1+uint64(len(recs)))
 	return out, nil
 }

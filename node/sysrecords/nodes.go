@@ -28,7 +28,7 @@ func Nodes(ctx context.Context, r Reader) ([]*metapb.NodeRecord, error) {
 }
 
 // NodesChangedAfter reads the records of nodes that were written after a revision. It also returns the revision of the
-// read, which may be lower if a replica that lags has served it.
+// read, which may be lower than the given revision if a lagging replica has served the read.
 func NodesChangedAfter(ctx context.Context, r Reader, revision int64) ([]*metapb.NodeRecord, int64, error) {
 	start, end := NodeSpan()
 	resp, err := r.Range(ctx, base.KeyspaceSys, &pb.RangeRequest{

@@ -13,7 +13,8 @@ import (
 // realmPrefix is the prefix of the realms, each of which holds the users and roles of a keyspace: ~realm/<keyspace id>.
 const realmPrefix = SecretPrefix + "realm/"
 
-// extensionsPrefix is the prefix of the login tokens in use on each node: ~logins/<node id>.
+// extensionsPrefix is the prefix of the records ~logins/<node id>. Using a login token extends its lifetime, and each
+// node stores these extensions in its record so that the other nodes learn of them.
 const extensionsPrefix = SecretPrefix + "logins/"
 
 // RealmKey returns the key of a keyspace's accesspb.Realm. Keyspace 0 stands for the cluster.

@@ -117,14 +117,16 @@ type Txn struct {
 	err error
 }
 
-// At makes the transaction conditional: the record must have been written last at revision, or not exist for revision
-// 0.
+// At adds the condition that the record's mod revision equals revision. A missing record has revision 0.
 func (t *Txn) At(key []byte, revision int64) {
 	t.txn.Compare = append(t.txn.Compare, &pb.Compare{Key: key, Target: pb.Compare_MOD, Result: pb.Compare_EQUAL,
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}})
 }
 
-// NoneAfter makes the transaction conditional: no record in [start, end) may have been written after revision. A nil
+// IfAbsent adds the condition that the record does not exist.
+func (t *Txn) IfAbsent(key []byte) { t.At(key, 0) }
+
+// NoneAfter adds the condition that no record in [start, end) was written after revision. A nil
 // end selects the record at start.
 func (t *Txn) NoneAfter(revision int64, start, end []byte) {
 	t.txn.Compare = append(t.txn.Compare, &pb.Compare{
@@ -159,7 +161,7 @@ func (t *Txn) Delete(key []byte) {
 	})
 }
 
-// Commit executes the transaction. It returns false and changes nothing if a condition of At is not met.
+// Commit executes the transaction. It returns false and changes nothing if a condition is not met.
 func (t *Txn) Commit(ctx context.Context, c KV) (bool, error) {
 	if t.err != nil {
 		return false, t.err
@@ -183,7 +185,7 @@ func (t *Txn) Commit(ctx context.Context, c KV) (bool, error) {
 	return resp.Succeeded, nil
 }
 
-// Counter decodes a counter: the last number allocated, or first-1.
+// Counter returns the last number that a counter has allocated. If the record does not exist yet, it returns first-1.
 func Counter(kv *mvccpb.KeyValue, first uint64) (uint64, error) {
 	if kv.ModRevision == 0 {
 		return first - 1, nil

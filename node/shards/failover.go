@@ -18,22 +18,22 @@ func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
 	s.applyFailoverAfter()
 }
 
-// applyFailoverAfter tells the store how long each keyspace waits for a silent leader.
+// applyFailoverAfter tells the store how long each keyspace waits for an unresponsive leader before it fails over.
 func (s *Shards) applyFailoverAfter() {
 	// Read the inputs under the lock, so that a concurrent call cannot overwrite the result with an outdated one.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	records := *s.policies.Load()
-	cluster := policy.Of(records, 0)
-	limits := map[base.KeyspaceID]time.Duration{0: policy.FailoverAfter(nil, cluster, false)}
+	cluster := policy.Of(records, 0 /* cluster */)
+	limits := map[base.KeyspaceID]time.Duration{0: policy.FailoverAfter(nil, cluster, false /* runsServers */)}
 	for _, r := range records {
-		limits[base.KeyspaceID(r.KeyspaceId)] = policy.FailoverAfter(r, cluster, s.runsServers(r.ShardGroup))
+		limits[base.KeyspaceID(r.KeyspaceId)] = policy.FailoverAfter(r, cluster, s.isSupervised(r.ShardGroup))
 	}
 	s.store.SetFailoverAfter(limits)
 }
 
-// runsServers reports whether the storage of a group is a shard.Supervisor, as far as this node knows.
-func (s *Shards) runsServers(group string) bool {
+// isSupervised reports whether the storage of a group is a shard.Supervisor, as far as this node knows.
+func (s *Shards) isSupervised(group string) bool {
 	return slices.ContainsFunc(s.cfg.Groups, func(g Group) bool {
 		_, supervises := g.Storage.(shard.Supervisor)
 		if a, ok := g.Storage.(*agent); ok {
@@ -50,5 +50,5 @@ func (s *Shards) failoverAfter(g *Group) time.Duration {
 			return s.store.FailoverAfter(base.KeyspaceID(r.KeyspaceId))
 		}
 	}
-	return s.store.FailoverAfter(0)
+	return s.store.FailoverAfter(0 /* cluster */)
 }
