@@ -141,7 +141,7 @@ func planLeader(p *pass, v *view) (*proposal, reason) {
 	case len(v.rules.Leaders) > 0:
 		change.reason = fmt.Sprintf("the placement prefers another leader: transferring to %s", p.snap.idOf(to))
 	default:
-		change.reason = fmt.Sprintf("a majority is %s away from %s, and %s from %s",
+		change.reason = fmt.Sprintf("the round trip to a majority takes %s from %s, but only %s from %s",
 			p.snap.majorityDistance(v, l), n.ID, p.snap.majorityDistance(v, to), p.snap.idOf(to))
 	}
 	return change, reasonNone

@@ -39,7 +39,7 @@ func planHotRangeTransfer(p *pass, v *view) (*proposal, reason) {
 		return nil, reasonHot
 	}
 	return &proposal{goal: GoalSplit, leader: to, reason: fmt.Sprintf(
-		"hot range (%d requests/s; a node serves %.0f on average), to be split: "+
-			"until then, %s leads it, which has less load than %s",
+		"hot range (%d requests/s; a node serves %.0f on average): "+
+			"until it splits, transferring to %s, which has less load than %s",
 		v.entry.load/loadUnit, p.targetLoad.unitShare[dimLoad]/loadUnit, b.ID, a.ID)}, reasonNone
 }

@@ -111,16 +111,16 @@ func (p *Policy) Validate() error {
 // Validate returns an error if the placement contradicts itself.
 func (p *Placement) Validate() error {
 	if p.Replicas < 1 || p.Replicas >= base.MaxReplicas {
-		return fmt.Errorf("replicas: %d is not in 1 to %d", p.Replicas, base.MaxReplicas-1)
+		return fmt.Errorf("replicas: %d is not between 1 and %d", p.Replicas, base.MaxReplicas-1)
 	}
 	if p.AtLeast < 0 || p.AtLeast > p.Replicas {
-		return fmt.Errorf("at least: %d is not in 0 to %d", p.AtLeast, p.Replicas)
+		return fmt.Errorf("minimum number of replicas: %d is not between 0 and %d", p.AtLeast, p.Replicas)
 	}
 	if n := len(p.Constraints); n > MaxConstraints {
-		return fmt.Errorf("%d constraints: at most %d", n, MaxConstraints)
+		return fmt.Errorf("%d constraints: at most %d are allowed", n, MaxConstraints)
 	}
 	if n := len(p.Leaders); n > MaxConstraints {
-		return fmt.Errorf("%d preferences for leaders: at most %d", n, MaxConstraints)
+		return fmt.Errorf("%d preferences for leaders: at most %d are allowed", n, MaxConstraints)
 	}
 	for _, c := range append(append([]Constraint(nil), p.Constraints...), p.Leaders...) {
 		switch {

@@ -167,7 +167,7 @@ func (f *sieveBuilder) excludingConstraint(n slot) int {
 
 // byDiversity excludes the nodes with which the voters would cost more than limit.
 func (f *sieveBuilder) byDiversity(limit cost) {
-	f.apply(listAlways, Rule{Name: "diversity", Text: "keeps the voters as far apart, and as preferred, as possible"},
+	f.apply(listAlways, Rule{Name: "diversity", Text: "is among the best nodes for preferences and diversity"},
 		func(n slot) bool { return f.cost(n).compare(limit) > 0 })
 }
 

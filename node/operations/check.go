@@ -35,7 +35,7 @@ func (c *cluster) check(op *metapb.Operation) error {
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		return c.checkRelocate(op)
 	case metapb.OperationKind_OPERATION_KIND_HOLD:
-		return refuse("a hold is not started this way", "call SafeToStop")
+		return refuse("a hold cannot be started as an ordinary operation", "call SafeToStop")
 	}
 	return nil
 }
