@@ -11,9 +11,9 @@ import (
 // A range is dirty if it has changed, or if the node of one of its replicas has changed. A pass classifies each dirty
 // range: it puts the range into the work queue (bucket) of the first goal that wants to change it.
 //
-// The failure of a zone can make 300,000 ranges dirty at once. So a pass classifies at most PlanSorts ranges, and
-// leaves the rest to later passes (Unprocessed). Meanwhile, goals serve the ranges that are already classified, and
-// balancing waits (nodesDirty). Only after a change of the policy does one pass classify all ranges.
+// The failure of a zone can make 300,000 ranges dirty at once. So a pass classifies at most MaxClassifiedPerPass
+// ranges, and leaves the rest to later passes (Unprocessed). Meanwhile, goals serve the ranges that are already
+// classified, and balancing waits (nodesDirty). Only after a change of the policy does one pass classify all ranges.
 //
 // Marking a node as dirty takes constant time: it only resets a cursor, node.classified, into the node's list of
 // ranges. Passes advance the cursor, and the list may change between them.

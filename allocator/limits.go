@@ -5,8 +5,8 @@ const (
 	// planVisits limits the node comparisons that a pass spends on ranges for which it finds no decision. A comparison
 	// takes about 20 ns.
 	planVisits = 1_000_000
-	// PlanSorts limits how many changed ranges a pass sorts into the work queues of the goals (dirty.go). Each range
-	// takes about 300 ns, which also counts against planVisits. After the failure of a zone with 300,000 replicas, the
-	// planner needs six passes to see them all.
-	PlanSorts = 50_000
+	// MaxClassifiedPerPass limits how many changed ranges a pass sorts into the work queues of the goals (dirty.go).
+	// Each range takes about 300 ns, which also counts against planVisits. After the failure of a zone with 300,000
+	// replicas, the planner needs six passes to see them all.
+	MaxClassifiedPerPass = 50_000
 )

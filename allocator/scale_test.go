@@ -167,7 +167,7 @@ func BenchmarkDecide(b *testing.B) {
 // ranges, balancing waits until all are examined, and equal histories give equal decisions.
 func TestPassesAreBoundedAfterZoneLoss(t *testing.T) {
 	// A zone has 30 nodes, which all hold the same number of replicas.
-	const nodes, ranges, leave = 90, allocator.PlanSorts * 3 / 2, 26
+	const nodes, ranges, leave = 90, allocator.MaxClassifiedPerPass * 3 / 2, 26
 	var snaps [2]*allocator.Snapshot
 	for i := range snaps {
 		c := newCluster(nodes, ranges, 2)
@@ -191,7 +191,7 @@ func TestPassesAreBoundedAfterZoneLoss(t *testing.T) {
 			t.Fatalf("pass %d: two planners with the same history and seed differ", pass)
 		}
 		left := snaps[0].Unprocessed()
-		if seen := before - left; seen > allocator.PlanSorts || seen == 0 {
+		if seen := before - left; seen > allocator.MaxClassifiedPerPass || seen == 0 {
 			t.Fatalf("pass %d examined %d ranges", pass, seen)
 		}
 		for _, d := range got {

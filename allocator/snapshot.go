@@ -196,7 +196,7 @@ func (s set) with(n slot) set { s.add(n); return s }
 func NewSnapshot() *Snapshot {
 	s := &Snapshot{
 		balanceRound: 1,
-		effort:       effort{classifications: PlanSorts, visits: planVisits},
+		effort:       effort{classifications: MaxClassifiedPerPass, visits: planVisits},
 		topology:     newTopology(),
 		byID:         map[base.NodeID]slot{},
 		byRange:      map[base.RangeID]row{},

@@ -160,7 +160,7 @@ func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
 	for _, p := range m.transport.Peers() {
 		frames += p.Sent
 	}
-	bySize, byLoad, requested := m.ranges.Splits()
+	bySize, byLoad, requested := m.ranges.SplitCounts()
 	return &clusterpb.StoreMetrics{
 		Syncs:              e.Syncs,
 		BytesWritten:       e.BytesWritten,

@@ -407,7 +407,7 @@ func (m *rangeController) continueMerge(st *raftgroup.Status) {
 		if now := m.process.gateway.now(); !ok || at.generation != d.Generation {
 			m.frozen[id] = frozenAt{d.Generation, now}
 			return
-		} else if now.Sub(at.since) < ranges.MergePatience {
+		} else if now.Sub(at.since) < ranges.MergeFreezeTimeout {
 			return
 		}
 		run = merge.Resume(d)

@@ -153,7 +153,7 @@ func stallMergeDriver(in *injector, f *Fault, _, right *rangeInfo) (*mergeHook, 
 		}
 		stalled = true
 		in.world.count("merges with a stalled driver")
-		return ranges.MergePatience + time.Duration(f.Amount>>12%3000)*time.Millisecond, true
+		return ranges.MergeFreezeTimeout + time.Duration(f.Amount>>12%3000)*time.Millisecond, true
 	}}, func() {}
 }
 

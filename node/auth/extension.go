@@ -97,7 +97,7 @@ func (s *Store) readExtensions(ctx context.Context) (cleanup *sysrecords.Txn, er
 		}
 		if len(record.Expiries) == 0 {
 			cleanup = &sysrecords.Txn{}
-			cleanup.At(kvs[i].Key, kvs[i].ModRevision)
+			cleanup.IfModRevision(kvs[i].Key, kvs[i].ModRevision)
 			cleanup.Delete(kvs[i].Key)
 		}
 	}

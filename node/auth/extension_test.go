@@ -22,7 +22,7 @@ func TestTokenLastsWhileItIsUsed(t *testing.T) {
 		var txn sysrecords.Txn
 		app := &accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}}
 		txn.PutMessage(sysrecords.RealmKey(base.KeyspaceDefault), realmWith(app))
-		txn.Put(sysrecords.RealmsChanged(), nil)
+		txn.Put(sysrecords.RealmsChangedKey(), nil)
 		_, err := txn.Commit(c.Context(), c.Nodes[1].Router)
 		must(t, err)
 	}

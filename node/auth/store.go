@@ -149,7 +149,7 @@ func (s *Store) enforces(revision int64) bool {
 
 // refresh makes the guard enforce all changes that were committed before the call.
 func (s *Store) refresh(ctx context.Context) error {
-	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChanged())
+	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChangedKey())
 	if err != nil {
 		return err
 	}
@@ -232,14 +232,14 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 		}
 		r.Changes++
 		var t sysrecords.Txn
-		t.At(sysrecords.RealmKey(ks), revision)
+		t.IfModRevision(sysrecords.RealmKey(ks), revision)
 		t.PutMessage(sysrecords.RealmKey(ks), r.Realm)
-		t.Put(sysrecords.RealmsChanged(), nil)
+		t.Put(sysrecords.RealmsChangedKey(), nil)
 		if done, err = t.Commit(ctx, s.cfg.Sys); err != nil {
 			return err
 		}
 	}
-	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChanged())
+	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChangedKey())
 	if err == nil && last.ModRevision > 0 {
 		err = s.enforceOnAll(ctx, last.ModRevision)
 	}

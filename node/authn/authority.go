@@ -99,7 +99,7 @@ func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord
 			return err
 		}
 		var txn sysrecords.Txn
-		txn.At(sysrecords.TrustKey(), revision)
+		txn.IfModRevision(sysrecords.TrustKey(), revision)
 		if err := change(r, &txn); err == errUnchanged {
 			return nil
 		} else if err != nil {

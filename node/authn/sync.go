@@ -153,7 +153,7 @@ func (a *Authority) publishKeys(ctx context.Context) error {
 		own.PublicKey, own.SealKey = key, sealKey
 		own.Generation++
 		var txn sysrecords.Txn
-		txn.At(kv.Key, kv.ModRevision)
+		txn.IfModRevision(kv.Key, kv.ModRevision)
 		txn.PutMessage(kv.Key, own)
 		if done, err := txn.Commit(ctx, a.cluster); done || err != nil {
 			return err

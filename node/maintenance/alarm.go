@@ -195,7 +195,7 @@ func (a *Alarms) read(ctx context.Context) ([]*pb.AlarmMember, error) {
 func (a *Alarms) raise(ctx context.Context, m *pb.AlarmMember) error {
 	key := sysrecords.AlarmKey(m)
 	var t sysrecords.Txn
-	t.At(key, 0)
+	t.IfAbsent(key)
 	t.PutMessage(key, m)
 	done, err := t.Commit(ctx, a.cfg.Cluster)
 	if err == nil {

@@ -151,12 +151,12 @@ func raiseCounters(b engine.Batch) error {
 		_, err = applier.Put(env, key, binary.BigEndian.AppendUint64(nil, last+by))
 		return err
 	}
-	for _, key := range [][]byte{sysrecords.KeyspaceCounter(), sysrecords.RangeCounter()} {
+	for _, key := range [][]byte{sysrecords.KeyspaceCounterKey(), sysrecords.RangeCounterKey()} {
 		if err := raise(key, base.FirstFreeID, skippedIDs); err != nil {
 			return err
 		}
 	}
-	if err := raise(sysrecords.NodeCounter(), sysrecords.FounderID+1, skippedNodes); err != nil {
+	if err := raise(sysrecords.NodeCounterKey(), sysrecords.FounderID+1, skippedNodes); err != nil {
 		return err
 	}
 	if err := applier.Close(); err != nil {

@@ -175,7 +175,7 @@ func mustSkipNodes(t *testing.T, dir string, last uint64) {
 	defer eng.Close()
 	v, err := apply.ReadView(eng, base.RangeSys)
 	must(t, err)
-	resp, err := eval.Range(eng, v.Env(), &pb.RangeRequest{Key: sysrecords.NodeCounter()})
+	resp, err := eval.Range(eng, v.Env(), &pb.RangeRequest{Key: sysrecords.NodeCounterKey()})
 	must(t, err)
 	if len(resp.Kvs) != 1 || binary.BigEndian.Uint64(resp.Kvs[0].Value) < last {
 		t.Errorf("node counter: got %v, want at least %d", resp.Kvs, last)

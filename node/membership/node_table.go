@@ -26,7 +26,7 @@ type nodeTable struct {
 }
 
 func readNodeTable(ctx context.Context, r sysrecords.Reader) (*nodeTable, error) {
-	counter, err := sysrecords.Get(ctx, r, sysrecords.NodeCounter())
+	counter, err := sysrecords.Get(ctx, r, sysrecords.NodeCounterKey())
 	if err != nil {
 		return nil, err
 	}
@@ -129,15 +129,15 @@ func (t *nodeTable) commit(ctx context.Context, cl sysrecords.KV, c *change) (do
 		if old := t.byID(rec.NodeId); old != nil {
 			rev = old.modRevision
 		}
-		txn.At(sysrecords.NodeKey(rec.NodeId), rev)
+		txn.IfModRevision(sysrecords.NodeKey(rec.NodeId), rev)
 		txn.PutMessage(sysrecords.NodeKey(rec.NodeId), rec)
 	}
 	if c.assignsIdentity {
-		txn.At(sysrecords.NodeCounter(), t.counterRev)
-		txn.PutCounter(sysrecords.NodeCounter(), max(t.last, c.record.NodeId))
+		txn.IfModRevision(sysrecords.NodeCounterKey(), t.counterRev)
+		txn.PutCounter(sysrecords.NodeCounterKey(), max(t.last, c.record.NodeId))
 	}
 	// An older binary must not slip in while the upgrade is finalized.
-	txn.At(sysrecords.ClusterVersionKey(), t.versionRev)
+	txn.IfModRevision(sysrecords.ClusterVersionKey(), t.versionRev)
 	if t.isNew() {
 		txn.Put(sysrecords.ClusterVersionKey(), []byte(t.version.String()))
 	}

@@ -39,7 +39,7 @@ func UpdateRecord(
 			return after, err
 		}
 		var t sysrecords.Txn
-		t.At(kv.Key, kv.ModRevision)
+		t.IfModRevision(kv.Key, kv.ModRevision)
 		t.PutMessage(kv.Key, after)
 		done, err := t.Commit(ctx, c)
 		var ambiguous *base.Ambiguous

@@ -276,8 +276,8 @@ func (c *cluster) localities() string {
 	return strings.Join(parts, ", ")
 }
 
-// MayTransfer checks that the leadership of a range can be transferred to a node, and returns the range's descriptor.
-func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.NodeID) (*metapb.RangeDescriptor, error) {
+// CheckTransfer checks that the leadership of a range can be transferred to a node, and returns the range's descriptor.
+func (m *Manager) CheckTransfer(ctx context.Context, id base.RangeID, to base.NodeID) (*metapb.RangeDescriptor, error) {
 	d, err := m.FindRange(ctx, id)
 	if err != nil {
 		return nil, err

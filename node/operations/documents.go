@@ -81,7 +81,7 @@ func (m *Manager) SetConfig(
 // lastDeletedVersion returns the last version of a deleted document with this name, so that version numbers are not
 // reused.
 func (m *Manager) lastDeletedVersion(ctx context.Context, name string) (uint64, error) {
-	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.DeletedDocumentCounter(name))
+	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.DeletedDocumentCounterKey(name))
 	if err != nil {
 		return 0, err
 	}
@@ -107,7 +107,7 @@ func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) err
 		}
 		r.requireUnchanged(t)
 		t.Delete(sysrecords.DocumentKey(name))
-		t.PutCounter(sysrecords.DeletedDocumentCounter(name), doc.Latest)
+		t.PutCounter(sysrecords.DeletedDocumentCounterKey(name), doc.Latest)
 		versions, err := sysrecords.DocumentVersions(ctx, m.cfg.Cluster, name)
 		for _, v := range versions {
 			t.Delete(sysrecords.DocumentVersionKey(name, v))

@@ -126,7 +126,7 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 	}
 	var t sysrecords.Txn
 	if c.Op == nil { // the changes to the nodes require that the operation is still active
-		t.At(sysrecords.OperationKey(op.OpId), r.revision[string(sysrecords.OperationKey(op.OpId))])
+		t.IfModRevision(sysrecords.OperationKey(op.OpId), r.revision[string(sysrecords.OperationKey(op.OpId))])
 	}
 	r.addChange(&t, c)
 	// The commit gets its own timeout, because observe may have taken long.

@@ -367,7 +367,7 @@ func TestImpossibleRequestsAreRefused(t *testing.T) {
 	if _, err := m.Change(ctx, 7, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); true {
 		expectRefused(t, err, base.RefusedUnknown, "operation 7 does not exist")
 	}
-	if _, err := m.MayTransfer(ctx, 101, 3); true {
+	if _, err := m.CheckTransfer(ctx, 101, 3); true {
 		expectRefused(t, err, base.RefusedState, "choose one of n1, n2, n4")
 	}
 	if ops, err := m.List(ctx, true); err != nil || len(ops) != 0 {

@@ -159,7 +159,7 @@ func (m *Manager) SetPolicy(
 			}
 		}
 		updated.Generation = old.Generation + 1
-		t.At(key, kv.ModRevision)
+		t.IfModRevision(key, kv.ModRevision)
 		t.PutMessage(key, updated)
 		return !req.DryRun, nil
 	})

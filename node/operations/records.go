@@ -36,7 +36,7 @@ type records struct {
 
 func (m *Manager) readRecords(ctx context.Context) (*records, error) {
 	c := &sysrecords.Snapshot{Reader: m.cfg.Cluster}
-	counter, err := sysrecords.Get(ctx, c, sysrecords.OperationCounter())
+	counter, err := sysrecords.Get(ctx, c, sysrecords.OperationCounterKey())
 	if err != nil {
 		return nil, err
 	}
@@ -98,19 +98,19 @@ func (r *records) rolloutState() *rollout.State {
 // requireUnchanged makes a transaction fail if any operation, node, document or the cluster version was written since
 // the records were read.
 func (r *records) requireUnchanged(t *sysrecords.Txn) {
-	t.NoneAfter(r.readRevision, sysrecords.ClusterVersionKey(), nil)
+	t.IfNotWrittenAfter(r.readRevision, sysrecords.ClusterVersionKey(), nil)
 	for _, span := range []func() (start, end []byte){
 		sysrecords.OperationSpan, sysrecords.NodeSpan, sysrecords.DocumentSpan,
 	} {
 		start, end := span()
-		t.NoneAfter(r.readRevision, start, end)
+		t.IfNotWrittenAfter(r.readRevision, start, end)
 	}
 }
 
 // addNewOperation adds a new operation to a transaction.
 func (r *records) addNewOperation(t *sysrecords.Txn, c operation.Change) {
-	t.At(sysrecords.OperationCounter(), r.counterRevision)
-	t.PutCounter(sysrecords.OperationCounter(), c.Op.OpId)
+	t.IfModRevision(sysrecords.OperationCounterKey(), r.counterRevision)
+	t.PutCounter(sysrecords.OperationCounterKey(), c.Op.OpId)
 	r.addChange(t, c)
 	r.prune(t)
 }
@@ -119,13 +119,13 @@ func (r *records) addNewOperation(t *sysrecords.Txn, c operation.Change) {
 func (r *records) addChange(t *sysrecords.Txn, c operation.Change) {
 	if c.Op != nil {
 		key := sysrecords.OperationKey(c.Op.OpId)
-		t.At(key, r.revision[string(key)])
+		t.IfModRevision(key, r.revision[string(key)])
 		t.PutMessage(key, c.Op)
 		r.changed = append(r.changed, c.Op)
 	}
 	for _, n := range c.Nodes {
 		key := r.nodeKeys[n.NodeId]
-		t.At(key, r.revision[string(key)])
+		t.IfModRevision(key, r.revision[string(key)])
 		t.PutMessage(key, n)
 	}
 }
@@ -169,7 +169,7 @@ func (r *records) prune(t *sysrecords.Txn) {
 	// This runs once for each new operation, so deleting up to two eventually removes any excess.
 	for i := 0; i < len(ended)-operationsKept && i < 2; i++ {
 		key := sysrecords.OperationKey(ended[i].OpId)
-		t.At(key, r.revision[string(key)])
+		t.IfModRevision(key, r.revision[string(key)])
 		t.Delete(key)
 	}
 }

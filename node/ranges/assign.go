@@ -39,7 +39,7 @@ func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.A
 	}
 	resp.BytesSent, resp.BytesTotal = c.store.Sending(id)
 	if view.Descriptor.Shard != nil {
-		resp.BytesSent, resp.BytesTotal = c.shards.Sending(view.Descriptor)
+		resp.BytesSent, resp.BytesTotal = c.shards.TransferProgress(view.Descriptor)
 	}
 	return resp
 }

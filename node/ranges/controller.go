@@ -47,9 +47,9 @@ type Peers interface {
 
 // Shards knows the data of the ranges that stand for shards of a database. shards.Shards implements it.
 type Shards interface {
-	// MayChange returns what holds up a change of the range's replicas. The replicas in lagging must not vote or lead
-	// yet, because their data has not caught up. If wait is not empty, it explains why no replica may change now.
-	MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string)
+	// ChangeBlockers returns what holds up a change of the range's replicas. The replicas in lagging must not vote or
+	// lead yet, because their data has not caught up. If wait is not empty, it explains why no replica may change now.
+	ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string)
 	// HandOver starts a planned change of the leader. It does not wait for the result. It returns false if the range
 	// does not stand for a shard.
 	HandOver(base.RangeID, base.ReplicaID) bool
@@ -57,8 +57,8 @@ type Shards interface {
 	Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string
 	// Bytes returns the size of the local copy.
 	Bytes(base.RangeID) int64
-	// Sending returns how many bytes of the shard's data have been sent to its learners.
-	Sending(*metapb.RangeDescriptor) (sent, total uint64)
+	// TransferProgress returns how many bytes of the shard's data have been sent to its learners.
+	TransferProgress(*metapb.RangeDescriptor) (sent, total uint64)
 }
 
 // Controller changes the ranges that this node leads. It is safe for concurrent use.
@@ -252,8 +252,8 @@ func (c *Controller) OnShardChanged(id base.RangeID) { c.enqueue(id) }
 
 // OnShardSized implements shards.Observer.
 func (c *Controller) OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration) {
-	c.reports.Sized(id, bytes)
-	c.reports.CopyTime(id, copyTime)
+	c.reports.SetSize(id, bytes)
+	c.reports.SetCopyTime(id, copyTime)
 }
 
 // PeerUp implements transport.PeerObserver. It retries the steps that may have failed while the node was down.
@@ -263,8 +263,8 @@ func (c *Controller) PeerUp(base.NodeID) { c.visitAll() }
 // their ranges anyway.
 func (c *Controller) PeerDown(base.NodeID, error) {}
 
-// Splits returns how many ranges this node has split because of their size, because of their load, and on request,
+// SplitCounts returns how many ranges this node has split because of their size, because of their load, and on request,
 // since it started.
-func (c *Controller) Splits() (size, load, requested uint64) {
+func (c *Controller) SplitCounts() (size, load, requested uint64) {
 	return c.splits.size.Load(), c.splits.load.Load(), c.keyspaces.splits.Load()
 }

@@ -63,7 +63,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 		return len(gone), err
 	}
 	var t sysrecords.Txn
-	t.At(sysrecords.KeyspaceKey(name), rec.revision)
+	t.IfModRevision(sysrecords.KeyspaceKey(name), rec.revision)
 	t.Delete(sysrecords.KeyspaceKey(name))
 	t.Delete(sysrecords.PolicyKey(ks))
 	if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {

@@ -69,10 +69,10 @@ func (m *Keyspaces) neighbors(
 }
 
 // awaitStable returns the range that holds key once it has no merge and no replica change in progress. It finishes a
-// merge that is already decided. Otherwise it waits for up to 2*MergePatience: once for the node that runs the merge,
-// and once more for the range's leader to end an abandoned merge. Most replica changes end sooner.
+// merge that is already decided. Otherwise it waits for up to 2*MergeFreezeTimeout: once for the node that runs the
+// merge, and once more for the range's leader to end an abandoned merge. Most replica changes end sooner.
 func (m *Keyspaces) awaitStable(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*MergePatience)
+	ctx, cancel := context.WithTimeout(ctx, 2*MergeFreezeTimeout)
 	defer cancel()
 	tick := time.NewTicker(alignPoll)
 	defer tick.Stop()
@@ -106,9 +106,9 @@ func (m *Keyspaces) MergeNow(
 	return m.drive(ctx, merge.Begin(left, right))
 }
 
-// ResumeMerge abandons the merge that has frozen the given right-hand range, unless the left range has already subsumed
-// it. It returns nil if the merge was abandoned.
-func (m *Keyspaces) ResumeMerge(ctx context.Context, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
+// ResolveMerge abandons the merge that has frozen the given right-hand range, unless the left range has already
+// subsumed it. It returns nil if the merge was abandoned.
+func (m *Keyspaces) ResolveMerge(ctx context.Context, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	return m.drive(ctx, merge.Resume(right))
 }
 

@@ -52,7 +52,7 @@ func (m *Keyspaces) initialNodes(
 		if time.Now().After(deadline) {
 			return nil, 0, status.Errorf(codes.FailedPrecondition,
 				"%d replicas of %s need as many nodes, at least %d of them running; %d nodes are eligible and %d are "+
-"running: start the others (see cairn node ls), or ask for fewer replicas",
+					"running: start the others (see cairn node ls), or ask for fewer replicas",
 				voters, req.Name, voters/2+1, len(members), len(up))
 		}
 		if err := pause(ctx); err != nil {

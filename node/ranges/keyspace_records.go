@@ -39,7 +39,7 @@ func (m *Keyspaces) List(ctx context.Context) ([]*metapb.KeyspaceRecord, error) 
 // Revision 0 requires that no record exists.
 func (m *Keyspaces) write(ctx context.Context, name string, revision int64, rec *metapb.KeyspaceRecord) (bool, error) {
 	var t sysrecords.Txn
-	t.At(sysrecords.KeyspaceKey(name), revision)
+	t.IfModRevision(sysrecords.KeyspaceKey(name), revision)
 	t.PutMessage(sysrecords.KeyspaceKey(name), rec)
 	return t.Commit(ctx, m.cfg.Cluster)
 }

@@ -52,7 +52,7 @@ func (m *Keyspaces) Split(
 			return desc.Split(d, key, ^base.RangeID(0))
 		}
 		if id == 0 {
-			if id, err = m.allocateIDs(ctx, sysrecords.RangeCounter(), 1); err != nil {
+			if id, err = m.allocateIDs(ctx, sysrecords.RangeCounterKey(), 1); err != nil {
 				return nil, nil, err
 			}
 		}
@@ -70,7 +70,7 @@ func (m *Keyspaces) Split(
 
 // SplitNow splits range d at key. It fails if the range no longer has the generation of d.
 func (m *Keyspaces) SplitNow(ctx context.Context, d *metapb.RangeDescriptor, key []byte) error {
-	id, err := m.allocateIDs(ctx, sysrecords.RangeCounter(), 1)
+	id, err := m.allocateIDs(ctx, sysrecords.RangeCounterKey(), 1)
 	if err == nil {
 		_, _, err = m.splitAt(ctx, d, key, base.RangeID(id), false /* sticky */)
 	}

@@ -185,7 +185,7 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 			return nil, err
 		}
 		var t sysrecords.Txn
-		t.At(sysrecords.KeyspaceKey(req.Name), 0)
+		t.IfAbsent(sysrecords.KeyspaceKey(req.Name))
 		t.PutMessage(sysrecords.KeyspaceKey(req.Name), rec.KeyspaceRecord)
 		if req.Placement != nil || req.ShardGroup != nil {
 			p := &metapb.PolicyRecord{KeyspaceId: rec.KeyspaceId, Generation: 1, Placement: req.Placement}
@@ -243,7 +243,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	if err != nil {
 		return nil, err
 	}
-	number, err := m.allocateIDs(ctx, sysrecords.KeyspaceCounter(), 1)
+	number, err := m.allocateIDs(ctx, sysrecords.KeyspaceCounterKey(), 1)
 	if err != nil {
 		return nil, err
 	}
@@ -269,7 +269,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		}
 	}
 	rec.KeyspaceId = uint64(id)
-	rangeID, err := m.allocateIDs(ctx, sysrecords.RangeCounter(), ranges)
+	rangeID, err := m.allocateIDs(ctx, sysrecords.RangeCounterKey(), ranges)
 	if err != nil {
 		return nil, err
 	}

@@ -23,7 +23,7 @@ func (c *Controller) watchLoads() {
 		for _, hot := range c.store.Loads(c.cfg.SplitQPS) {
 			c.addWork(base.RangeID(hot.Descriptor.RangeId), func(w *work) { w.hot = &hot })
 		}
-		c.reports.Rates(c.store.Rates())
+		c.reports.SetRates(c.store.Rates())
 	}
 }
 

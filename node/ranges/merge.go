@@ -18,10 +18,10 @@ import (
 
 // finishMerge ends an interrupted merge, if the range is part of one: it abandons an undecided merge, and finishes an
 // applied one. It returns true if the range is not part of a merge. Merges normally freeze a range for a few round
-// trips only, so finishMerge leaves a frozen range alone for MergePatience.
+// trips only, so finishMerge leaves a frozen range alone for MergeFreezeTimeout.
 func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeDescriptor) (noMerge bool) {
 	id := base.RangeID(d.RangeId)
-	end := c.keyspaces.ResumeMerge
+	end := c.keyspaces.ResolveMerge
 	switch {
 	case !desc.IsFrozen(d):
 		s.frozen = frozenSince{}
@@ -32,7 +32,7 @@ func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeD
 	case s.frozen.generation != d.Generation:
 		s.frozen = frozenSince{d.Generation, time.Now()}
 		return false
-	case time.Since(s.frozen.firstSeen) < MergePatience:
+	case time.Since(s.frozen.firstSeen) < MergeFreezeTimeout:
 		return false
 	}
 	_, err := end(ctx, d)

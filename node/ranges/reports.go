@@ -96,8 +96,8 @@ func (r *Reports) OnReplicaChanged(c raftgroup.StateChange) {
 	}
 }
 
-// Sized records the size of a range.
-func (r *Reports) Sized(id base.RangeID, bytes int64) {
+// SetSize records the size of a range.
+func (r *Reports) SetSize(id base.RangeID, bytes int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	l, ok := r.led[id]
@@ -112,8 +112,8 @@ func (r *Reports) Sized(id base.RangeID, bytes int64) {
 	}
 }
 
-// CopyTime records how long it takes to copy a shard.
-func (r *Reports) CopyTime(id base.RangeID, d time.Duration) {
+// SetCopyTime records how long it takes to copy a shard.
+func (r *Reports) SetCopyTime(id base.RangeID, d time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if l, ok := r.led[id]; ok && changedSignificantly(l.copyTime.Seconds(), d.Seconds(), 1) {
@@ -122,9 +122,9 @@ func (r *Reports) CopyTime(id base.RangeID, d time.Duration) {
 	}
 }
 
-// Replicas records which nodes have a replica that lags behind the leader or could not take over, and why the scheduler
-// should leave the range alone now.
-func (r *Reports) Replicas(id base.RangeID, behind, unfit []base.NodeID, busy string) {
+// SetReplicaStates records which nodes have a replica that lags behind the leader or could not take over, and why the
+// scheduler should leave the range alone now.
+func (r *Reports) SetReplicaStates(id base.RangeID, behind, unfit []base.NodeID, busy string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if l, ok := r.led[id]; ok && (!slices.Equal(l.behind, behind) || !slices.Equal(l.unfit, unfit) || l.busy != busy) {
@@ -133,8 +133,8 @@ func (r *Reports) Replicas(id base.RangeID, behind, unfit []base.NodeID, busy st
 	}
 }
 
-// Rates records the request rates of the active ranges. All others are idle.
-func (r *Reports) Rates(rates map[base.RangeID]float64) {
+// SetRates records the request rates of the active ranges. All others are idle.
+func (r *Reports) SetRates(rates map[base.RangeID]float64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for id := range r.withRate {

@@ -88,7 +88,7 @@ func TestReportsAreComplete(t *testing.T) {
 				delete(led, id)
 			case 3:
 				bytes := rapid.Int64Range(0, 1<<30).Draw(t, "bytes")
-				r.Sized(id, bytes)
+				r.SetSize(id, bytes)
 				if is.bytes = bytes; ok {
 					led[id] = is
 				}
@@ -100,7 +100,7 @@ func TestReportsAreComplete(t *testing.T) {
 					}
 					led[id] = is
 				}
-				r.Rates(rates)
+				r.SetRates(rates)
 			case 5:
 				subscribers[rapid.IntRange(0, 1).Draw(t, "subscriber")].update(r)
 			case 6:
@@ -171,18 +171,18 @@ func TestReportableChanges(t *testing.T) {
 	r := newReports()
 	a := &subscriber{index: base.KeyspaceMeta}
 	r.OnReplicaChanged(stateChange(7, base.FirstFreeID, 1, raftgroup.Leader))
-	r.Sized(7, 100<<20)
-	r.Rates(map[base.RangeID]float64{7: 100})
+	r.SetSize(7, 100<<20)
+	r.SetRates(map[base.RangeID]float64{7: 100})
 	a.update(r)
 	for change, f := range map[string]func(){
-		"a little larger": func() { r.Sized(7, 109<<20) },
-		"a little busier": func() { r.Rates(map[base.RangeID]float64{7: 109}) },
+		"a little larger": func() { r.SetSize(7, 109<<20) },
+		"a little busier": func() { r.SetRates(map[base.RangeID]float64{7: 109}) },
 		"woken": func() {
 			r.OnReplicaChanged(raftgroup.StateChange{Range: 7, Role: raftgroup.Leader, Woken: true})
 		},
 		"unchanged": func() {
 			r.OnReplicaChanged(stateChange(7, base.FirstFreeID, 1, raftgroup.Leader))
-			r.Replicas(7, nil, nil, "")
+			r.SetReplicaStates(7, nil, nil, "")
 		},
 	} {
 		a.received = 0
@@ -191,7 +191,7 @@ func TestReportableChanges(t *testing.T) {
 			t.Errorf("%s: got %d reports, want 0", change, a.received)
 		}
 	}
-	r.Replicas(7, []base.NodeID{3}, nil, "a merge")
+	r.SetReplicaStates(7, []base.NodeID{3}, nil, "a merge")
 	a.update(r)
 	want := &rangepb.RangeReport{
 		Descriptor_: &metapb.RangeDescriptor{RangeId: 7, KeyspaceId: uint64(base.FirstFreeID), Generation: 1},

@@ -68,7 +68,7 @@ func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 	if err != nil {
 		return err
 	}
-	c.reports.Sized(id, bytes)
+	c.reports.SetSize(id, bytes)
 	if !desc.Splits(view.Descriptor) || bytes < c.cfg.SplitBytes {
 		return nil
 	}

@@ -158,7 +158,7 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 	}
 	// Also poll a range with an unfit replica, because the replica may become fit without an event.
 	c.setLagging(id, len(lagging)+len(unfit) > 0)
-	c.reports.Replicas(id, lagging, unfit, busy)
+	c.reports.SetReplicaStates(id, lagging, unfit, busy)
 	d := st.Descriptor
 	if !stepsDone {
 		if v := c.store.View(id); v != nil && v.Descriptor.Generation > d.Generation {
@@ -185,7 +185,7 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.Observed {
 	seen := change.Observe(st, c.unreachable())
 	if base.KeyspaceID(st.Descriptor.KeyspaceId).Managed() {
-		seen.Lagging, seen.Blocked = c.shards.MayChange(ctx, st)
+		seen.Lagging, seen.Blocked = c.shards.ChangeBlockers(ctx, st)
 		seen.Obstacles = c.shards.Obstacles(st.Descriptor)
 	}
 	return seen

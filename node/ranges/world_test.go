@@ -162,11 +162,11 @@ var errTest = errors.New("error of a test")
 // noShards implements Shards for a node without shards.
 type noShards struct{}
 
-func (noShards) MayChange(context.Context, *raftgroup.Status) ([]base.ReplicaID, string) {
+func (noShards) ChangeBlockers(context.Context, *raftgroup.Status) ([]base.ReplicaID, string) {
 	return nil, ""
 }
 func (noShards) Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string { return nil }
 
-func (noShards) HandOver(base.RangeID, base.ReplicaID) bool           { return false }
-func (noShards) Sending(*metapb.RangeDescriptor) (sent, total uint64) { return 0, 0 }
-func (noShards) Bytes(base.RangeID) int64                             { return 0 }
+func (noShards) HandOver(base.RangeID, base.ReplicaID) bool                    { return false }
+func (noShards) TransferProgress(*metapb.RangeDescriptor) (sent, total uint64) { return 0, 0 }
+func (noShards) Bytes(base.RangeID) int64                                      { return 0 }

@@ -119,7 +119,7 @@ func (s *maintenanceService) MoveLeader(
 		return nil, rpctypes.ErrGRPCBadLeaderTransferee
 	}
 	m, id := s.services.node().Operations, base.RangeID(w.Range.RangeId)
-	if _, err := m.MayTransfer(ctx, id, to); err != nil {
+	if _, err := m.CheckTransfer(ctx, id, to); err != nil {
 		return nil, err // for example, the target node is being drained
 	}
 	var err error

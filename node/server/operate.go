@@ -144,7 +144,7 @@ func (s *clusterService) TransferRange(
 	ctx context.Context, req *clusterpb.TransferRangeRequest,
 ) (*clusterpb.TransferRangeResponse, error) {
 	m := s.services.node().Operations
-	d, err := m.MayTransfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode))
+	d, err := m.CheckTransfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode))
 	if err != nil {
 		return nil, err
 	}

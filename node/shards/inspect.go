@@ -56,7 +56,7 @@ func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
 			continue
 		}
 		if d := s.descriptorOf(c); d != nil {
-			if sent, _ := s.Sending(d); sent > 0 {
+			if sent, _ := s.TransferProgress(d); sent > 0 {
 				out = append(out, &clusterpb.ShardCopying{Descriptor_: d, BytesSent: sent})
 			}
 		}

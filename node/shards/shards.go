@@ -9,7 +9,7 @@
 //	fence.go     both sides of Fence
 //	handover.go  planned changes of the leader
 //	obstacles.go which copies could not take over
-//	failover.go   how long to wait for an unresponsive leader
+//	failover.go  how long to wait for an unresponsive leader
 //	claim.go     which range owns the data of a shard, and its deletion
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
@@ -86,7 +86,7 @@ type Config struct {
 
 // Observer learns what the storage reports about the shards that this node leads. Its methods must not block.
 type Observer interface {
-	// OnShardChanged is called when the result of MayChange may have changed.
+	// OnShardChanged is called when the result of ChangeBlockers may have changed.
 	OnShardChanged(base.RangeID)
 	OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration)
 }

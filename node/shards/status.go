@@ -13,10 +13,10 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// MayChange returns what holds up a change of a shard's replicas. The replicas in lagging must not vote or lead yet,
-// because the leader's storage reports that their data has not caught up. If wait is not empty, it explains why no
+// ChangeBlockers returns what holds up a change of a shard's replicas. The replicas in lagging must not vote or lead
+// yet, because the leader's storage reports that their data has not caught up. If wait is not empty, it explains why no
 // replica may change now.
-func (s *Shards) MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
+func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
 	const notReady = "the shard's leader is not ready"
 	c := s.findCopy(st.Range)
 	if c == nil {
@@ -78,8 +78,8 @@ func follower(st *shard.Status, r *metapb.Replica) shard.Follower {
 // Bytes returns the size of a local copy, as of its latest status.
 func (s *Shards) Bytes(id base.RangeID) int64 { return s.latestStatus(id).Bytes }
 
-// Sending returns how many bytes of a shard's data this node has sent to the shard's learners.
-func (s *Shards) Sending(d *metapb.RangeDescriptor) (sent, total uint64) {
+// TransferProgress returns how many bytes of a shard's data this node has sent to the shard's learners.
+func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64) {
 	st := s.latestStatus(base.RangeID(d.RangeId))
 	for _, r := range d.Replicas {
 		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {

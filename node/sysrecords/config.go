@@ -64,9 +64,9 @@ func DocumentVersions(ctx context.Context, r Reader, name string) (versions []ui
 	return versions, err
 }
 
-// DeletedDocumentCounter returns the key of the last version of a deleted document. A new document with the same name
-// continues from that number, because nodes tell versions apart by their numbers.
-func DeletedDocumentCounter(name string) []byte { return []byte("counter/config/" + name) }
+// DeletedDocumentCounterKey returns the key of the last version of a deleted document. A new document with the same
+// name continues from that number, because nodes tell versions apart by their numbers.
+func DeletedDocumentCounterKey(name string) []byte { return []byte("counter/config/" + name) }
 
 // ClusterVersionKey returns the key of the finalized version, which base.ClusterVersion decodes.
 func ClusterVersionKey() []byte { return []byte("cluster/version") }

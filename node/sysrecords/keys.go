@@ -37,9 +37,9 @@ func OperationKey(id uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte(operationPrefix), id)
 }
 
-// OperationCounter returns the key of the highest allocated operation id. Every transaction that starts an operation
+// OperationCounterKey returns the key of the highest allocated operation id. Every transaction that starts an operation
 // writes it, so that concurrent transactions conflict.
-func OperationCounter() []byte { return []byte("counter/op") }
+func OperationCounterKey() []byte { return []byte("counter/op") }
 
 // Policies returns all stored policies, sorted by keyspace.
 func Policies(ctx context.Context, r Reader) ([]*metapb.PolicyRecord, error) {

@@ -64,11 +64,11 @@ func CheckKeyspaceName(name string) error {
 	return nil
 }
 
-// KeyspaceCounter returns the key of the highest allocated keyspace id.
-func KeyspaceCounter() []byte { return []byte("counter/keyspace") }
+// KeyspaceCounterKey returns the key of the highest allocated keyspace id.
+func KeyspaceCounterKey() []byte { return []byte("counter/keyspace") }
 
-// RangeCounter returns the key of the highest allocated range id.
-func RangeCounter() []byte { return []byte("counter/range") }
+// RangeCounterKey returns the key of the highest allocated range id.
+func RangeCounterKey() []byte { return []byte("counter/range") }
 
 // Keyspaces returns the records of all keyspaces created by users, sorted by name.
 func Keyspaces(ctx context.Context, r Reader) ([]*metapb.KeyspaceRecord, error) {
@@ -120,7 +120,7 @@ func KeyspaceRecords(recs []*metapb.KeyspaceRecord, lastKeyspaceID uint64) (out 
 	counter := func(key []byte, lastKeyspaceID uint64) {
 		out = append(out, &mvccpb.KeyValue{Key: key, Value: binary.BigEndian.AppendUint64(nil, lastKeyspaceID)})
 	}
-	counter(KeyspaceCounter(), lastKeyspaceID)
-	counter(RangeCounter(), base.FirstFreeID-1+uint64(len(recs)))
+	counter(KeyspaceCounterKey(), lastKeyspaceID)
+	counter(RangeCounterKey(), base.FirstFreeID-1+uint64(len(recs)))
 	return out, nil
 }

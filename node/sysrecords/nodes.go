@@ -19,8 +19,8 @@ func NodeKey(id uint64) []byte { return binary.BigEndian.AppendUint64([]byte(nod
 // NodeSpan returns the span of all node records. The values are metapb.NodeRecord.
 func NodeSpan() (start, end []byte) { return span(nodePrefix) }
 
-// NodeCounter returns the key of the highest allocated node id. It is absent until a second node joins.
-func NodeCounter() []byte { return []byte("counter/node") }
+// NodeCounterKey returns the key of the highest allocated node id. It is absent until a second node joins.
+func NodeCounterKey() []byte { return []byte("counter/node") }
 
 // Nodes returns all node records, ordered by id.
 func Nodes(ctx context.Context, r Reader) ([]*metapb.NodeRecord, error) {

@@ -22,9 +22,9 @@ func RealmKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(realmPrefix), uint64(ks))
 }
 
-// RealmsChanged returns the key that every change of a realm writes, so that one read detects a change to any realm.
+// RealmsChangedKey returns the key that every change of a realm writes, so that one read detects a change to any realm.
 // The key has no value.
-func RealmsChanged() []byte { return []byte(SecretPrefix + "realms-changed") }
+func RealmsChangedKey() []byte { return []byte(SecretPrefix + "realms-changed") }
 
 // Realms returns all realms, sorted by keyspace, and the revision at which they were read.
 func Realms(ctx context.Context, r Reader) ([]*accesspb.Realm, int64, error) {

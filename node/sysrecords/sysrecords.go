@@ -117,18 +117,18 @@ type Txn struct {
 	err error
 }
 
-// At adds the condition that the record's mod revision equals revision. A missing record has revision 0.
-func (t *Txn) At(key []byte, revision int64) {
+// IfModRevision adds the condition that the record's mod revision equals revision. A missing record has revision 0.
+func (t *Txn) IfModRevision(key []byte, revision int64) {
 	t.txn.Compare = append(t.txn.Compare, &pb.Compare{Key: key, Target: pb.Compare_MOD, Result: pb.Compare_EQUAL,
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}})
 }
 
 // IfAbsent adds the condition that the record does not exist.
-func (t *Txn) IfAbsent(key []byte) { t.At(key, 0) }
+func (t *Txn) IfAbsent(key []byte) { t.IfModRevision(key, 0) }
 
-// NoneAfter adds the condition that no record in [start, end) was written after revision. A nil
+// IfNotWrittenAfter adds the condition that no record in [start, end) was written after revision. A nil
 // end selects the record at start.
-func (t *Txn) NoneAfter(revision int64, start, end []byte) {
+func (t *Txn) IfNotWrittenAfter(revision int64, start, end []byte) {
 	t.txn.Compare = append(t.txn.Compare, &pb.Compare{
 		Key:         start,
 		RangeEnd:    end,
@@ -217,7 +217,7 @@ func AllocateIDs(ctx context.Context, c KV, key []byte, first, n uint64) (uint64
 			return 0, err
 		}
 		var t Txn
-		t.At(key, kv.ModRevision)
+		t.IfModRevision(key, kv.ModRevision)
 		t.PutCounter(key, last+n)
 		if ok, err := t.Commit(ctx, c); ok || err != nil {
 			return last + 1, err
