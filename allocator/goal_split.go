@@ -22,7 +22,7 @@ func (s *Snapshot) setHotLoad(m *targetLoad) {
 
 func isHotOnLoadedNode(s *Snapshot, v *view) bool {
 	l := v.entry.leader
-	return l != none && v.entry.load > s.hotLoad && (v.entry.keyspace.Splits() || v.entry.converted) &&
+	return l != none && v.entry.load > s.hotLoad && (v.entry.keyspace.CanSplit() || v.entry.converted) &&
 		v.extra.requestedLeader == none && !s.policy.NoBalance &&
 		float64(s.nodes[l].sum[dimLoad]) > s.hotNodeLoad*s.nodes[l].LeadWeight
 }

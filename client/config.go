@@ -38,7 +38,7 @@ func (c *Config) EnsureDefaults() {
 	c.Keyspace = cmp.Or(c.Keyspace, base.KeyspaceDefault.String())
 	c.DialTimeout = cmp.Or(c.DialTimeout, base.ConnectTimeout)
 	c.RequestTimeout = cmp.Or(c.RequestTimeout, base.RequestTimeout)
-	c.CachedRanges = cmp.Or(c.CachedRanges, base.DescriptorCache)
+	c.CachedRanges = cmp.Or(c.CachedRanges, base.MaxCachedDescriptors)
 	if c.Credentials == nil {
 		c.Credentials = insecure.NewCredentials()
 	}

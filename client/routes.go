@@ -91,7 +91,7 @@ func (r *routes) anyNodes(n int) (out []string) {
 func (r *routes) learn(keyspace string, assumed location, reported *clusterpb.Route) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	makeRoom(r.names, base.KeyspaceNames)
+	makeRoom(r.names, base.MaxCachedKeyspaceNames)
 	r.names[keyspace] = base.KeyspaceID(reported.KeyspaceId)
 	for _, n := range reported.Nodes {
 		makeRoom(r.nodes, maxNodes)

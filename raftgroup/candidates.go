@@ -68,7 +68,7 @@ func (l *Loop) admitCandidates() {
 			l.updateDeadline(g)
 		}
 	}
-	l.campaignQueue = base.Without(l.campaignQueue, n)
+	l.campaignQueue = base.DropFirst(l.campaignQueue, n)
 }
 
 // takeoverHeadStart returns the delay between the campaigns of two consecutive replicas in the takeover order (see

@@ -60,14 +60,14 @@ func (l *Loop) wakeHibernated() {
 			l.replaceLeader(g, w.failover, 0 /* wait */, w.backlog)
 		}
 	}
-	l.leaderless = base.Without(l.leaderless, n)
+	l.leaderless = base.DropFirst(l.leaderless, n)
 	n = min(len(l.leaseRechecks), wakesPerStep-n)
 	for _, id := range l.leaseRechecks[:n] {
 		if g := l.group(id); g != nil && g.leading {
 			l.recheckLease(g)
 		}
 	}
-	l.leaseRechecks = base.Without(l.leaseRechecks, n)
+	l.leaseRechecks = base.DropFirst(l.leaseRechecks, n)
 }
 
 // When a node fails, the elections of the ranges that it led start one after the other, within one second. 10,000

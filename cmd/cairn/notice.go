@@ -25,8 +25,10 @@ import (
 // notice, and then the error. hostFlag.dial installs the necessary interceptors.
 
 const (
-	noticeAfter = 2 * time.Second // longer than a healthy cluster takes, including a change of leader
-	// maximum interval between two status requests, which ask all nodes about all ranges
+	// noticeAfter is longer than a healthy cluster takes to answer, even during a change of leader.
+	noticeAfter = 2 * time.Second
+	// maxNoticePause is the maximum interval between two status requests. They back off because each one asks all nodes
+	// about all ranges.
 	maxNoticePause = time.Minute
 )
 

@@ -39,7 +39,8 @@ supporting node, and each column a supported one:
 			return err
 		}
 		_, err = fmt.Fprintln(out.writer,
-			"\nEach cell shows whether the row's node supports the column's node; a time is their round trip. See --help.")
+			"\nEach cell shows whether the row's node supports the column's node; "+
+				"a time is their round trip. See --help.")
 		return err
 	}
 	runWithClient(c, e, statusTimeout, action)

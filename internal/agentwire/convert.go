@@ -89,7 +89,7 @@ func EncodeCopy(c shard.Copy) *agentpb.Copy {
 		Epoch:      uint64(c.Epoch),
 		History:    c.History,
 		Leader:     EncodeMember(c.Leader),
-		Members:    Each(c.Members, EncodeMember),
+		Members:    ConvertAll(c.Members, EncodeMember),
 		Generation: c.Generation,
 		Lost:       c.Lost,
 		Async:      c.Async,
@@ -106,7 +106,7 @@ func DecodeCopy(c *agentpb.Copy) shard.Copy {
 		Epoch:      shard.Epoch(c.GetEpoch()),
 		History:    c.GetHistory(),
 		Leader:     DecodeMember(c.GetLeader()),
-		Members:    Each(c.GetMembers(), DecodeMember),
+		Members:    ConvertAll(c.GetMembers(), DecodeMember),
 		Generation: c.GetGeneration(),
 		Lost:       c.GetLost(),
 		Async:      c.GetAsync(),
@@ -129,7 +129,7 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		Term:       uint64(s.Term),
 		Obstacle:   s.Obstacle,
 		AtRisk:     s.AtRisk,
-		Followers: Each(s.Followers, func(f shard.Follower) *agentpb.Follower {
+		Followers: ConvertAll(s.Followers, func(f shard.Follower) *agentpb.Follower {
 			return &agentpb.Follower{
 				Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft, BytesUnapplied: f.BytesUnapplied,
 			}
@@ -152,7 +152,7 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		Term:     shard.Epoch(s.GetTerm()),
 		Obstacle: s.GetObstacle(),
 		AtRisk:   s.GetAtRisk(),
-		Followers: Each(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
+		Followers: ConvertAll(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
 			return shard.Follower{
 				Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft(),
 				BytesUnapplied: f.GetBytesUnapplied(),
@@ -161,8 +161,8 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 	}
 }
 
-// Each converts the elements of a slice.
-func Each[A, B any](in []A, convert func(A) B) (out []B) {
+// ConvertAll converts the elements of a slice.
+func ConvertAll[A, B any](in []A, convert func(A) B) (out []B) {
 	for _, a := range in {
 		out = append(out, convert(a))
 	}

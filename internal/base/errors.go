@@ -120,21 +120,21 @@ func (e *Corruption) Unwrap() error { return e.Cause }
 // ErrStopped is returned for requests to a component that is stopping.
 var ErrStopped = errors.New("the node is stopping")
 
-// RefusedFor classifies why an operator's request was rejected.
-type RefusedFor uint8
+// RefusalKind classifies why an operator's request was rejected.
+type RefusalKind uint8
 
 // Reasons for a rejection.
 const (
-	RefusedMalformed RefusedFor = iota // the request is invalid in itself
-	RefusedUnknown                     // it names an object that does not exist
-	RefusedState                       // the current state does not permit it
-	RefusedChanged                     // an object that it depends on has changed: read it again
+	RefusedMalformed RefusalKind = iota // the request is invalid in itself
+	RefusedUnknown                      // it names an object that does not exist
+	RefusedState                        // the current state does not permit it
+	RefusedChanged                      // an object that it depends on has changed: read it again
 )
 
 // Refused reports that an operator's request was rejected and had no effect. The field Instead tells the operator what
 // to do.
 type Refused struct {
-	For             RefusedFor
+	For             RefusalKind
 	Reason, Instead string
 }
 

@@ -114,10 +114,10 @@ func (k KeyspaceID) Managed() bool { return k&managedKeyspace != 0 }
 // Single reports whether the keyspace was created with a single range, whose revisions count 1, 2, 3, … as in etcd.
 func (k KeyspaceID) Single() bool { return k == KeyspaceDefault || k&singleKeyspace != 0 }
 
-// Splits reports whether the ranges of the keyspace may split, judging by its ID alone. It is false for a single
+// CanSplit reports whether the ranges of the keyspace may split, judging by its ID alone. It is false for a single
 // keyspace even after a conversion. `sys` never splits, because a node's record and the counter of node IDs change in
 // one transaction, which must be in one range.
-func (k KeyspaceID) Splits() bool {
+func (k KeyspaceID) CanSplit() bool {
 	return k != KeyspaceRoot && k != KeyspaceSys && !k.Single() && !k.Managed()
 }
 

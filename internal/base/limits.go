@@ -8,8 +8,8 @@ const (
 	// RequestTimeout limits requests without a deadline: 5 s plus twice the election timeout, as in etcd.
 	RequestTimeout = 7 * time.Second
 
-	// KeyspaceNames limits the cached keyspace names of a node.
-	KeyspaceNames = 10_000
+	// MaxCachedKeyspaceNames limits the cached keyspace names of a node.
+	MaxCachedKeyspaceNames = 10_000
 
 	// SplitBytes is the size on disk above which a range splits: small enough to be sent to another node within
 	// seconds, large enough that a node has thousands of ranges and not millions.
@@ -31,8 +31,8 @@ const (
 	ReconcileInterval = 250 * time.Millisecond
 	// NodesInterval is the interval at which a node without a replica of `sys` reads the node records.
 	NodesInterval = 5 * time.Second
-	// DescriptorCache limits the cached descriptors of a node, about 200 bytes each.
-	DescriptorCache = 100_000
+	// MaxCachedDescriptors limits the cached descriptors of a node, about 200 bytes each.
+	MaxCachedDescriptors = 100_000
 
 	// ReconnectMin and ReconnectMax limit the pause before a broken stream is reopened: at first shorter than an
 	// election, later long enough to be cheap during an outage.
@@ -60,8 +60,8 @@ const (
 	// SnapshotBytesPerSecond limits the total rate at which a node sends snapshots.
 	SnapshotBytesPerSecond = 64 << 20
 
-	// CheckIndexPage limits the index entries read at once, some hundred bytes each.
-	CheckIndexPage = 1000
+	// IndexPageSize limits the index entries read at once, some hundred bytes each.
+	IndexPageSize = 1000
 
 	// MaxReplicas limits the replicas of a range: five voters, and room for learners that replace them.
 	MaxReplicas = 9

@@ -13,8 +13,8 @@ func Emptied[T any](s []T) []T {
 	return s[:0]
 }
 
-// Without returns the slice without its first n elements, or nil if none are left, to release the memory.
-func Without[T any](s []T, n int) []T {
+// DropFirst returns the slice without its first n elements, or nil if none are left, to release the memory.
+func DropFirst[T any](s []T, n int) []T {
 	if n == len(s) {
 		return nil
 	}

@@ -75,8 +75,9 @@ func (v Version) Require(gate Version) error {
 	return nil
 }
 
-// Admit returns an error unless a release may run in a cluster of version v: it must have that version or the next one.
-func (v Version) Admit(release string) error {
+// CheckRelease returns an error unless a release may run in a cluster of version v: it must have that version or the
+// next one.
+func (v Version) CheckRelease(release string) error {
 	w, err := ParseRelease(release)
 	switch next := (Version{v.Major, v.Minor + 1}); {
 	case err != nil:

@@ -12,7 +12,7 @@ const (
 	// subBuckets is the number of buckets per power of two, so a duration is recorded with an error of at most 25%.
 	subBuckets = 4
 	buckets    = 40 * subBuckets // up to some weeks
-	// slots is the length of a Window, in calls of Look.
+	// slots is the length of a Window, in calls of Advance.
 	slots = 10
 )
 
@@ -107,9 +107,9 @@ func upperBound(b int) time.Duration {
 // Window is a sliding window over the recent durations of a histogram. It is not safe for concurrent use.
 type Window struct {
 	histogram *Histogram
-	seen      [buckets]uint64        // the histogram's counts at the last Look
-	ring      [slots][buckets]uint64 // the counts that each recent Look added
-	next      int                    // index in ring that the next Look overwrites
+	seen      [buckets]uint64        // the histogram's counts at the last Advance
+	ring      [slots][buckets]uint64 // the counts that each recent Advance added
+	next      int                    // index in ring that the next Advance overwrites
 }
 
 // NewWindow returns an empty window. It does not include what was counted before.
@@ -121,9 +121,9 @@ func NewWindow(h *Histogram) *Window {
 	return w
 }
 
-// Look advances the window. It adds the durations recorded since the previous call, and keeps those of the last ten
-// calls.
-func (w *Window) Look() {
+// Advance moves the window forward. It adds the durations recorded since the previous call, and keeps those of the last
+// ten calls.
+func (w *Window) Advance() {
 	slot := &w.ring[w.next]
 	w.next = (w.next + 1) % slots
 	for i := range slot {
@@ -136,7 +136,7 @@ func (w *Window) Look() {
 // slowest duration does not count if there are others, because one hiccup does not show the present state.
 func (w *Window) P99() (percentile time.Duration, count uint64) { return p99(w.ring[:]...) }
 
-// LatestP99 is like P99 for the durations that the last call of Look added.
+// LatestP99 is like P99 for the durations that the last call of Advance added.
 func (w *Window) LatestP99() (percentile time.Duration, count uint64) {
 	return p99(w.ring[(w.next+slots-1)%slots])
 }

@@ -39,21 +39,21 @@ func TestWindow(t *testing.T) {
 	}
 	expect("nothing", 0, 0)
 	h.Record(5 * time.Millisecond)
-	w.Look()
+	w.Advance()
 	expect("one", 5*time.Millisecond, 1)
 	h.Record(time.Second)
-	w.Look()
+	w.Advance()
 	expect("a hiccup", 5*time.Millisecond, 2)
 	h.Record(time.Second)
-	w.Look()
+	w.Advance()
 	expect("two", time.Second, 3)
 	for range 1000 {
 		h.Record(time.Millisecond)
 	}
-	w.Look()
+	w.Advance()
 	expect("many", time.Millisecond, 1003)
 	for range slots {
-		w.Look()
+		w.Advance()
 	}
 	expect("long ago", 0, 0)
 }
@@ -96,7 +96,7 @@ func TestLatestP99(t *testing.T) {
 	for range 2 * slots {
 		for _, d := range []time.Duration{time.Second, time.Millisecond} {
 			h.Record(d)
-			w.Look()
+			w.Advance()
 			if at, of := w.LatestP99(); of != 1 || at < d || at > 2*d {
 				t.Fatalf("got %s of %d, want about %s of 1", at, of, d)
 			}

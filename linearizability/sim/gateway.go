@@ -64,7 +64,7 @@ var errDeadline = errors.New("deadline exceeded")
 func newGateway(p *process) *gateway {
 	g := &gateway{
 		process:     p,
-		cache:       route.NewCache(base.DescriptorCache),
+		cache:       route.NewCache(base.MaxCachedDescriptors),
 		remoteCalls: make(map[uint64]*call),
 		coroutines:  make(map[*coroutine]func()),
 	}
@@ -109,13 +109,13 @@ func (g *gateway) serve(
 		g.serveLeaseRequest(c)
 		return
 	case *pb.CompactionRequest:
-		if ks.Splits() {
+		if ks.CanSplit() {
 			g.setDeadline(c)
 			g.compact(c, nil, nil, nil)
 			return
 		}
 	}
-	if c.write && ks.Splits() {
+	if c.write && ks.CanSplit() {
 		g.writeWithLeases(c)
 		return
 	}

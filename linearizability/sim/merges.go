@@ -228,7 +228,8 @@ func (in *injector) mergePair(left, right *rangeInfo, retries int) {
 func (w *world) adjacentRanges() (out [][2]*rangeInfo) {
 	for _, l := range w.ranges {
 		for _, r := range w.ranges {
-			if l.keyspace.Splits() && l != w.indexRange && desc.Adjacent(w.newestDescriptor(l), w.newestDescriptor(r)) {
+			if l.keyspace.CanSplit() && l != w.indexRange &&
+				desc.Adjacent(w.newestDescriptor(l), w.newestDescriptor(r)) {
 				out = append(out, [2]*rangeInfo{l, r})
 			}
 		}

@@ -122,7 +122,7 @@ func drawSplits(r *base.Rand, p *Plan, only Filter) {
 func (in *injector) split(f *Fault) bool {
 	var splittable []*rangeInfo
 	for _, r := range in.world.ranges {
-		if r.keyspace.Splits() && r != in.world.indexRange {
+		if r.keyspace.CanSplit() && r != in.world.indexRange {
 			splittable = append(splittable, r)
 		}
 	}

@@ -212,7 +212,7 @@ func (s *story) parse(
 			cmd.GetSplit().ExpectedGeneration = 1
 		}
 		if left, _, err := desc.Split(at, []byte(first), base.RangeID(right)); err == nil &&
-			verb == "split" && base.KeyspaceID(at.KeyspaceId).Splits() {
+			verb == "split" && base.KeyspaceID(at.KeyspaceId).CanSplit() {
 			at = left
 		}
 		return entry(t, index, id, cmd, nil), at

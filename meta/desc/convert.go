@@ -12,7 +12,8 @@ import (
 
 // Splits reports whether a range may split and merge. d may be nil.
 func Splits(d *metapb.RangeDescriptor) bool {
-	return d != nil && (base.KeyspaceID(d.KeyspaceId).Splits() || d.Conversion == metapb.Conversion_CONVERSION_FINISHED)
+	return d != nil &&
+		(base.KeyspaceID(d.KeyspaceId).CanSplit() || d.Conversion == metapb.Conversion_CONVERSION_FINISHED)
 }
 
 // Converted reports whether the conversion of a range's keyspace has started or finished. From then on, the range's

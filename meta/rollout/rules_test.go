@@ -117,7 +117,7 @@ func (n *node) checkCanary(version string) {
 // checkAdmitted checks that finalizing has not locked a node out. It exempts a node that a rollback has reported as
 // given up, which the operator has to repair.
 func (n *node) checkAdmitted() {
-	if err := n.world.sys.Version.Admit(n.has[binary]); err != nil {
+	if err := n.world.sys.Version.CheckRelease(n.has[binary]); err != nil {
 		n.world.require(n.abandoned, "%s is locked out: %v", n, err)
 		n.has[binary] = n.world.sys.Nodes[n.id-1].Version
 	}

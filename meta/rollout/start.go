@@ -98,7 +98,7 @@ func (s *State) checkGoal(r *metapb.Rollout) error {
 				"see which nodes have it with cairn config status "+r.Document)
 		}
 	case upgrade:
-		if err := s.Version.Admit(r.Binary); err != nil {
+		if err := s.Version.CheckRelease(r.Binary); err != nil {
 			return refuse(err.Error(), "" /* instead */)
 		}
 		r.Scope = filter(r.Scope, func(id uint64) bool { return s.member(id).Version != r.Binary })

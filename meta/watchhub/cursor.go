@@ -176,7 +176,7 @@ func (c *cursor) takeDeliverable() []*Event {
 			return cmp.Compare(e.Revision, r)
 		})
 		events = append(events, p.held[:n]...)
-		p.held = base.Without(p.held, n)
+		p.held = base.DropFirst(p.held, n)
 	}
 	for _, e := range events {
 		c.heldBytes -= e.size()

@@ -78,7 +78,7 @@ func (h *Hub) feedPending(s *source) {
 			s.pending = nil // everything up to reportedNext will be pulled
 			break
 		}
-		s.pending = base.Without(s.pending, 1)
+		s.pending = base.DropFirst(s.pending, 1)
 		h.feedSource(s, a.Events, a.Next, a.Prev)
 	}
 	if len(s.pending) == 0 {

@@ -89,7 +89,7 @@ func (h *Hub) issuePulls() {
 	h.polls = base.Emptied(h.polls)
 	for len(h.queued) > 0 && h.pulls < maxPulls {
 		next := h.queued[0]
-		h.queued = base.Without(h.queued, 1)
+		h.queued = base.DropFirst(h.queued, 1)
 		if p := next.part; p != nil && p.queued {
 			p.queued = false
 			a := Request{

@@ -160,7 +160,7 @@ func (h *Hub) unpark() {
 	h.eventsExamined = 0
 	for n := 0; len(h.ready) > 0 && n < maxWatchesPerStep && h.eventsExamined < maxEventsPerStep; {
 		st := h.ready[0]
-		h.ready = base.Without(h.ready, 1)
+		h.ready = base.DropFirst(h.ready, 1)
 		st.ready = false
 		if st.closed || st.full {
 			continue
@@ -200,7 +200,7 @@ func (h *Hub) resumeParked(st *stream) (n int) {
 	left := n - len(st.parked) // st.parked now has only the watches of group that were parked again
 	copy(list[left:n], st.parked)
 	h.parked, h.group = base.Emptied(st.parked), base.Emptied(group)
-	st.parked = base.Without(list, left)
+	st.parked = base.DropFirst(list, left)
 	return n
 }
 

@@ -44,7 +44,7 @@ func (t *tail) trim(maxBytes int) {
 	}
 	if n > 0 {
 		t.first = t.events[n-1].Revision + 1
-		t.events, t.bytes = base.Without(t.events, n), bytes
+		t.events, t.bytes = base.DropFirst(t.events, n), bytes
 	}
 }
 

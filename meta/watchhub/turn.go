@@ -60,7 +60,7 @@ func (h *Hub) refuse(st *stream, o Out) {
 func (h *Hub) completeCreates(st *stream, revision base.Revision) {
 	for {
 		st.firstCreateSeq++
-		if st.creating = base.Without(st.creating, 1); len(st.creating) == 0 || len(st.creating[0].outs) == 0 {
+		if st.creating = base.DropFirst(st.creating, 1); len(st.creating) == 0 || len(st.creating[0].outs) == 0 {
 			return
 		}
 		next := st.creating[0]

@@ -159,7 +159,7 @@ func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision
 // proposes the write itself, and calls Leases.WriteAttached after a refusal.
 func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	msg, err := c.Propose(key, cmd)
-	if !c.Keyspace.Splits() || !NotFound(err) {
+	if !c.Keyspace.CanSplit() || !NotFound(err) {
 		return msg, err
 	}
 	return c.WriteAttached(key, cmd)

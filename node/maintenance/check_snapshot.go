@@ -89,7 +89,7 @@ func (c *checker) readKeyspaces(ctx context.Context, snap *snapshot) error {
 
 // readIndex reads the index entries stored in a keyspace.
 func (c *checker) readIndex(ctx context.Context, snap *snapshot, index base.KeyspaceID) error {
-	req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.CheckIndexPage}
+	req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.IndexPageSize}
 	for {
 		resp, err := c.cfg.Cluster.Range(ctx, index, req)
 		if err != nil {

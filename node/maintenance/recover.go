@@ -113,7 +113,7 @@ func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error
 	}
 	// In a sharded keyspace, revisions are times. If no replica has survived to show the last revision, assume that
 	// there was at most one write per microsecond.
-	if ks.Splits() || desc.Converted(d) || step.Source == nil {
+	if ks.CanSplit() || desc.Converted(d) || step.Source == nil {
 		c.Revision = max(c.Revision, base.Revision(nowMicros))
 	}
 	c.Compacted = c.Revision

@@ -335,7 +335,7 @@ func (r *restorer) endKeyspace(e *archivepb.KeyspaceEnd) error {
 	c := eval.Counters{Revision: base.Revision(r.current.Revision), Compacted: base.Revision(e.Compacted)}
 	if r.cfg.BumpRevision > 0 {
 		c.Revision += base.Revision(r.cfg.BumpRevision)
-		if r.keyspaceID.Splits() || desc.Converted(d) {
+		if r.keyspaceID.CanSplit() || desc.Converted(d) {
 			// After the snapshot, the revisions of the original cluster have followed the clock. If they were ahead of
 			// the clock, they have grown by one per write, which only BumpRevision covers.
 			now := r.cfg.UnixMicros() - r.id.ClusterCreatedUnixMicros

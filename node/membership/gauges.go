@@ -82,8 +82,8 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	for _, us := range g.timerDelays {
 		l.LateMicros = max(l.LateMicros, us)
 	}
-	g.syncs.Look()
-	g.puts.Look()
+	g.syncs.Advance()
+	g.puts.Advance()
 	sync, _ := g.syncs.P99()
 	put, putCount := g.puts.P99()
 	l.SyncMicros, l.PutMicros = sync.Microseconds(), put.Microseconds()

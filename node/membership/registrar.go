@@ -186,7 +186,7 @@ func (r *Registrar) update(
 		if t.isNew() {
 			t.version, _ = base.ParseRelease(r.cfg.Version) // Validate has checked it
 		}
-		if err := t.version.Admit(requester.Version); err != nil {
+		if err := t.version.CheckRelease(requester.Version); err != nil {
 			return nil, Refusef("%v", err)
 		}
 		c, err := decide(t)

@@ -27,7 +27,7 @@ func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor)
 		return nil
 	}
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
-		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.CheckIndexPage}
+		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.IndexPageSize}
 		for {
 			resp, err := m.readIndexPage(ctx, index, req)
 			if err != nil {

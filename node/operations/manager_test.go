@@ -31,7 +31,7 @@ const (
 )
 
 // expectRefused checks that err is a base.Refused of a kind, whose text contains text.
-func expectRefused(t *testing.T, err error, kind base.RefusedFor, text string) {
+func expectRefused(t *testing.T, err error, kind base.RefusalKind, text string) {
 	t.Helper()
 	var r *base.Refused
 	if !errors.As(err, &r) || r.For != kind || !strings.Contains(r.Error(), text) {

@@ -20,7 +20,7 @@ func (p *Placement) throttle() {
 		case <-p.ctx.Done():
 			return
 		}
-		writes.Look()
+		writes.Advance()
 		p99, n := writes.LatestP99()
 		current := p.store.SnapshotStats()
 		moving := current != before || current.Sending+current.Receiving > 0

@@ -387,7 +387,7 @@ func (m *Keyspaces) Find(ctx context.Context, name string) (base.KeyspaceID, err
 			"%s is a shard group: its data is in your database, not in Cairn", name)
 	}
 	m.mu.Lock()
-	if len(m.names) >= base.KeyspaceNames {
+	if len(m.names) >= base.MaxCachedKeyspaceNames {
 		clear(m.names)
 	}
 	m.names[name] = cachedID{base.KeyspaceID(rec.KeyspaceId), now.Add(keyspaceNameTTL)}

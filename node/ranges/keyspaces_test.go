@@ -188,14 +188,14 @@ func TestCreateFindDrop(t *testing.T) {
 		t.Fatalf("Create: got %v, error %v; want an active keyspace with %d replicas", rec, err, defaultReplicas)
 	}
 	id, first := base.KeyspaceID(rec.KeyspaceId), base.RangeID(rec.First.RangeId)
-	if !id.Splits() {
+	if !id.CanSplit() {
 		t.Errorf("keyspace %s: got a single one, want a sharded one", id)
 	}
 	if n := len(f.created[first]); n != defaultReplicas {
 		t.Errorf("created replicas: got %d, want %d", n, defaultReplicas)
 	}
 	one, err := f.keyspaces(2).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "config", Single: true})
-	if err != nil || base.KeyspaceID(one.KeyspaceId).Splits() || len(one.First.Replicas) != 2 ||
+	if err != nil || base.KeyspaceID(one.KeyspaceId).CanSplit() || len(one.First.Replicas) != 2 ||
 		one.KeyspaceId == rec.KeyspaceId {
 		t.Errorf("Create on 2 nodes: got %v, error %v; want a single keyspace with its own id and 2 replicas",
 			one, err)
@@ -404,7 +404,7 @@ func TestShardGroupIsSpread(t *testing.T) {
 		ShardGroup: &metapb.ShardGroup{Shards: 100},
 	})
 	must(t, err)
-	if ks := base.KeyspaceID(rec.KeyspaceId); !ks.Managed() || ks.Splits() ||
+	if ks := base.KeyspaceID(rec.KeyspaceId); !ks.Managed() || ks.CanSplit() ||
 		rec.State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
 		t.Errorf("got %v, want an active managed keyspace", rec)
 	}

@@ -32,7 +32,7 @@ func (o *outages) record(id base.RangeID, now base.Instant, continuous bool) bas
 	defer o.mu.Unlock()
 	p := o.ranges[id]
 	if p == nil {
-		if len(o.ranges) >= base.DescriptorCache {
+		if len(o.ranges) >= base.MaxCachedDescriptors {
 			clear(o.ranges) // requests that still reach no leader record it again
 		}
 		p = &outage{since: now}

@@ -35,7 +35,7 @@ type subsumedRange struct {
 
 func newRoutes() *routes {
 	return &routes{
-		cache:    route.NewCache(base.DescriptorCache),
+		cache:    route.NewCache(base.MaxCachedDescriptors),
 		subsumed: make(map[base.RangeID]subsumedRange),
 		terms:    make(map[base.RangeID]uint64),
 	}
@@ -135,7 +135,7 @@ func (r *routes) recordTerm(id base.RangeID, heard uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if heard > r.terms[id] {
-		if len(r.terms) >= base.DescriptorCache {
+		if len(r.terms) >= base.MaxCachedDescriptors {
 			clear(r.terms) // later responses report them again
 		}
 		r.terms[id] = heard
@@ -316,7 +316,7 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 // been converted to a sharded keyspace since. So Splits asks its first range, unless the cache shows the conversion.
 func (r *Router) Splits(ctx context.Context, ks base.KeyspaceID) (bool, error) {
 	if !ks.Single() {
-		return ks.Splits(), nil
+		return ks.CanSplit(), nil
 	}
 	if desc.Splits(r.routes.find(ks, nil)) {
 		return true, nil

@@ -119,7 +119,7 @@ func plainStatus(err error) error {
 var errServerTimeout = errors.New("request exceeded the server's timeout")
 
 // refusalCodes maps the reasons for rejecting an operator's request to codes.
-var refusalCodes = map[base.RefusedFor]codes.Code{
+var refusalCodes = map[base.RefusalKind]codes.Code{
 	base.RefusedMalformed: codes.InvalidArgument,
 	base.RefusedUnknown:   codes.NotFound,
 	base.RefusedState:     codes.FailedPrecondition,

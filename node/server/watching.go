@@ -69,7 +69,7 @@ func (t *watchTable) onResponse(o *watchhub.Out) (weight int64) {
 	switch {
 	case len(t.unanswered) > 0 && (refused || o.Kind == watchhub.Created):
 		info := t.unanswered[0]
-		t.unanswered = base.Without(t.unanswered, 1)
+		t.unanswered = base.DropFirst(t.unanswered, 1)
 		if refused {
 			ended = info
 		} else if info.weight > 1 || info.key != nil {

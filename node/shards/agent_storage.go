@@ -69,9 +69,9 @@ func (a *agent) Drop(ctx context.Context, id shard.ID) error {
 // Status implements shard.Storage.
 func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
 	resp, err := a.client.Status(ctx, &agentpb.StatusRequest{
-		Shards: agentwire.Each(ids, func(id shard.ID) uint32 { return uint32(id) }),
+		Shards: agentwire.ConvertAll(ids, func(id shard.ID) uint32 { return uint32(id) }),
 	})
-	return agentwire.Each(resp.GetCopies(), agentwire.DecodeStatus), err
+	return agentwire.ConvertAll(resp.GetCopies(), agentwire.DecodeStatus), err
 }
 
 // Latency implements shard.Throttler.

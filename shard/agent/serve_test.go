@@ -116,7 +116,7 @@ func (n *node) attach(session uint64) agentpb.Agent_WatchClient {
 
 func (n *node) lend(until uint64, epochs ...uint64) *agentpb.LendResponse {
 	n.number++
-	changes := agentwire.Each(epochs, func(e uint64) *agentpb.Right { return &agentpb.Right{Shard: 3, Epoch: e} })
+	changes := agentwire.ConvertAll(epochs, func(e uint64) *agentpb.Right { return &agentpb.Right{Shard: 3, Epoch: e} })
 	resp, err := n.Lend(n.session, &agentpb.LendRequest{Number: n.number, Until: until, Changes: changes})
 	n.want(codes.OK, err)
 	return resp

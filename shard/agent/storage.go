@@ -56,8 +56,10 @@ func (a *server) Drop(ctx context.Context, req *agentpb.DropRequest) (*agentpb.D
 
 // Status implements agentpb.AgentServer.
 func (a *server) Status(ctx context.Context, req *agentpb.StatusRequest) (*agentpb.StatusResponse, error) {
-	all, err := a.storage.Status(ctx, agentwire.Each(req.Shards, func(id uint32) shard.ID { return shard.ID(id) })...)
-	return &agentpb.StatusResponse{Copies: agentwire.Each(all, agentwire.EncodeStatus)}, err
+	all, err := a.storage.Status(ctx, agentwire.ConvertAll(req.Shards, func(id uint32) shard.ID {
+		return shard.ID(id)
+	})...)
+	return &agentpb.StatusResponse{Copies: agentwire.ConvertAll(all, agentwire.EncodeStatus)}, err
 }
 
 // Latency implements agentpb.AgentServer.
