@@ -104,7 +104,7 @@ func (c *Config) EnsureDefaults() {
 	c.SupportDuration = cmp.Or(c.SupportDuration, support.SupportDuration)
 	c.WatchProgressInterval = cmp.Or(c.WatchProgressInterval, watchhub.WatchProgressInterval)
 	if c.WatchProgressInterval > 0 {
-		c.WatchProgressInterval = max(c.WatchProgressInterval, WatchProgressLeast)
+		c.WatchProgressInterval = max(c.WatchProgressInterval, MinWatchProgressInterval)
 	}
 	c.Security.EnsureDefaults()
 	c.OwnHistory = cmp.Or(c.OwnHistory, maintenance.OwnHistory)

@@ -12,8 +12,8 @@ const (
 	revokeTokensTimeout = time.Minute
 	// stopTimeout limits a graceful stop. Remaining work is then aborted, which is safe.
 	stopTimeout = 10 * time.Second
-	// WatchProgressLeast is the minimum of Config.WatchProgressInterval, as in etcd.
-	WatchProgressLeast = 100 * time.Millisecond
+	// MinWatchProgressInterval is the minimum of Config.WatchProgressInterval, as in etcd.
+	MinWatchProgressInterval = 100 * time.Millisecond
 	// socketPathBytes is the longest path of a Unix socket on all supported systems.
 	socketPathBytes = 103
 	// quotaMin is the minimum quota of a store. Even after all keys are deleted, a store keeps some 50 MB: up to four

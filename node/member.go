@@ -256,8 +256,8 @@ func (n *Node) startMember(m *member) error {
 		part.Start()
 	}
 	// Serve other nodes only after the store has started. Until then the store would report its replicas as absent.
-	m.transport.Serve(n.server.Late())
-	trustpb.RegisterTrustServer(n.server.Late(), trustService{m.authority, m.users})
+	m.transport.Serve(n.server.LateRegistrar())
+	trustpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users})
 	n.server.Provide(server.Parts{
 		Router:      m.router,
 		Leases:      m.leases,

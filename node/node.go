@@ -193,7 +193,7 @@ func (n *Node) open() (err error) {
 		Logger:          n.cfg.Logger,
 		MaxRequestBytes: n.cfg.MaxRequestBytes,
 		MaxTxnOps:       n.cfg.MaxTxnOps,
-		Bound:           n.keyspaceByPort,
+		KeyspaceByPort:  n.keyspaceByPort,
 		Acceptor:        n.creds,
 		Guard:           n.guard,
 		Dial:            n.dialMembers(),
@@ -212,7 +212,7 @@ func (n *Node) open() (err error) {
 		&nodepb.Shards_ServiceDesc, &accesspb.Enforcement_ServiceDesc,
 		&trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
 	faultpb.RegisterFaultsServer(n.server, n.faults)
-	n.http, err = n.server.AlsoServeHTTP(n.checkLiveness, server.MetricsHandler(n.readMetrics, n.cfg.Logger))
+	n.http, err = n.server.EnableHTTP(n.checkLiveness, server.MetricsHandler(n.readMetrics, n.cfg.Logger))
 	return err
 }
 

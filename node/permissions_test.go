@@ -166,7 +166,7 @@ func (c *testCluster) checkDeclarations() map[string][]string {
 	methods := make(map[string][]string)
 	for service, info := range c.nodes[0].server.GetServiceInfo() {
 		for _, m := range info.Methods {
-			declared, err := auth.Declared("/" + service + "/" + m.Name)
+			declared, err := auth.LookupMethod("/" + service + "/" + m.Name)
 			check(c.t, err)
 			methods[declared.Name] = permissionNames(declared.Needs)
 		}
@@ -269,7 +269,7 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 	check(t, err)
 	operator := c.tls(admin, "a-operator", 0)
 	for _, r := range routes {
-		declared, err := auth.Declared(r.FullMethod())
+		declared, err := auth.LookupMethod(r.FullMethod())
 		check(t, err)
 		refusals := map[*tls.Config]int{anonymous: http.StatusUnauthorized, stranger: http.StatusForbidden}
 		if declared.Needs&auth.Viewer == 0 {
@@ -341,7 +341,7 @@ func (c *testCluster) expiredToken(user string) (token string) {
 		Logger:    log,
 	})
 	defer users.Stop()
-	method, err := auth.Declared(pb.Auth_Authenticate_FullMethodName)
+	method, err := auth.LookupMethod(pb.Auth_Authenticate_FullMethodName)
 	check(c.t, err)
 	c.eventually("the users", func() error { return users.Await(ctx, &auth.Call{Method: method}) })
 	pass, err := g.Admit(ctx, auth.Call{Method: method})

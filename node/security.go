@@ -208,5 +208,5 @@ func (s trustService) RotateAuthority(
 	// The rotation may have closed the caller's connection.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), revokeTokensTimeout)
 	defer cancel()
-	return resp, cmp.Or(err, s.users.EndTokens(ctx))
+	return resp, cmp.Or(err, s.users.RevokeAllTokens(ctx))
 }

@@ -210,8 +210,8 @@ func (s nodeStatus) NodeStatus(
 }
 
 // readMetrics returns the values for a metrics scrape. It calls no other node, and waits for no loop.
-func (n *Node) readMetrics() *server.Reading {
-	r := &server.Reading{
+func (n *Node) readMetrics() *server.MetricsSnapshot {
+	r := &server.MetricsSnapshot{
 		Version:     n.cfg.Version,
 		EtcdVersion: server.EtcdVersion,
 		Calls:       n.server.CallCounts(),
@@ -235,8 +235,8 @@ func (n *Node) readMetrics() *server.Reading {
 		Store:         m.storeMetrics(n.disk),
 		Load:          m.members.Load(),
 		Nodes:         m.members.Nodes(),
-		Leader:        !known || st.LeaderNode != 0,
-		Leads:         known && st.Role == raftgroup.Leader,
+		HasLeader:     !known || st.LeaderNode != 0,
+		IsLeader:      known && st.Role == raftgroup.Leader,
 		LeaderChanges: n.http.LeaderChanges(),
 		Syncs:         m.store.Syncs().Totals(),
 		Puts:          m.store.Writes().Totals(),
@@ -250,14 +250,14 @@ func (n *Node) readMetrics() *server.Reading {
 	out.Committed, out.Applied = proposals.Committed, proposals.Applied
 	out.Failed, out.Pending = proposals.Failed, proposals.Pending
 	leases := m.leases.Counts()
-	out.ClientLeases, out.LeasesExpired, out.LeasesKept = leases.Leases, leases.Expired, leases.Kept
-	out.Answered, out.Missed = m.members.Beats()
+	out.ClientLeases, out.LeasesExpired, out.LeasesRenewed = leases.Leases, leases.Expired, leases.Renewed
+	out.HeartbeatsAnswered, out.HeartbeatsMissed = m.members.Beats()
 	_, out.Failovers = m.store.Failovers(0 /* period */)
 	health, reporter, age := m.members.Health()
-	out.Reported, out.ReportAge = reporter != 0, age
+	out.HasReport, out.ReportAge = reporter != 0, age
 	for _, h := range health {
 		if h.Slow != "" {
-			out.Slow++
+			out.SlowNodes++
 		}
 	}
 	for _, p := range m.transport.Peers() {
@@ -269,7 +269,7 @@ func (n *Node) readMetrics() *server.Reading {
 			SentBytes:     p.SentBytes,
 			Dropped:       p.Dropped,
 			ReceivedBytes: p.ReceivedBytes,
-			Trips:         m.store.RoundTrips(p.Node),
+			RoundTrips:    m.store.RoundTrips(p.Node),
 		})
 	}
 	d := m.placement.Counts()

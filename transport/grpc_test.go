@@ -159,7 +159,9 @@ func TestLargeResponse(t *testing.T) {
 	const size = 3 * base.MaxFrameBytes
 	book := &addresses{byNode: make(map[base.NodeID]string)}
 	two := transporttest.NewRecorder()
-	two.Bulk = func(_ context.Context, _ base.NodeID, s transport.Stream) error { return s.Send(make([]byte, size)) }
+	two.OnStream = func(_ context.Context, _ base.NodeID, s transport.Stream) error {
+		return s.Send(make([]byte, size))
+	}
 	a := start(t, book, 1, 1, transporttest.NewRecorder())
 	start(t, book, 2, 1, two)
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)

@@ -216,20 +216,20 @@ var metricSections = []struct{ title, pattern string }{
 
 func metricReference(t *testing.T) string {
 	// This reading has every optional part, so that the scrape has every metric.
-	reading := &server.Reading{
+	reading := &server.MetricsSnapshot{
 		Calls:     []server.CallCount{{Kind: "unary"}},
 		Keyspaces: []server.KeyspaceCount{{}},
 		Member: &server.Member{
 			Load:        &metapb.NodeLoad{},
 			Quota:       1,
-			Reported:    true,
+			HasReport:   true,
 			Peers:       []server.Peer{{}},
 			Groups:      []server.Group{{}},
 			GroupShards: map[string]uint32{"orders": 1},
 		},
 	}
 	scrape := httptest.NewRecorder()
-	handler := server.MetricsHandler(func() *server.Reading { return reading }, slog.Default())
+	handler := server.MetricsHandler(func() *server.MetricsSnapshot { return reading }, slog.Default())
 	handler.ServeHTTP(scrape, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 
 	rows := map[string][]string{}

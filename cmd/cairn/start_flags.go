@@ -159,7 +159,7 @@ func (f *startFlags) keyspaceFlags(fs *pflag.FlagSet) {
 			"all history)")
 	fs.DurationVar(&f.watchProgress, "watch-progress-notify-interval", watchhub.WatchProgressInterval,
 		"send progress notifications this often to idle watches that requested them; the minimum is "+
-			node.WatchProgressLeast.String())
+			node.MinWatchProgressInterval.String())
 }
 
 func (f *startFlags) diagnosticFlags(fs *pflag.FlagSet) {

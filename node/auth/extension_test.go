@@ -62,7 +62,7 @@ func TestTokenLastsWhileItIsUsed(t *testing.T) {
 	opening.Request = nil
 	stream, err := n1.cfg.Guard.Admit(t.Context(), opening)
 	must(t, err)
-	ctx := stream.Last(t.Context())
+	ctx := stream.MarkLongLived(t.Context())
 	for range 3 {
 		now = now.Add(almost)
 		check("token in use", n1, used, nil)

@@ -82,9 +82,9 @@ type decision struct {
 	rules *rules
 }
 
-// ErrReduced ends a long-lived call whose caller has lost a permission. Its code is Unavailable, so that clients open
-// the stream again. On the new stream, each request is checked against the remaining permissions.
-var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permissions have changed")
+// ErrPermissionLost ends a long-lived call whose caller has lost a permission. Its code is Unavailable, so that clients
+// open the stream again. On the new stream, each request is checked against the remaining permissions.
+var ErrPermissionLost = status.Error(codes.Unavailable, "etcdserver: the caller's permissions have changed")
 
 var errRulesNotLoaded = &base.Fenced{Reason: "this node has not read the cluster's users yet"}
 
@@ -263,10 +263,10 @@ func (p *Pass) refuse(err error) error {
 // Has reports whether the caller has one of the permissions now.
 func (p *Pass) Has(set Permissions) bool { return p.latestDecision.Load().permissions&set != 0 }
 
-// Last marks a call as long-lived: it has no time limit, like a stream. Changes of the rules no longer wait for it.
-// Instead they cancel the returned context with ErrReduced if the caller has lost any permission. The expiry of a token
-// does not end the call.
-func (p *Pass) Last(ctx context.Context) context.Context {
+// MarkLongLived marks a call as long-lived: it has no time limit, like a stream. Changes of the rules no longer wait
+// for it. Instead they cancel the returned context with ErrPermissionLost if the caller has lost any permission. The
+// expiry of a token does not end the call.
+func (p *Pass) MarkLongLived(ctx context.Context) context.Context {
 	ctx, p.cancel = context.WithCancelCause(ctx)
 	g := p.guard
 	g.mu.Lock()
@@ -285,7 +285,7 @@ func (p *Pass) decideAgain(r *rules) {
 	}
 	a, err := r.accessOf(p.Caller, p.login, p.Keyspace)
 	if err != nil || !a.includes(&old.access) {
-		p.cancel(ErrReduced)
+		p.cancel(ErrPermissionLost)
 	}
 	p.latestDecision.Store(&decision{a, r})
 }

@@ -86,15 +86,15 @@ func TestChangeWaitsForOlderRequests(t *testing.T) {
 			must(t, err)
 			stream, err := g.Admit(t.Context(), callOf("app", nil))
 			must(t, err)
-			streaming, start := stream.Last(t.Context()), time.Now()
+			streaming, start := stream.MarkLongLived(t.Context()), time.Now()
 			ending := time.AfterFunc(took, func() { older.End(nil) })
 			g.enforce(nil)
 			ending.Stop()
 			if got, want := time.Since(start), min(took, drainTimeout); got != want {
 				t.Errorf("with a request of %s, the change took %s, want %s", took, got, want)
 			}
-			if err := stream.Send(streaming, get); err != ErrReduced {
-				t.Errorf("sending on the user's stream: got %v, want %v", err, ErrReduced)
+			if err := stream.MeterSend(streaming, get); err != ErrPermissionLost {
+				t.Errorf("sending on the user's stream: got %v, want %v", err, ErrPermissionLost)
 			}
 		}
 	})
@@ -111,7 +111,7 @@ func TestStreamFollowsChanges(t *testing.T) {
 		must(t, err)
 		late, err := g.Admit(t.Context(), c)
 		must(t, err)
-		ctx := stream.Last(t.Context())
+		ctx := stream.MarkLongLived(t.Context())
 		time.Sleep(TokenLifetime)
 		if err := try(g, c); err != rpctypes.ErrGRPCInvalidAuthToken {
 			t.Errorf("a new call with the expired token: got %v", err)
@@ -121,11 +121,11 @@ func TestStreamFollowsChanges(t *testing.T) {
 		g.enforce([]*accesspb.Realm{more.Realm})
 		must(t, stream.Check(ctx, &pb.RangeRequest{Key: []byte("z")}))
 		g.enforce([]*accesspb.Realm{realm})
-		if context.Cause(ctx) != ErrReduced {
+		if context.Cause(ctx) != ErrPermissionLost {
 			t.Error("the stream has outlived a permission that it got while it was open")
 		}
 		g.enforce(nil)
-		if context.Cause(late.Last(t.Context())) != ErrReduced {
+		if context.Cause(late.MarkLongLived(t.Context())) != ErrPermissionLost {
 			t.Error("a stream has missed the removal of its user")
 		}
 	})
@@ -206,9 +206,9 @@ func TestLimits(t *testing.T) {
 		if err := try(g, callOf("slow", get)); !isThrottled(err) {
 			t.Errorf("a second call at a time: got %v, want a limit", err)
 		}
-		ctx, start := stream.Last(t.Context()), time.Now()
+		ctx, start := stream.MarkLongLived(t.Context()), time.Now()
 		for range 11 {
-			must(t, stream.Send(ctx, &pb.PutRequest{Value: make([]byte, 997)}))
+			must(t, stream.MeterSend(ctx, &pb.PutRequest{Value: make([]byte, 997)}))
 		}
 		if took := time.Since(start).Round(time.Second); took != 9*time.Second {
 			t.Errorf("sending 11 KB took %s, want 9s: a burst, and the last message on credit", took)
@@ -254,7 +254,7 @@ func TestRefusalsCannotBeHidden(t *testing.T) {
 			}
 		}
 		for i := range 2 * auditBurst {
-			_, _ = g.Receive(&Call{Method: &Method{Name: fmt.Sprintf("GET /%d/{name}", i), Needs: Viewer}})
+			_, _ = g.CheckBeforeRead(&Call{Method: &Method{Name: fmt.Sprintf("GET /%d/{name}", i), Needs: Viewer}})
 		}
 		want(fmt.Sprintf("anonymous: GET /%d/{name}: this call needs a client certificate", callerBurst-1))
 		for _, key := range []string{"x", "y"} {
@@ -286,7 +286,7 @@ func TestLeasesWithoutKeysAreHidden(t *testing.T) {
 	p, err := g.Admit(t.Context(), c)
 	must(t, err)
 	list := &pb.LeaseLeasesResponse{Leases: []*pb.LeaseStatus{{ID: 1}, {ID: 2}}}
-	if must(t, p.Release(t.Context(), list)); len(list.Leases) != 1 || list.Leases[0].ID != 2 {
+	if must(t, p.CheckResponse(t.Context(), list)); len(list.Leases) != 1 || list.Leases[0].ID != 2 {
 		t.Errorf("got the leases %v, want only 2", list.Leases)
 	}
 	for _, req := range []any{&pb.LeaseGrantRequest{}, &pb.LeaseRevokeRequest{ID: 1}} {
@@ -327,7 +327,7 @@ func TestPublicCallsAreCounted(t *testing.T) {
 		c.Caller.Address = fmt.Sprintf("192.0.2.%d:1", i)
 		got := 0
 		for range maxKnownLogins + 1 {
-			if _, err := g.Receive(&c.Call); err == nil {
+			if _, err := g.CheckBeforeRead(&c.Call); err == nil {
 				got++
 			}
 		}

@@ -93,13 +93,13 @@ func (p *Pass) refuseKeys(req any) error {
 	return rpctypes.ErrGRPCPermissionDenied
 }
 
-// Release checks and meters the response of a unary call before it is sent. Responses about leases need this check,
-// because the request does not name their keys.
+// CheckResponse checks and meters the response of a unary call before it is sent. Responses about leases need this
+// check, because the request does not name their keys.
 //
 // From a list of leases, CheckResponse removes each lease with a key that the caller may not read, whereas etcd refuses
 // the whole list. It also removes the leases without keys, because any user who knows the id of such a lease can revoke
 // it.
-func (p *Pass) Release(ctx context.Context, resp any) error {
+func (p *Pass) CheckResponse(ctx context.Context, resp any) error {
 	p.meterResponse(resp)
 	readable := p.latestDecision.Load().read
 	switch r := resp.(type) {

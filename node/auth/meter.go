@@ -177,9 +177,9 @@ func (p *Pass) meterRequest(ctx context.Context, req any) error {
 
 func (p *Pass) meterResponse(resp any) { p.charge(0 /* requests */, resp) }
 
-// Send charges a message that a stream is about to send, and waits while the caller exceeds a rate limit. It fails once
-// the context from MarkLongLived has ended.
-func (p *Pass) Send(ctx context.Context, msg any) error {
+// MeterSend charges a message that a stream is about to send, and waits while the caller exceeds a rate limit. It fails
+// once the context from MarkLongLived has ended.
+func (p *Pass) MeterSend(ctx context.Context, msg any) error {
 	for wait := p.rateLimitDelay(); wait > 0; wait = p.rateLimitDelay() {
 		if err := pause(ctx, min(wait, rateBurst)); err != nil {
 			return err

@@ -109,9 +109,9 @@ var grpcMethods = map[string]Permissions{
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Viewer,
 }
 
-// Declared returns the gRPC method with a full name such as /etcdserverpb.KV/Put, or an error if no permission is
+// LookupMethod returns the gRPC method with a full name such as /etcdserverpb.KV/Put, or an error if no permission is
 // declared for it.
-func Declared(name string) (*Method, error) {
+func LookupMethod(name string) (*Method, error) {
 	m := &Method{Name: name, Needs: etcdMethods[name] | grpcMethods[name], Etcd: etcdMethods[name] != 0}
 	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(
 		protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(name, "/"), "/", ".")))

@@ -274,8 +274,8 @@ func userGrants(r *accesspb.Realm) (n int) {
 	return n
 }
 
-// EndTokens replaces the keys that sign the tokens of all users. Their clients log in again.
-func (s *Store) EndTokens(ctx context.Context) error {
+// RevokeAllTokens replaces the keys that sign the tokens of all users. Their clients log in again.
+func (s *Store) RevokeAllTokens(ctx context.Context) error {
 	realms, err := s.Realms(ctx)
 	errs := []error{err}
 	for _, r := range realms {
@@ -294,8 +294,8 @@ func (s *Store) EndTokens(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// Forget deletes the realms of keyspaces that were dropped. Their ids are never used again.
-func (s *Store) Forget(ctx context.Context) error {
+// DeleteDroppedRealms deletes the realms of keyspaces that were dropped. Their ids are never used again.
+func (s *Store) DeleteDroppedRealms(ctx context.Context) error {
 	realms, err := s.Realms(ctx)
 	if err != nil {
 		return err

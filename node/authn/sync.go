@@ -170,7 +170,7 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 		slices.Sorted(slices.Values(append([]string{cfg.Host, "localhost", "127.0.0.1", "::1"}, cfg.Hosts...))))
 	leaf := a.creds.view.Load().certificate.Leaf
 	left := leaf.NotAfter.Sub(a.now())
-	if pki.Covers(leaf, hosts) && pki.IssuedBy(leaf, signingCA(r).Certificate) &&
+	if pki.HasExactHosts(leaf, hosts) && pki.IssuedBy(leaf, signingCA(r).Certificate) &&
 		left > cfg.Lifetime*2/3 && a.now().After(leaf.NotBefore) {
 		return nil
 	}

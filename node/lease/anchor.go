@@ -235,7 +235,7 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 	p := raftgroup.Proposal{Range: h.id, Data: data, Term: h.term}
 	l.cfg.Store.Enqueue(p, l.cfg.Store.Now().Add(base.RequestTimeout), func(m proto.Message, err error) {
 		switch {
-		case NotFound(err): // another request has already revoked the lease
+		case IsNotFound(err): // another request has already revoked the lease
 			h.mu.Lock()
 			h.core.Remove(r.ID, r.Granted)
 			h.notifyEnd()

@@ -92,7 +92,7 @@ func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err 
 		revision = max(revision, r)
 		resp, err := c.revoke(&kvpb.LeaseRevoke{Id: l.Id, GrantedRevision: l.GrantedRevision, Detached: l.Spans})
 		switch {
-		case NotFound(err):
+		case IsNotFound(err):
 			return revision, nil
 		case err != nil:
 			return 0, err
@@ -159,7 +159,7 @@ func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision
 // proposes the write itself, and calls Leases.WriteAttached after a refusal.
 func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	msg, err := c.Propose(key, cmd)
-	if !c.Keyspace.CanSplit() || !NotFound(err) {
+	if !c.Keyspace.CanSplit() || !IsNotFound(err) {
 		return msg, err
 	}
 	return c.WriteAttached(key, cmd)
@@ -177,7 +177,7 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 		if !anyExists {
 			return nil, rpctypes.ErrGRPCLeaseNotFound
 		}
-		if msg, err = c.Propose(key, cmd); !NotFound(err) {
+		if msg, err = c.Propose(key, cmd); !IsNotFound(err) {
 			return msg, err
 		}
 		if !refused {
@@ -202,7 +202,7 @@ func (c Coordinator) attachAll(puts []*pb.PutRequest) (anyExists, refused bool, 
 		a.attached, a.err = c.attach(a.put.Key, a.put.Lease, a.target, a.observedRevision)
 	})
 	for _, a := range all {
-		if a.err != nil && !NotFound(a.err) {
+		if a.err != nil && !IsNotFound(a.err) {
 			return false, false, a.err
 		}
 		if a.err == nil {
@@ -343,8 +343,8 @@ func (c Coordinator) eachRange(
 	}
 }
 
-// NotFound reports whether a command was refused because a lease does not exist.
-func NotFound(err error) bool {
+// IsNotFound reports whether a command was refused because a lease does not exist.
+func IsNotFound(err error) bool {
 	_, ambiguous := errors.AsType[*base.Ambiguous](err)
 	return !ambiguous && errors.Is(err, rpctypes.ErrGRPCLeaseNotFound)
 }

@@ -23,8 +23,8 @@ import (
 // Clients wait for such ending leases in separate requests, so that they delay no other lease. The leader of the anchor
 // range holds such a request until one of its leases has ended.
 
-// Kept is the result of a keep-alive.
-type Kept struct {
+// KeepAliveResult is the result of a keep-alive.
+type KeepAliveResult struct {
 	TTL      int64 // seconds; 0: the lease does not exist
 	Revision int64 // a revision that the lease's anchor range had reached at the time of the keep-alive
 	Ending   bool  // the lease has expired, but its keys may still exist: AwaitEnd waits for the outcome
@@ -58,7 +58,7 @@ type keepAliveCall struct {
 
 type keepAliveAnswer struct {
 	index int // position of the lease in the call
-	kept  Kept
+	kept  KeepAliveResult
 	err   error
 }
 
@@ -66,13 +66,15 @@ func newKeepAliveCall(ctx context.Context, leases int) *keepAliveCall {
 	return &keepAliveCall{answers: make(chan keepAliveAnswer, leases), done: ctx.Done()}
 }
 
-func (a *renewal) answer(k Kept, err error) { a.call.answers <- keepAliveAnswer{a.index, k, err} }
+func (a *renewal) answer(k KeepAliveResult, err error) {
+	a.call.answers <- keepAliveAnswer{a.index, k, err}
+}
 
 // KeepAlive renews leases for their whole TTL. It calls onResult for each lease, with its index in ids, as soon as the
 // leader of its range answers. It does not wait for ending leases to end. If a range has no leader, only its own leases
 // fail. KeepAlive returns the first error after all other leases are answered.
 func (l *Leases) KeepAlive(
-	ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k Kept) error,
+	ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k KeepAliveResult) error,
 ) error {
 	call := newKeepAliveCall(ctx, len(ids))
 	groups := make(map[base.RangeID][]renewal)
@@ -108,17 +110,17 @@ func (l *Leases) KeepAlive(
 // AwaitEnd waits for the outcome of an ending lease. Usually the lease ends, and no later read returns any of its keys.
 // If the leader of its anchor range changed before the end was applied, the lease has its full TTL again and is kept
 // alive.
-func (l *Leases) AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (Kept, error) {
+func (l *Leases) AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (KeepAliveResult, error) {
 	call := newKeepAliveCall(ctx, 1)
 	key := queueKey{keyspace: ks, rangeID: l.anchor(ks, id), ending: true}
 	if err := l.enqueueKeepAlives(key, []renewal{{id: id, call: call}}); err != nil {
-		return Kept{}, err
+		return KeepAliveResult{}, err
 	}
 	select {
 	case a := <-call.answers:
 		return a.kept, a.err
 	case <-ctx.Done():
-		return Kept{}, ctx.Err()
+		return KeepAliveResult{}, ctx.Err()
 	}
 }
 
@@ -159,9 +161,9 @@ func answerAll(renewals []renewal, a *rangepb.QueryLeasesResponse, awaitEnd bool
 	if len(a.KeptTtl) != len(renewals) {
 		return nil, fmt.Errorf("keep-alive: response has %d leases, want %d", len(a.KeptTtl), len(renewals))
 	}
-	kept := make([]Kept, len(renewals))
+	kept := make([]KeepAliveResult, len(renewals))
 	for i := range kept {
-		kept[i] = Kept{TTL: a.KeptTtl[i], Revision: a.Revision}
+		kept[i] = KeepAliveResult{TTL: a.KeptTtl[i], Revision: a.Revision}
 	}
 	for _, i := range a.Ending {
 		if int(i) >= len(kept) {
@@ -260,7 +262,7 @@ func (l *Leases) sendKeepAlives(key queueKey, batch []renewal) (ending []renewal
 				inRange, rest = batch, nil
 			}
 			for i := range inRange {
-				inRange[i].answer(Kept{}, err)
+				inRange[i].answer(KeepAliveResult{}, err)
 			}
 		}
 		batch = rest

@@ -70,7 +70,7 @@ func (c *cluster) grant(id, ttl int64) {
 // write proposes a write through a node, as the KV service does.
 func (c *cluster) write(node base.NodeID, key string, cmd *kvpb.Command) error {
 	_, err := c.Nodes[node].Write(c.Context(), sharded, []byte(key), cmd)
-	if lease.NotFound(err) {
+	if lease.IsNotFound(err) {
 		_, err = c.leases[node].WriteAttached(c.Context(), sharded, []byte(key), cmd)
 	}
 	return err
@@ -102,9 +102,9 @@ func (c *cluster) keys() (out []string) {
 }
 
 // keepAlive keeps leases alive, and returns the results in the order of ids.
-func (c *cluster) keepAlive(node base.NodeID, ids ...int64) ([]lease.Kept, error) {
-	kept := make([]lease.Kept, len(ids))
-	return kept, c.leases[node].KeepAlive(c.Context(), sharded, ids, func(at int, k lease.Kept) error {
+func (c *cluster) keepAlive(node base.NodeID, ids ...int64) ([]lease.KeepAliveResult, error) {
+	kept := make([]lease.KeepAliveResult, len(ids))
+	return kept, c.leases[node].KeepAlive(c.Context(), sharded, ids, func(at int, k lease.KeepAliveResult) error {
 		kept[at] = k
 		return nil
 	})
@@ -139,11 +139,11 @@ func TestLeaseHasKeysInSeveralRanges(t *testing.T) {
 		t.Errorf("keys after the lease was revoked = %s, want only 2b", got)
 	}
 	for _, key := range []string{"0a", "1a", "2a", "3a"} {
-		if err := c.put(3, key, id); !lease.NotFound(err) {
+		if err := c.put(3, key, id); !lease.IsNotFound(err) {
 			t.Errorf("put of %s with a revoked lease = %v, want lease not found", key, err)
 		}
 	}
-	if _, err := c.leases[3].Revoke(c.Context(), sharded, id); !lease.NotFound(err) {
+	if _, err := c.leases[3].Revoke(c.Context(), sharded, id); !lease.IsNotFound(err) {
 		t.Errorf("second Revoke() = %v, want lease not found", err)
 	}
 	// A new lease with the same ID is independent of the old one.
@@ -182,7 +182,7 @@ func TestSilentLeaderDelaysOnlyItsLeases(t *testing.T) {
 	c.loseFirstQuery()
 	ctx, cancel := context.WithCancel(c.Context())
 	defer cancel()
-	err := c.leases[2].KeepAlive(ctx, sharded, []int64{silent, led}, func(at int, k lease.Kept) error {
+	err := c.leases[2].KeepAlive(ctx, sharded, []int64{silent, led}, func(at int, k lease.KeepAliveResult) error {
 		if at == 1 && k.TTL == 60 {
 			cancel()
 		}
@@ -230,7 +230,7 @@ func TestKeepAlivesAreBatched(t *testing.T) {
 	if queries = c.Calls("QueryLeases") - queries; queries == 0 || queries > 3 {
 		t.Errorf("sent %d queries for %d callers, want between 1 and 3", queries, leases)
 	}
-	if got := c.leases[1].Counts(); got.Leases != leases/2 || got.Kept != leases/2 {
+	if got := c.leases[1].Counts(); got.Leases != leases/2 || got.Renewed != leases/2 {
 		t.Errorf("Counts() of the leader of half of the leases = %+v, want %d leases, each renewed once", got, leases/2)
 	}
 }
@@ -265,7 +265,7 @@ func TestKeepAliveLeavesSilentNode(t *testing.T) {
 	})
 	ctx, cancel := context.WithTimeout(c.Context(), base.RequestTimeout/2)
 	defer cancel()
-	err = c.leases[3].KeepAlive(ctx, base.KeyspaceDefault, []int64{7}, func(_ int, k lease.Kept) error {
+	err = c.leases[3].KeepAlive(ctx, base.KeyspaceDefault, []int64{7}, func(_ int, k lease.KeepAliveResult) error {
 		if k.TTL != 60 {
 			t.Errorf("TTL = %d, want 60", k.TTL)
 		}
@@ -406,7 +406,7 @@ func TestRevocationIsCompletedAfterCrash(t *testing.T) {
 			}
 			c.Until("the keys are deleted", func() bool { return len(c.keys()) == 0 })
 			for _, key := range []string{"0b", "1b", "2b"} {
-				if err := c.put(2, key, id); !lease.NotFound(err) {
+				if err := c.put(2, key, id); !lease.IsNotFound(err) {
 					t.Errorf("put of %s with the revoked lease = %v, want lease not found", key, err)
 				}
 			}
@@ -425,7 +425,7 @@ func TestTransactionNeedsLeasesOfItsBranch(t *testing.T) {
 			Failure: []*pb.RequestOp{putOp("3a", failure)},
 		})
 	}
-	if err := txn(missing, granted); !lease.NotFound(err) {
+	if err := txn(missing, granted); !lease.IsNotFound(err) {
 		t.Errorf("a transaction whose branch uses a missing lease = %v, want lease not found", err)
 	}
 	if err := txn(granted, missing); err != nil {
@@ -446,13 +446,13 @@ func TestLeasesAreListedByExpiry(t *testing.T) {
 	}
 }
 
-// Callers repeat a write after NotFound, so it must be false if the write may have taken effect.
+// Callers repeat a write after IsNotFound, so it must be false if the write may have taken effect.
 func TestNotFoundExcludesAmbiguousErrors(t *testing.T) {
 	err := fmt.Errorf("put: %w", rpctypes.ErrGRPCLeaseNotFound)
-	if !lease.NotFound(err) {
+	if !lease.IsNotFound(err) {
 		t.Errorf("NotFound(%v) = false, want true", err)
 	}
-	if err = (&base.Ambiguous{Cause: err}); lease.NotFound(err) {
+	if err = (&base.Ambiguous{Cause: err}); lease.IsNotFound(err) {
 		t.Errorf("NotFound(%v) = true, want false", err)
 	}
 }

@@ -118,13 +118,13 @@ func (l *Lessor) spawn(f func()) bool {
 
 // Counts has statistics about the client leases of the ranges led here.
 type Counts struct {
-	Leases        int    // current number of leases
-	Expired, Kept uint64 // since the start: expired leases, and keep-alives
+	Leases           int    // current number of leases
+	Expired, Renewed uint64 // since the start: expired leases, and keep-alives
 }
 
 // Counts returns the current statistics.
 func (l *Lessor) Counts() Counts {
-	c := Counts{Expired: l.expired.Load(), Kept: l.renewed.Load()}
+	c := Counts{Expired: l.expired.Load(), Renewed: l.renewed.Load()}
 	for _, h := range l.busyLeaderships() {
 		c.Leases += h.len()
 	}

@@ -170,7 +170,7 @@ func TestAnswerQueries(t *testing.T) {
 	}); !errors.As(err, &moved) {
 		t.Errorf("query for another keyspace: got error %v, want RangeMoved", err)
 	}
-	if c, want := w.lessor.Counts(), (Counts{Leases: 3, Kept: 2}); c != want {
+	if c, want := w.lessor.Counts(), (Counts{Leases: 3, Renewed: 2}); c != want {
 		t.Errorf("counts: got %+v, want %+v", c, want)
 	}
 }

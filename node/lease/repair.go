@@ -130,7 +130,7 @@ func (c Coordinator) repairAttachment(a *kvpb.LeaseRecord) error {
 			continue
 		}
 		lease, err := c.addSpan(a.Id, span)
-		if NotFound(err) || err == nil && lease.GrantedRevision != a.GrantedRevision {
+		if IsNotFound(err) || err == nil && lease.GrantedRevision != a.GrantedRevision {
 			_, err = c.detach(a, span)
 		}
 		if err != nil {

@@ -68,7 +68,7 @@ func TestNoKeyOutlivesItsLeaseAfterRecovery(t *testing.T) {
 	if got := c.keys(); !slices.Equal(got, []string{"1-intact"}) {
 		t.Errorf("keys after the revoke = %s, want only 1-intact", got)
 	}
-	if err := c.put(1, "1-lost", lost); !lease.NotFound(err) {
+	if err := c.put(1, "1-lost", lost); !lease.IsNotFound(err) {
 		t.Errorf("put with the lost lease = %v, want lease not found", err)
 	}
 	must(t, c.put(1, "1-regranted", regranted))

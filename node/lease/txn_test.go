@@ -34,7 +34,7 @@ func TestLeaseEndsAtOneRevision(t *testing.T) {
 			must(t, err)
 			c.requireDeletedTogether(keys)
 			for _, key := range keys {
-				if err := c.put(3, key, id); !lease.NotFound(err) {
+				if err := c.put(3, key, id); !lease.IsNotFound(err) {
 					t.Errorf("put of %s with the revoked lease = %v, want lease not found", key, err)
 				}
 			}

@@ -88,8 +88,8 @@ func VerifyNode(chain []*x509.Certificate, roots *x509.CertPool, cluster uint64,
 	return 0, errors.New("the certificate names no node of this cluster")
 }
 
-// Covers reports whether a node's certificate names exactly the given hosts, in that order.
-func Covers(c *x509.Certificate, hosts []string) bool {
+// HasExactHosts reports whether a node's certificate names exactly the given hosts, in that order.
+func HasExactHosts(c *x509.Certificate, hosts []string) bool {
 	want := NodeTemplate(0, 0, hosts, time.Time{}, 0)
 	return slices.Equal(c.DNSNames, want.DNSNames) && slices.EqualFunc(c.IPAddresses, want.IPAddresses, net.IP.Equal)
 }

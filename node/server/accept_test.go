@@ -89,7 +89,7 @@ func FuzzAnonymous(f *testing.F) {
 	n := newFakeNode()
 	n.response = &pb.PutResponse{}
 	s := newServer(f, n, Config{Acceptor: secureAcceptor{}})
-	if _, err := s.AlsoServeHTTP(func() error { return nil }, http.NotFoundHandler()); err != nil {
+	if _, err := s.EnableHTTP(func() error { return nil }, http.NotFoundHandler()); err != nil {
 		f.Fatal(err)
 	}
 	l := listen(f)

@@ -211,13 +211,13 @@ func (s *Server) handle(
 	}
 	if waitsForClients(method) {
 		var release func()
-		ctx, release = s.cancelWithoutLeader(pass.Last(ctx), req)
+		ctx, release = s.cancelWithoutLeader(pass.MarkLongLived(ctx), req)
 		defer release()
 	}
 	resp, err := room.respond(ctx, req, func() (any, error) { return s.runWithTimeout(ctx, method, req, handler) })
 	s.services.setRouteTrailer(ctx, req)
 	if err == nil {
-		err = pass.Release(ctx, resp)
+		err = pass.CheckResponse(ctx, resp)
 	}
 	return resp, err
 }
@@ -275,10 +275,10 @@ func (s *Server) answerStream(
 		return s.handleStream(srv, ss, info, handler) // nothing to check in its messages
 	}
 	room := s.newReservation(ss.Context(), info.FullMethod)
-	ctx := pass.Last(withPass(context.WithValue(ss.Context(), reservationKey{}, &room), pass))
+	ctx := pass.MarkLongLived(withPass(context.WithValue(ss.Context(), reservationKey{}, &room), pass))
 	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass, room: &room}, info, handler)
-	if err != nil && context.Cause(ctx) == auth.ErrReduced {
-		return auth.ErrReduced
+	if err != nil && context.Cause(ctx) == auth.ErrPermissionLost {
+		return auth.ErrPermissionLost
 	}
 	return err
 }

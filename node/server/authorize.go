@@ -33,7 +33,7 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 	for service, info := range s.GetServiceInfo() {
 		for _, m := range info.Methods {
 			name := "/" + service + "/" + m.Name
-			declared, err := auth.Declared(name)
+			declared, err := auth.LookupMethod(name)
 			methods[name], errs = declared, append(errs, err)
 		}
 	}
@@ -59,7 +59,7 @@ func (s *Server) checkBeforeRead(ctx context.Context, info *tap.Info) (context.C
 	if fields > headerFieldsMax {
 		return ctx, status.Error(codes.InvalidArgument, errManyHeaders.Error())
 	}
-	done, err := s.services.Guard.Receive(&auth.Call{Method: method, Caller: conn.caller, Token: tokenOf(ctx)})
+	done, err := s.services.Guard.CheckBeforeRead(&auth.Call{Method: method, Caller: conn.caller, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
@@ -216,7 +216,7 @@ func (s *checkedStream) RecvMsg(m any) error {
 
 // SendMsg implements grpc.ServerStream.
 func (s *checkedStream) SendMsg(m any) error {
-	if err := s.pass.Send(s.ctx, m); err != nil {
+	if err := s.pass.MeterSend(s.ctx, m); err != nil {
 		return err
 	}
 	if size := sizeOf(m); !s.room.tryHold(size) {
@@ -305,7 +305,7 @@ func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.H
 			r.Body = http.MaxBytesReader(w, r.Body, auth.PublicRequestBytes)
 		}
 		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
-		done, err := s.services.Guard.Receive(&c)
+		done, err := s.services.Guard.CheckBeforeRead(&c)
 		if done != nil {
 			defer done()
 		}

@@ -66,7 +66,7 @@ func serveLarge(t *testing.T) (r *largeRouter, address string, healthy pb.KVClie
 	parts := n.parts()
 	parts.Router = r
 	s.Provide(parts)
-	if _, err := s.AlsoServeHTTP(func() error { return nil }, http.NotFoundHandler()); err != nil {
+	if _, err := s.EnableHTTP(func() error { return nil }, http.NotFoundHandler()); err != nil {
 		t.Fatal(err)
 	}
 	l := listen(t)

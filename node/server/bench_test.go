@@ -28,7 +28,7 @@ func BenchmarkPut(b *testing.B) {
 	parts := n.parts()
 	parts.Router = instantRouter{n}
 	s.Provide(parts)
-	if err := s.AlsoHTTP(putHandler); err != nil { // as every node does
+	if err := s.SetHTTPHandler(putHandler); err != nil { // as every node does
 		b.Fatal(err)
 	}
 	ended := make(chan error, 1)

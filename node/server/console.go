@@ -19,7 +19,7 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	pass := passOf(r.Context())
-	ctx, cancel := context.WithCancel(pass.Last(r.Context()))
+	ctx, cancel := context.WithCancel(pass.MarkLongLived(r.Context()))
 	defer cancel()
 	// cancelOnStop is not used here, because it adds a goroutine to s.streams, and a stop may already be waiting for
 	// that group while HTTP requests still start.

@@ -15,11 +15,11 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 )
 
-// otherKeyspaces is the label of the keyspaces beyond MetricsKeyspaces. No keyspace can have this name.
+// otherKeyspaces is the label of the keyspaces beyond MaxMetricsKeyspaces. No keyspace can have this name.
 const otherKeyspaces = "(other)"
 
-// keyspaceCounts counts the unary calls for keys and leases by keyspace. The first MetricsKeyspaces keyspaces that get
-// a call have their own counts until the node restarts, and the rest are counted together as otherKeyspaces.
+// keyspaceCounts counts the unary calls for keys and leases by keyspace. The first MaxMetricsKeyspaces keyspaces that
+// get a call have their own counts until the node restarts, and the rest are counted together as otherKeyspaces.
 type keyspaceCounts struct {
 	byName sync.Map     // of *keyspaceCount
 	named  atomic.Int64 // the number of entries in byName
@@ -48,7 +48,7 @@ func (k *keyspaceCounts) record(pass *auth.Pass, took time.Duration, err error) 
 
 func (k *keyspaceCounts) of(name string) *keyspaceCount {
 	c, ok := k.byName.Load(name)
-	if !ok && k.named.Load() >= MetricsKeyspaces {
+	if !ok && k.named.Load() >= MaxMetricsKeyspaces {
 		c, ok = k.byName.Load(otherKeyspaces)
 	}
 	if !ok {
@@ -60,7 +60,7 @@ func (k *keyspaceCounts) of(name string) *keyspaceCount {
 func (k *keyspaceCounts) add(name string) any {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if _, ok := k.byName.Load(name); !ok && k.named.Load() >= MetricsKeyspaces {
+	if _, ok := k.byName.Load(name); !ok && k.named.Load() >= MaxMetricsKeyspaces {
 		name = otherKeyspaces
 	}
 	c, existed := k.byName.LoadOrStore(strings.Clone(name), &keyspaceCount{})

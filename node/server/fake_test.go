@@ -121,8 +121,8 @@ func (n *fakeNode) parts() Parts {
 // noUsers is a cluster without users. The tests of package node have real ones.
 type noUsers struct{ Users }
 
-func (noUsers) Await(context.Context, *auth.Call) error { return nil }
-func (noUsers) Forget(context.Context) error            { return nil }
+func (noUsers) Await(context.Context, *auth.Call) error   { return nil }
+func (noUsers) DeleteDroppedRealms(context.Context) error { return nil }
 
 // Bootstrap
 

@@ -35,9 +35,9 @@ type web struct {
 	budgets  sync.Map      // the *connBudget of each running request, by its number
 }
 
-// AlsoHTTP makes the server answer HTTP/1 as well. newHandler is called once, with an in-process connection to the
-// server. AlsoHTTP must be called before Serve, at most once.
-func (s *Server) AlsoHTTP(newHandler func(*grpc.ClientConn) (http.Handler, error)) error {
+// SetHTTPHandler makes the server answer HTTP/1 as well. newHandler is called once, with an in-process connection to
+// the server. SetHTTPHandler must be called before Serve, at most once.
+func (s *Server) SetHTTPHandler(newHandler func(*grpc.ClientConn) (http.Handler, error)) error {
 	inner := bufconn.Listen(gatewayPipeBytes)
 	conn, err := grpc.NewClient("passthrough:///this-node", append(forwardingCaller(),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return inner.DialContext(ctx) }),

@@ -35,8 +35,8 @@ type HTTPConfig struct {
 	Version string
 	// Address returns the advertised address of the node.
 	Address func() string
-	// Member reports whether the node is part of a cluster.
-	Member func() bool
+	// IsMember reports whether the node is part of a cluster.
+	IsMember func() bool
 	// Live returns an error if the process itself is unhealthy, such as when its store cannot be read.
 	Live func() error
 	// HasLeader reports whether the node knows a leader for the default keyspace.
@@ -58,7 +58,7 @@ type HTTPConfig struct {
 
 // Validate returns an error if a field is missing.
 func (c *HTTPConfig) Validate() error {
-	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil ||
+	if c.Conn == nil || c.Version == "" || c.IsMember == nil || c.Live == nil || c.HasLeader == nil ||
 		c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil ||
 		c.Address == nil || c.Authorize == nil || c.Logger == nil {
 		return errors.New("HTTP handler: incomplete configuration")
@@ -174,7 +174,7 @@ func onlyGET(f http.HandlerFunc) http.HandlerFunc {
 // is a member.
 func (c *HTTPConfig) serveVersion(w http.ResponseWriter, _ *http.Request) {
 	v := version.Versions{Server: c.Version, Cluster: "not_decided", Storage: "unknown"}
-	if c.Member() {
+	if c.IsMember() {
 		v.Cluster, v.Storage = version.Cluster(c.Version)+".0", version.Cluster(c.Version)+".0"
 	}
 	w.Header().Set("Content-Type", "application/json")

@@ -90,7 +90,7 @@ func (n *grpcNode) serve(t *testing.T) http.Handler {
 		}
 	})
 	h, err := NewHTTPHandler(HTTPConfig{
-		Conn: conn, Version: "3.6.0", Member: func() bool { return !n.joining }, Live: func() error { return n.live },
+		Conn: conn, Version: "3.6.0", IsMember: func() bool { return !n.joining }, Live: func() error { return n.live },
 		HasLeader: func() bool { return !n.leaderless }, Alarms: func() []*pb.AlarmMember { return n.alarms },
 		Address:  func() string { return "node1.example:7400" },
 		Keyspace: func(port int) string { return map[int]string{7: "shards"}[port] },

@@ -62,7 +62,7 @@ func (k *checker) live(context.Context) error { return k.cfg.Live() }
 
 // read makes a linearizable read of the default keyspace, unless the node knows no leader.
 func (k *checker) read(ctx context.Context) error {
-	if k.cfg.Member() {
+	if k.cfg.IsMember() {
 		if err := awaitLeaderBriefly(ctx, k.cfg.HasLeader); err != nil {
 			return err
 		}

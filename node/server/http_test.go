@@ -36,7 +36,7 @@ func putHandler(conn *grpc.ClientConn) (http.Handler, error) {
 func serveBoth(t *testing.T, n *fakeNode) (s *Server, addr string, ended <-chan error) {
 	t.Helper()
 	s = newServer(t, n, Config{})
-	if err := s.AlsoHTTP(putHandler); err != nil {
+	if err := s.SetHTTPHandler(putHandler); err != nil {
 		t.Fatal(err)
 	}
 	l, done := listen(t), make(chan error, 1)
@@ -157,7 +157,7 @@ func TestStopAbortsHTTP(t *testing.T) {
 
 func TestStopBeforeServe(t *testing.T) {
 	s := newServer(t, newFakeNode(), Config{})
-	if err := s.AlsoHTTP(putHandler); err != nil {
+	if err := s.SetHTTPHandler(putHandler); err != nil {
 		t.Fatal(err)
 	}
 	s.Stop()

@@ -105,7 +105,7 @@ func (k *keepAliveStream) renew(ctx context.Context, ids []int64) {
 		renewCtx, cancel := context.WithTimeoutCause(ctx, k.service.services.RequestTimeout, errServerTimeout)
 		defer cancel()
 		var ending []int64
-		err := k.leases.KeepAlive(renewCtx, k.keyspace, ids, func(at int, kept lease.Kept) error {
+		err := k.leases.KeepAlive(renewCtx, k.keyspace, ids, func(at int, kept lease.KeepAliveResult) error {
 			if kept.Ending {
 				ending = append(ending, ids[at])
 				return nil
@@ -141,7 +141,7 @@ func (k *keepAliveStream) answerEnded(ctx context.Context, id int64) error {
 	return k.send(id, kept)
 }
 
-func (k *keepAliveStream) send(id int64, kept lease.Kept) error {
+func (k *keepAliveStream) send(id int64, kept lease.KeepAliveResult) error {
 	k.sendMu.Lock()
 	defer k.sendMu.Unlock()
 	return k.stream.Send(&pb.LeaseKeepAliveResponse{

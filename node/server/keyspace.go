@@ -25,7 +25,7 @@ func (c *services) keyspaceName(ctx context.Context) string {
 		return names[len(names)-1]
 	}
 	if port, ok := c.boundPort(ctx); ok {
-		return c.Bound[port]
+		return c.KeyspaceByPort[port]
 	}
 	return base.KeyspaceDefault.String()
 }
@@ -34,7 +34,7 @@ func (c *services) keyspaceName(ctx context.Context) string {
 func (c *services) boundPort(ctx context.Context) (port int, bound bool) {
 	if p, ok := peer.FromContext(ctx); ok && p.LocalAddr != nil {
 		port = portOf(p.LocalAddr)
-		_, bound = c.Bound[port]
+		_, bound = c.KeyspaceByPort[port]
 	}
 	return port, bound
 }
@@ -106,7 +106,8 @@ func (s *clusterService) DropKeyspace(
 	}
 	n, err := s.services.node().Keyspaces.Drop(ctx, req.Name)
 	if err == nil {
-		_ = s.services.node().Users.Forget(ctx) // after an error, the keyspace's users stay until the next drop
+		// After an error, the keyspace's users stay until the next drop.
+		_ = s.services.node().Users.DeleteDroppedRealms(ctx)
 	}
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }

@@ -64,7 +64,7 @@ func TestKeyspaceOfRequest(t *testing.T) {
 	} {
 		n, l, cfg := newFakeNode(), listen(t), Config{}
 		if c.bound {
-			cfg.Bound = map[int]string{l.Addr().(*net.TCPAddr).Port: "shards"}
+			cfg.KeyspaceByPort = map[int]string{l.Addr().(*net.TCPAddr).Port: "shards"}
 		}
 		ctx := t.Context()
 		for _, name := range c.names {

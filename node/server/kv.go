@@ -147,7 +147,7 @@ func write[R proto.Message](
 ) (R, error) {
 	var none R
 	msg, err := c.node().Router.Write(ctx, ks, key, cmd)
-	if lease.NotFound(err) {
+	if lease.IsNotFound(err) {
 		msg, err = c.node().Leases.WriteAttached(ctx, ks, key, cmd)
 	}
 	if err != nil {

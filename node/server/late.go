@@ -23,7 +23,7 @@ var errStillJoining = status.Error(codes.Unavailable,
 	(&membership.Joining{Reason: "other nodes cannot connect yet"}).Error())
 
 // Reserve registers placeholders for services that exist only once the node is a member. The node then registers the
-// implementations with the registrar that Late returns. gRPC takes no registrations after the server has started.
+// implementations with the registrar from LateRegistrar. gRPC takes no registrations after the server has started.
 func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 	for _, desc := range descs {
 		late := &lateService{}
@@ -79,8 +79,8 @@ func (l *lateService) stream(name string) grpc.StreamHandler {
 	}
 }
 
-// Late returns a registrar for reserved services.
-func (s *Server) Late() grpc.ServiceRegistrar { return lateRegistrar(s.late) }
+// LateRegistrar returns a registrar for reserved services.
+func (s *Server) LateRegistrar() grpc.ServiceRegistrar { return lateRegistrar(s.late) }
 
 type lateRegistrar map[string]*lateService
 

@@ -18,8 +18,8 @@ import (
 )
 
 // Clients can require a leader (clientv3.WithRequireLeader). A call then fails if this node knows no leader. Long
-// calls, such as watches, end after WatchLeaderless election time-outs without one, so that the client tries another
-// node.
+// calls, such as watches, end after MaxLeaderlessChecks election time-outs without one, so that the client tries
+// another node.
 
 // requiresLeader reports whether the client requires a leader.
 func requiresLeader(ctx context.Context) bool {
@@ -125,7 +125,7 @@ func (s *Server) firstRangeHasLeader(ks base.KeyspaceID, known map[base.Keyspace
 	return led
 }
 
-// leaderGuard ends a long-lived call that requires a leader, after WatchLeaderless checks in a row without one.
+// leaderGuard ends a long-lived call that requires a leader, after MaxLeaderlessChecks checks in a row without one.
 type leaderGuard struct {
 	hasLeader func(known map[base.KeyspaceID]bool) bool
 	end       func(error)
@@ -175,7 +175,7 @@ func (x *leaderGuards) run(stop <-chan struct{}) {
 		for _, g := range all {
 			if g.hasLeader(known) {
 				g.missed = 0
-			} else if g.missed++; g.missed >= WatchLeaderless {
+			} else if g.missed++; g.missed >= MaxLeaderlessChecks {
 				g.end(rpctypes.ErrGRPCNoLeader)
 			}
 		}

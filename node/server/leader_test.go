@@ -113,7 +113,7 @@ func TestTransferOfLeadershipIsNoOutage(t *testing.T) {
 	lookups.Store(0)
 	probe := &checker{&HTTPConfig{
 		Conn:      conn,
-		Member:    func() bool { return true },
+		IsMember:  func() bool { return true },
 		HasLeader: func() bool { return !inTransfer() },
 	}}
 	if err := probe.read(t.Context()); err != nil {

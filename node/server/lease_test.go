@@ -58,7 +58,7 @@ func (f *fakeLeases) Revoke(_ context.Context, _ base.KeyspaceID, id int64) (int
 }
 
 func (f *fakeLeases) KeepAlive(
-	ctx context.Context, _ base.KeyspaceID, ids []int64, answered func(int, lease.Kept) error,
+	ctx context.Context, _ base.KeyspaceID, ids []int64, answered func(int, lease.KeepAliveResult) error,
 ) error {
 	f.mu.Lock()
 	f.batches = append(f.batches, slices.Clone(ids))
@@ -70,7 +70,7 @@ func (f *fakeLeases) KeepAlive(
 	unanswered := false
 	for i, id := range ids {
 		f.mu.Lock()
-		kept, err := lease.Kept{TTL: f.ttls[id], Revision: fakeRevision, Ending: f.ending[id] != nil}, f.err
+		kept, err := lease.KeepAliveResult{TTL: f.ttls[id], Revision: fakeRevision, Ending: f.ending[id] != nil}, f.err
 		f.mu.Unlock()
 		if f.leaderless[id] {
 			unanswered = true
@@ -90,12 +90,12 @@ func (f *fakeLeases) KeepAlive(
 	return nil
 }
 
-func (f *fakeLeases) AwaitEnd(ctx context.Context, _ base.KeyspaceID, id int64) (lease.Kept, error) {
+func (f *fakeLeases) AwaitEnd(ctx context.Context, _ base.KeyspaceID, id int64) (lease.KeepAliveResult, error) {
 	select {
 	case <-f.ending[id]:
-		return lease.Kept{Revision: fakeRevision}, nil
+		return lease.KeepAliveResult{Revision: fakeRevision}, nil
 	case <-ctx.Done():
-		return lease.Kept{}, ctx.Err()
+		return lease.KeepAliveResult{}, ctx.Err()
 	}
 }
 

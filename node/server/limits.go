@@ -77,9 +77,9 @@ const (
 	slowReadTime = time.Second
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
-	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series,
+	// MaxMetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series,
 	// twice as many as all others of a node.
-	MetricsKeyspaces = 50
+	MaxMetricsKeyspaces = 50
 	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
 	maxListedShards = 2000
 	maxListedEvents = 5000
@@ -113,10 +113,10 @@ const (
 	// maxHealthAge is the age after which the health report from the leader of `sys` counts as outdated. The report
 	// comes with the response to each heartbeat.
 	maxHealthAge = 5 * time.Second
-	// WatchLeaderless is the number of election timeouts without a leader after which streams that require a leader
+	// MaxLeaderlessChecks is the number of election timeouts without a leader after which streams that require a leader
 	// end, as in etcd. watchLeaderKeys limits the watches per stream whose ranges are checked.
-	WatchLeaderless = 3
-	watchLeaderKeys = 1024
+	MaxLeaderlessChecks = 3
+	watchLeaderKeys     = 1024
 	// watchLeaderKeyBytes limits how much of each of these keys a stream keeps to find its range.
 	watchLeaderKeyBytes = 512
 	// goAwayDelay is how long a stopping server with active clients still admits requests: a slow round trip.

@@ -17,11 +17,11 @@ import (
 	"github.com/cairndb/cairn/internal/histogram"
 )
 
-// This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a Reading
-// at each scrape. The size of a Reading does not grow with the number of ranges.
+// This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a
+// MetricsSnapshot at each scrape. The size of a MetricsSnapshot does not grow with the number of ranges.
 
-// Reading has the values of a node's counters at one time. Member is nil before the node is part of a cluster.
-type Reading struct {
+// MetricsSnapshot has the values of a node's counters at one time. Member is nil before the node is part of a cluster.
+type MetricsSnapshot struct {
 	Version, EtcdVersion string
 	Serving              bool // the node serves clients
 	Calls                []CallCount
@@ -40,9 +40,9 @@ type Member struct {
 	Node          base.NodeID
 	Store         *clusterpb.StoreMetrics
 	Load          *metapb.NodeLoad // as last reported to the leader of `sys`; nil before the first report
-	Leader        bool             // this node knows the leader of the default keyspace's first range
+	HasLeader     bool             // this node knows the leader of the default keyspace's first range
 	LeaderChanges uint64           // how often the leader of that range has changed
-	Leads         bool             // this node leads that range
+	IsLeader      bool             // this node leads that range
 	Syncs, Puts   histogram.Totals
 	Commits       histogram.Totals // the latency of writing applied entries to the storage engine
 
@@ -54,17 +54,17 @@ type Member struct {
 	EntryCacheBytes            int64
 	EventBytes                 int64
 
-	ClientLeases              int    // the client leases whose expiry this node tracks
-	LeasesExpired, LeasesKept uint64 // expiries and keep-alives on this node since it started
+	ClientLeases                 int    // the client leases whose expiry this node tracks
+	LeasesExpired, LeasesRenewed uint64 // expiries and keep-alives on this node since it started
 
-	Nodes     []*metapb.NodeRecord // as this node knows them
-	Slow      int                  // number of slow nodes, as last reported by the leader of `sys`
-	ReportAge time.Duration        // time since that report
-	Reported  bool                 // there was a report
-	Answered  uint64               // this node's heartbeats that were answered
-	Missed    uint64               // this node's heartbeats that were not answered
-	Failovers uint64               // the failovers in which this node has voted
-	Peers     []Peer
+	Nodes              []*metapb.NodeRecord // as this node knows them
+	SlowNodes          int                  // number of slow nodes, as last reported by the leader of `sys`
+	ReportAge          time.Duration        // time since that report
+	HasReport          bool                 // there was a report
+	HeartbeatsAnswered uint64               // this node's heartbeats that were answered
+	HeartbeatsMissed   uint64               // this node's heartbeats that were not answered
+	Failovers          uint64               // the failovers in which this node has voted
+	Peers              []Peer
 
 	Decided, Done, GivenUp, Held uint64 // this node's placement decisions, by outcome
 	UnderWay, Withheld           int    // placement changes that are in progress, and that are blocked
@@ -86,7 +86,7 @@ type Peer struct {
 	Up                               bool
 	Queued, Sent, SentBytes, Dropped uint64
 	ReceivedBytes                    uint64
-	Trips                            histogram.Totals // round-trip times
+	RoundTrips                       histogram.Totals // round-trip times
 }
 
 // Group summarizes this node's copies of a shard group.
@@ -100,7 +100,7 @@ type Group struct {
 }
 
 // MetricsHandler serves scrapes. It calls read for each, from any goroutine.
-func MetricsHandler(read func() *Reading, log *slog.Logger) http.Handler {
+func MetricsHandler(read func() *MetricsSnapshot, log *slog.Logger) http.Handler {
 	reg := prometheus.NewRegistry()
 	// Unlike the default series of the heap, go_gc_heap_live_bytes does not include garbage.
 	liveHeap := collectors.WithGoCollectorRuntimeMetrics(collectors.GoRuntimeMetricsRule{
@@ -122,7 +122,7 @@ type errorLog struct{ *slog.Logger }
 func (l errorLog) Println(v ...any) { l.Warn("metrics scrape failed", "error", fmt.Sprint(v...)) }
 
 // collector reads the node at each scrape.
-type collector struct{ read func() *Reading }
+type collector struct{ read func() *MetricsSnapshot }
 
 // Describe implements prometheus.Collector. It describes nothing, because the set of series depends on the state of the
 // node.

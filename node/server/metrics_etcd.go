@@ -8,8 +8,8 @@ func (s *sink) etcd(m *Member) {
 	s.gauge("etcd_server_id", "Always 1; the label is the member id of this node.",
 		1, "server_id", strconv.FormatUint(uint64(m.Node), 16))
 	s.gauge("etcd_server_has_leader",
-		"1 if this node knows the leader of the default keyspace, or has no replica of it.", boolValue(m.Leader))
-	s.gauge("etcd_server_is_leader", "1 if this node leads the default keyspace.", boolValue(m.Leads))
+		"1 if this node knows the leader of the default keyspace, or has no replica of it.", boolValue(m.HasLeader))
+	s.gauge("etcd_server_is_leader", "1 if this node leads the default keyspace.", boolValue(m.IsLeader))
 	s.counter("etcd_server_leader_changes_seen_total",
 		"Leader changes of the default keyspace seen by this node, including planned transfers.", m.LeaderChanges)
 	s.counter("etcd_server_proposals_committed_total",
@@ -44,6 +44,6 @@ func (s *sink) etcd(m *Member) {
 		s.counter("etcd_network_peer_sent_failures_total",
 			"Dropped frames to the peer; same as cairn_peer_dropped_frames_total.", p.Dropped, "To", id)
 		s.histogram("etcd_network_peer_round_trip_time_seconds",
-			"Round-trip time of support requests to the peer.", p.Trips, "To", id)
+			"Round-trip time of support requests to the peer.", p.RoundTrips, "To", id)
 	}
 }

@@ -63,7 +63,9 @@ func TestEtcdMetrics(t *testing.T) {
 func TestNoQuotaMetricWithoutQuota(t *testing.T) {
 	r := testReading()
 	r.Member.Quota = 0
-	if page := scrape(t, func() *Reading { return r }); strings.Contains(page, "etcd_server_quota_backend_bytes") {
+	if page := scrape(t, func() *MetricsSnapshot {
+		return r
+	}); strings.Contains(page, "etcd_server_quota_backend_bytes") {
 		t.Error("etcd_server_quota_backend_bytes is served without a quota")
 	}
 }

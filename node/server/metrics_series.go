@@ -14,7 +14,7 @@ import (
 // This file defines the series. Names are only added, never changed or removed; deploy/monitoring has the alerts and
 // dashboards that use them.
 
-func (s *sink) node(r *Reading) {
+func (s *sink) node(r *MetricsSnapshot) {
 	s.gauge("cairn_build_info", "Always 1; the label is the version of cairn.", 1, "version", r.Version)
 	s.gauge("cairn_node_member", "1 if this node is part of a cluster.", boolValue(r.Member != nil))
 	s.gauge("cairn_node_serving", "1 if this node serves clients; 0 while it is joining, fenced or stopping.",
@@ -64,7 +64,7 @@ func (s *sink) keyspaces(counts []KeyspaceCount) {
 
 func (s *sink) shardGroups(m *Member) {
 	groups := slices.Sorted(maps.Keys(m.GroupShards))
-	for _, name := range groups[:min(len(groups), MetricsKeyspaces)] {
+	for _, name := range groups[:min(len(groups), MaxMetricsKeyspaces)] {
 		s.gauge("cairn_shard_group_shards", "Shards of the group. Only the leader of sys reports them.",
 			float64(m.GroupShards[name]), "group", name)
 	}
@@ -106,7 +106,8 @@ func (s *sink) store(m *Member) {
 		"Leases of etcd clients whose expiry this node tracks, because it leads their range.",
 		float64(m.ClientLeases))
 	s.counter("cairn_client_leases_expired_total", "Client leases expired by this node.", m.LeasesExpired)
-	s.counter("cairn_client_leases_kept_alive_total", "Client lease keep-alives answered by this node.", m.LeasesKept)
+	s.counter("cairn_client_leases_kept_alive_total",
+		"Client lease keep-alives answered by this node.", m.LeasesRenewed)
 	s.counter("cairn_loop_passes_total", "Passes of the Raft loops. Each pass syncs at most once.", st.GetPasses())
 	s.counter("cairn_store_syncs_total", "Syncs of the write-ahead log.", st.GetSyncs())
 	s.counter("cairn_store_written_bytes_total",
@@ -188,14 +189,14 @@ func (s *sink) cluster(m *Member) {
 	}
 	s.gauge("cairn_nodes_cordoned", "Cordoned nodes, which get no new replicas.", float64(cordoned))
 	s.gauge("cairn_nodes_draining", "Draining nodes, which must not lead ranges.", float64(draining))
-	if m.Reported {
-		s.gauge("cairn_nodes_slow", "Slow nodes, as last reported by the leader of sys.", float64(m.Slow))
+	if m.HasReport {
+		s.gauge("cairn_nodes_slow", "Slow nodes, as last reported by the leader of sys.", float64(m.SlowNodes))
 		s.gauge("cairn_health_age_seconds", "Time since the last health report from the leader of sys.",
 			m.ReportAge.Seconds())
 	}
 	const beats = "Heartbeats sent by this node to the leader of sys, by result: answered or unanswered."
-	s.counter("cairn_heartbeats_total", beats, m.Answered, "result", "answered")
-	s.counter("cairn_heartbeats_total", beats, m.Missed, "result", "unanswered")
+	s.counter("cairn_heartbeats_total", beats, m.HeartbeatsAnswered, "result", "answered")
+	s.counter("cairn_heartbeats_total", beats, m.HeartbeatsMissed, "result", "unanswered")
 	for _, p := range m.Peers {
 		s.gauge("cairn_peer_up",
 			"1 if a stream to the peer is open. After an interruption, it stays 0 until there is something to send.",

@@ -23,12 +23,12 @@ import (
 )
 
 // testReading returns a reading with a value for almost every series.
-func testReading() *Reading {
+func testReading() *MetricsSnapshot {
 	var syncs histogram.Histogram
 	for _, d := range []time.Duration{100 * time.Microsecond, 3 * time.Millisecond, time.Minute} {
 		syncs.Record(d)
 	}
-	return &Reading{
+	return &MetricsSnapshot{
 		Version: "0.1.0", EtcdVersion: "3.6.0", Serving: true, Healthy: 5, Unhealthy: 1,
 		Calls: []CallCount{
 			{
@@ -54,7 +54,7 @@ func testReading() *Reading {
 				SplitsHand:     1,
 			},
 			Load:          &metapb.NodeLoad{Replicas: 50000, CpuPermille: 250, PutMicros: 1500, LateMicros: 20},
-			Leader:        true,
+			HasLeader:     true,
 			LeaderChanges: 2,
 			Syncs:         syncs.Totals(),
 			Commits:       syncs.Totals(),
@@ -69,17 +69,17 @@ func testReading() *Reading {
 				{State: metapb.NodeState_NODE_STATE_ACTIVE, Cordoned: true},
 				{State: metapb.NodeState_NODE_STATE_FAILED, Draining: true},
 			},
-			ClientLeases:  31,
-			LeasesExpired: 32,
-			LeasesKept:    33,
-			Reported:      true,
-			Slow:          1,
-			ReportAge:     1500 * time.Millisecond,
-			Answered:      10,
-			Missed:        3,
+			ClientLeases:       31,
+			LeasesExpired:      32,
+			LeasesRenewed:      33,
+			HasReport:          true,
+			SlowNodes:          1,
+			ReportAge:          1500 * time.Millisecond,
+			HeartbeatsAnswered: 10,
+			HeartbeatsMissed:   3,
 			Peers: []Peer{
 				{Node: 2, Up: true, Sent: 11, SentBytes: 12, Queued: 1},
-				{Node: 30, Dropped: 4, ReceivedBytes: 13, Trips: syncs.Totals()},
+				{Node: 30, Dropped: 4, ReceivedBytes: 13, RoundTrips: syncs.Totals()},
 			},
 			Decided:           21,
 			Done:              20,
@@ -98,7 +98,7 @@ func testReading() *Reading {
 }
 
 // scrape returns the page that Prometheus reads.
-func scrape(t *testing.T, read func() *Reading) string {
+func scrape(t *testing.T, read func() *MetricsSnapshot) string {
 	t.Helper()
 	w := httptest.NewRecorder()
 	MetricsHandler(read, slog.New(slog.DiscardHandler)).ServeHTTP(w,
@@ -177,7 +177,7 @@ func TestMetrics(t *testing.T) {
 
 // TestMetricsBeforeJoining: a node that is no member has no metrics of the cluster, instead of zeros.
 func TestMetricsBeforeJoining(t *testing.T) {
-	page := scrape(t, func() *Reading { return &Reading{Version: "0.1.0"} })
+	page := scrape(t, func() *MetricsSnapshot { return &MetricsSnapshot{Version: "0.1.0"} })
 	if !strings.Contains(page, "\ncairn_node_member 0\n") || strings.Contains(page, "cairn_ranges_led") ||
 		strings.Contains(page, "etcd_server_has_leader") {
 		t.Errorf("got\n%s\nwant cairn_node_member 0, and neither cairn_ranges_led nor etcd_server_has_leader", page)
@@ -213,7 +213,7 @@ func TestMetricLabelsAreBounded(t *testing.T) {
 }
 
 func TestSeriesOfKeyspacesAndGroupsAreBounded(t *testing.T) {
-	const many = 20 * MetricsKeyspaces
+	const many = 20 * MaxMetricsKeyspaces
 	s, r := &Server{}, testReading()
 	var calls sync.WaitGroup
 	for i := range many {
@@ -222,11 +222,11 @@ func TestSeriesOfKeyspacesAndGroupsAreBounded(t *testing.T) {
 	}
 	calls.Wait()
 	r.Keyspaces = s.KeyspaceCounts()
-	page := scrape(t, func() *Reading { return r })
+	page := scrape(t, func() *MetricsSnapshot { return r })
 	for text, want := range map[string]int{
-		"\ncairn_keyspace_request_duration_seconds_count{":                             MetricsKeyspaces + 1,
-		"\ncairn_shard_group_shards{":                                                  MetricsKeyspaces,
-		fmt.Sprintf("_count{keyspace=%q} %d\n", otherKeyspaces, many-MetricsKeyspaces): 1,
+		"\ncairn_keyspace_request_duration_seconds_count{":                                MaxMetricsKeyspaces + 1,
+		"\ncairn_shard_group_shards{":                                                     MaxMetricsKeyspaces,
+		fmt.Sprintf("_count{keyspace=%q} %d\n", otherKeyspaces, many-MaxMetricsKeyspaces): 1,
 	} {
 		if got := strings.Count(page, text); got != want {
 			t.Errorf("got %q %d times, want %d", text, got, want)

@@ -66,8 +66,10 @@ type Router interface {
 type Leases interface {
 	Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64) (*kvpb.LeaseGrantResponse, error)
 	Revoke(ctx context.Context, ks base.KeyspaceID, id int64) (revision int64, err error)
-	KeepAlive(ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k lease.Kept) error) error
-	AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (lease.Kept, error)
+	KeepAlive(
+		ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k lease.KeepAliveResult) error,
+	) error
+	AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (lease.KeepAliveResult, error)
 	TimeToLive(ctx context.Context, ks base.KeyspaceID, id int64) (*rangepb.QueryLeasesResponse, error)
 	Keys(ctx context.Context, ks base.KeyspaceID, l *kvpb.LeaseRecord) ([][]byte, error)
 	List(ctx context.Context, ks base.KeyspaceID) (ids []int64, revision int64, err error)
@@ -117,7 +119,7 @@ type Users interface {
 	Realm(context.Context, base.KeyspaceID) (auth.Realm, error)
 	Realms(context.Context) ([]*accesspb.Realm, error)
 	Change(ctx context.Context, ks base.KeyspaceID, edit func(auth.Realm) error) error
-	Forget(context.Context) error
+	DeleteDroppedRealms(context.Context) error
 }
 
 // Maintenance limits the size of the store and reads whole keyspaces. maintenance.Maintenance implements it.

@@ -40,7 +40,7 @@ var errLargePublic = status.Errorf(codes.ResourceExhausted,
 // RegisterService implements grpc.ServiceRegistrar.
 func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	isPublic := func(name string) bool {
-		method, err := auth.Declared("/" + desc.ServiceName + "/" + name) // Serve reports the error
+		method, err := auth.LookupMethod("/" + desc.ServiceName + "/" + name) // Serve reports the error
 		return err == nil && method.Needs == auth.Public
 	}
 	limited := *desc

@@ -52,8 +52,8 @@ type Config struct {
 	Guard *auth.Guard
 	// UnixMicros reads the wall clock. Default: that of the machine.
 	UnixMicros func() int64
-	// Bound maps listener ports to keyspaces. A request that names no keyspace gets the keyspace of its port.
-	Bound map[int]string
+	// KeyspaceByPort maps listener ports to keyspaces. A request that names no keyspace gets the keyspace of its port.
+	KeyspaceByPort map[int]string
 	// Leaving reports whether the node is being decommissioned. Call Server.UpdateHealth when that changes. Default:
 	// never.
 	Leaving func() bool
@@ -205,10 +205,10 @@ func (s *Server) Status(ctx context.Context) *clusterpb.StatusResponse {
 	return s.services.collectStatus(ctx, true /* withRanges */)
 }
 
-// AlsoServeHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is
+// EnableHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is
 // unhealthy.
-func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTPHandler, err error) {
-	err = s.AlsoHTTP(func(conn *grpc.ClientConn) (http.Handler, error) {
+func (s *Server) EnableHTTP(live func() error, metrics http.Handler) (h *HTTPHandler, err error) {
+	err = s.SetHTTPHandler(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
 			Conn:      conn,
 			Version:   EtcdVersion,
@@ -217,7 +217,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 			Authorize: s.authorizeHTTP,
 			Logger:    s.services.Logger,
 			Address:   func() string { return s.services.Identity().Address },
-			Member:    func() bool { return s.services.Identity().ClusterID != 0 },
+			IsMember:  func() bool { return s.services.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.services.hasLeader(base.KeyspaceDefault, nil) },
 			RoundTrip: func() time.Duration { return s.services.roundTrips(1) },
 			Alarms: func() []*pb.AlarmMember {
@@ -226,7 +226,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 				}
 				return nil
 			},
-			Keyspace: func(port int) string { return s.services.Bound[port] },
+			Keyspace: func(port int) string { return s.services.KeyspaceByPort[port] },
 			Console:  http.HandlerFunc(s.streamConsole),
 		})
 		return h, err

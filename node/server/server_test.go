@@ -178,8 +178,8 @@ func TestReservedServices(t *testing.T) {
 		}
 	}
 	check("not implemented yet", false)
-	nodepb.RegisterMembershipServer(s.Late(), lateServices{})
-	transportpb.RegisterTransportServer(s.Late(), lateServices{})
+	nodepb.RegisterMembershipServer(s.LateRegistrar(), lateServices{})
+	transportpb.RegisterTransportServer(s.LateRegistrar(), lateServices{})
 	check("no member yet", false)
 	s.Provide(n.parts())
 	check("member", true)

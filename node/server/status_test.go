@@ -228,7 +228,7 @@ func TestMemberListKeepsClientsOnTheirKeyspace(t *testing.T) {
 		})
 	}
 	port := portOf(l.Addr())
-	conn := connect(t, newServer(t, n, Config{Bound: map[int]string{port: "shards"}}), l)
+	conn := connect(t, newServer(t, n, Config{KeyspaceByPort: map[int]string{port: "shards"}}), l)
 	resp, err := pb.NewClusterClient(conn).MemberList(t.Context(), &pb.MemberListRequest{})
 	var got [][]string
 	for _, m := range resp.GetMembers() {

@@ -256,7 +256,7 @@ func TestWatchRequiresLeader(t *testing.T) {
 func TestWatchOverHTTP(t *testing.T) {
 	n, l := newWatchNode(), listen(t)
 	srv := newServer(t, n, Config{})
-	if _, err := srv.AlsoServeHTTP(func() error { return nil }, http.NotFoundHandler()); err != nil {
+	if _, err := srv.EnableHTTP(func() error { return nil }, http.NotFoundHandler()); err != nil {
 		t.Fatal(err)
 	}
 	connect(t, srv, l)

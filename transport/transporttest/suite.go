@@ -60,8 +60,8 @@ type Recorder struct {
 	signal chan struct{} // capacity 1: something was recorded
 
 	// Block makes HandleFrame for a class wait until the channel of that class is closed.
-	Block map[transport.Class]chan struct{}
-	Bulk  func(context.Context, base.NodeID, transport.Stream) error // serves streams
+	Block    map[transport.Class]chan struct{}
+	OnStream func(context.Context, base.NodeID, transport.Stream) error // serves streams
 }
 
 // NewRecorder returns an empty recorder.
@@ -102,7 +102,7 @@ func (r *Recorder) Frames(class transport.Class) int {
 func (r *Recorder) HandleStream(
 	ctx context.Context, from base.NodeID, _ transport.StreamKind, s transport.Stream,
 ) error {
-	return r.Bulk(ctx, from, s)
+	return r.OnStream(ctx, from, s)
 }
 
 // PeerAddress implements transport.Handler.
@@ -257,7 +257,7 @@ func testRestart(t *testing.T, c *Cluster, one, two *Recorder) {
 }
 
 func testStreams(t *testing.T, c *Cluster, _, two *Recorder) {
-	two.Bulk = func(_ context.Context, from base.NodeID, s transport.Stream) error {
+	two.OnStream = func(_ context.Context, from base.NodeID, s transport.Stream) error {
 		for {
 			m, err := s.Recv()
 			if errors.Is(err, io.EOF) {
@@ -307,7 +307,7 @@ func testStreams(t *testing.T, c *Cluster, _, two *Recorder) {
 
 func testStreamFlowControl(t *testing.T, c *Cluster, _, two *Recorder) {
 	release := make(chan struct{})
-	two.Bulk = func(_ context.Context, _ base.NodeID, s transport.Stream) error {
+	two.OnStream = func(_ context.Context, _ base.NodeID, s transport.Stream) error {
 		<-release
 		for {
 			if _, err := s.Recv(); err != nil {

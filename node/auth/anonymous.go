@@ -20,10 +20,11 @@ type callsByHost struct {
 	calls map[netip.Addr]int
 }
 
-// Receive is called before the server reads a request, which may have megabytes. It limits each host's concurrent calls
-// of public methods, because no user's limits apply to them. It refuses calls of other methods if the caller has
-// neither a certificate nor a token. Unless done is nil, it must be called when the call ends. Receive does not block.
-func (g *Guard) Receive(c *Call) (done func(), err error) {
+// CheckBeforeRead is called before the server reads a request, which may have megabytes. It limits each host's
+// concurrent calls of public methods, because no user's limits apply to them. It refuses calls of other methods if the
+// caller has neither a certificate nor a token. Unless done is nil, it must be called when the call ends. It does not
+// block.
+func (g *Guard) CheckBeforeRead(c *Call) (done func(), err error) {
 	public, known := c.Method.Needs == Public, c.Caller.Kind != caller.Anonymous
 	if known && !public {
 		return nil, nil
