@@ -92,7 +92,7 @@ func (n *Node) addReplicationParts(m *member) error {
 		Seed:            n.disk.Start().Id,
 		Loops:           n.cfg.Loops,
 		Clock:           n.faults.clock,
-		Locked:          n.lockedAt,
+		LockedAt:        n.lockedAt,
 		SupportInterval: n.cfg.SupportInterval,
 		SupportDuration: n.cfg.SupportDuration,
 		ClusterVersion:  base.ClusterVersion(id.ClusterVersion),

@@ -238,9 +238,9 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 		HasLeader:     !known || st.LeaderNode != 0,
 		IsLeader:      known && st.Role == raftgroup.Leader,
 		LeaderChanges: n.http.LeaderChanges(),
-		Syncs:         m.store.Syncs().Totals(),
-		Puts:          m.store.Writes().Totals(),
-		Commits:       m.store.Commits().Totals(),
+		Syncs:         m.store.SyncLatency().Totals(),
+		Puts:          m.store.WriteLatency().Totals(),
+		Commits:       m.store.CommitLatency().Totals(),
 		Quota:         n.cfg.QuotaBytes,
 	}
 	_, out.LiveBytes = m.store.DiskUsage()

@@ -55,7 +55,7 @@ func (id BarrierID) before(o BarrierID) bool {
 
 // onBarrier handles a Barrier event: it acquires or releases a write barrier.
 func (l *Loop) onBarrier(x *Barrier) {
-	if x.End {
+	if x.Release {
 		if g := l.groups[x.Range]; g != nil {
 			l.releaseBarrier(g, x.ID, x.Waiter)
 		}
@@ -118,7 +118,11 @@ func (l *Loop) grantBarriers(g *group) {
 		}
 		if !h.granted && g.applied >= h.index && g.ownTermApplied() {
 			h.granted = true
-			l.effects.Blocked = append(l.effects.Blocked, BarrierReady{Range: g.id, ID: h.id, Waiter: h.waiter})
+			l.effects.BarriersReady = append(l.effects.BarriersReady, BarrierReady{
+				Range:  g.id,
+				ID:     h.id,
+				Waiter: h.waiter,
+			})
 		}
 	}
 }
@@ -247,7 +251,12 @@ func (l *Loop) failBarriers(g *group, why error) {
 }
 
 func (l *Loop) rejectBarrier(x *Barrier, err error) {
-	l.effects.Blocked = append(l.effects.Blocked, BarrierReady{Range: x.Range, ID: x.ID, Waiter: x.Waiter, Err: err})
+	l.effects.BarriersReady = append(l.effects.BarriersReady, BarrierReady{
+		Range:  x.Range,
+		ID:     x.ID,
+		Waiter: x.Waiter,
+		Err:    err,
+	})
 }
 
 // updateBarrierExpiry sets the timer for the first barrier that expires.

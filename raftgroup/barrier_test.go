@@ -51,7 +51,7 @@ func TestBarrierHoldsBackWrites(t *testing.T) {
 					n.events.Proposals[len(n.events.Proposals)-1].Barrier, raised[cmd] = &who, who
 				}
 			case 5:
-				n.events.Barriers = append(n.events.Barriers, Barrier{Range: testRange, ID: who, End: true})
+				n.events.Barriers = append(n.events.Barriers, Barrier{Range: testRange, ID: who, Release: true})
 			case 6:
 				n.holdApply = !n.holdApply
 			default:

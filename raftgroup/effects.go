@@ -35,7 +35,7 @@ type Events struct {
 	// Promised lists changes of the support that this node promises to others. Supported lists the nodes whose support
 	// for this node began, or began under a new token. SupportLost lists the nodes whose
 	// support expired.
-	Promised               []Promised
+	Promised               []PromiseChange
 	Supported, SupportLost []base.NodeID
 	// Unreachable lists the nodes to which the transport currently cannot connect.
 	Unreachable []base.NodeID
@@ -85,9 +85,9 @@ type BarrierID struct {
 type Barrier struct {
 	Range base.RangeID
 	ID    BarrierID
-	// Waiter receives the result. If End is set, a Waiter of 0 releases all barriers of the reader on this range.
-	Waiter ReadID
-	End    bool // release the barrier instead of acquiring it
+	// Waiter receives the result. If Release is set, a Waiter of 0 releases all barriers of the reader on this range.
+	Waiter  ReadID
+	Release bool // release the barrier instead of acquiring it
 }
 
 // Read is a linearizable read. It completes when the local replica is recent enough to answer it.
@@ -173,29 +173,29 @@ type SnapshotSent struct {
 //  2. Send Messages without waiting for the Appends (but see duty 7). They never depend on anything that is not
 //     durable.
 //  3. Apply Applies in order, publish the effects of each atomically with the applied index, and report it in Applied.
-//  4. Deliver ReadsReady, Blocked and Failed to the waiting clients.
+//  4. Deliver ReadsReady, BarriersReady and Failed to the waiting clients.
 //  5. Start each SendSnapshot, and report each result in Admin.Sent.
 //  6. Call Step when there are events, and no later than Wake.
 //  7. Publish Leases and Commits to readers before sending Messages, because a message may end a lease.
 type Effects struct {
-	Seq          uint64 // sequence number of the batch of Appends; 0 if there are none
-	Appends      []Append
-	Messages     []Message
-	Applies      []Apply
-	ReadsReady   []ReadReady
-	Blocked      []BarrierReady // answers to requests for write barriers
-	Failed       []Failed
-	SendSnapshot []SendSnapshot
-	DropStaged   []string // tokens of received snapshots that Raft rejected
-	Changes      []StateChange
-	Leases       []LeaseChange
-	Hibernated   []base.RangeID // replicas that hibernated
-	Commits      []Commit
-	Wake         base.Instant
-	// Leaders is the number of leaders in the loop. Awake is the number of those that are not quiescent.
-	Leaders, Awake int
-	// LeaseReturned reports that a leader which has refused proposals for lack of support accepts them again.
-	LeaseReturned bool
+	Seq           uint64 // sequence number of the batch of Appends; 0 if there are none
+	Appends       []Append
+	Messages      []Message
+	Applies       []Apply
+	ReadsReady    []ReadReady
+	BarriersReady []BarrierReady // answers to requests for write barriers
+	Failed        []Failed
+	SendSnapshot  []SendSnapshot
+	DropStaged    []string // tokens of received snapshots that Raft rejected
+	Changes       []StateChange
+	Leases        []LeaseChange
+	Hibernated    []base.RangeID // replicas that hibernated
+	Commits       []Commit
+	Wake          base.Instant
+	// Leaders is the number of leaders in the loop. AwakeLeaders is the number of those that are not quiescent.
+	Leaders, AwakeLeaders int
+	// LeaseRegained reports that a leader which has refused proposals for lack of support accepts them again.
+	LeaseRegained bool
 }
 
 // LeaseChange publishes a leader's lease to readers, or revokes it if Lease is nil.
@@ -331,18 +331,18 @@ type Progress struct {
 // LogStore reads the state that earlier Appends wrote. It is only called from Step and Status.
 type LogStore interface {
 	// Load returns the stored state of this node's replica of a range, or the zero value if there is none.
-	Load(base.RangeID) (Loaded, error)
+	Load(base.RangeID) (StoredReplica, error)
 	// Entries returns the entries [lo, hi), limited to a total size of maxBytes, but at least one. terms contains the
 	// term of each index, so that a cache can be keyed by range, term and index.
 	Entries(id base.RangeID, lo, hi, maxBytes uint64, terms Terms) ([]*raftpb.Entry, error)
-	// Descriptor returns Loaded.Descriptor without the rest.
+	// Descriptor returns StoredReplica.Descriptor without the rest.
 	Descriptor(base.RangeID) (*metapb.RangeDescriptor, error)
 	// Term returns the term of an entry in the log. It is only called while a replica is loaded.
 	Term(id base.RangeID, index uint64) (uint64, error)
 }
 
-// Loaded is the stored state of a replica.
-type Loaded struct {
+// StoredReplica is the stored state of a replica.
+type StoredReplica struct {
 	ReplicaID  base.ReplicaID // 0 if this node has no replica
 	Tombstone  base.ReplicaID // lower IDs are dead; 0 if there is no tombstone
 	HardState  *raftpb.HardState

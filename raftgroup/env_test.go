@@ -157,8 +157,8 @@ func (w *world) crash(n *testNode) {
 }
 
 // Load implements LogStore.
-func (d *disk) Load(id base.RangeID) (Loaded, error) {
-	l := Loaded{Tombstone: d.tombstones[id]}
+func (d *disk) Load(id base.RangeID) (StoredReplica, error) {
+	l := StoredReplica{Tombstone: d.tombstones[id]}
 	if r := d.written[id]; r != nil {
 		l.ReplicaID, l.HardState, l.Truncated, l.Applied, l.Descriptor = r.id, r.hard, r.truncated, r.applied, r.desc
 		l.LastIndex = r.truncated.Index + uint64(len(r.entries))
@@ -233,7 +233,7 @@ func (w *world) step(n *testNode) {
 		n.outcomes = append(n.outcomes, fmt.Sprintf("read %d: %s", r.ID, errText(r.Err)))
 		w.logf("n%d read %d: %s", n.id, r.ID, errText(r.Err))
 	}
-	for _, x := range eff.Blocked {
+	for _, x := range eff.BarriersReady {
 		word := fmt.Sprintf("granted, %d applied", n.disk.written[x.Range].applied)
 		if x.Err != nil {
 			word = x.Err.Error()

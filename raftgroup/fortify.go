@@ -15,8 +15,8 @@ import (
 // This file is the follower's side of a lease: the promise to its leader, the votes that it withholds, and the order in
 // which followers campaign when the promise ends.
 
-// Promised reports that this node's support for another node began under a new token, or ended.
-type Promised struct {
+// PromiseChange reports that this node's support for another node began under a new token, or ended.
+type PromiseChange struct {
 	Node        base.NodeID
 	Incarnation base.Incarnation // of the supported node
 	Token       support.Token    // of this node's support

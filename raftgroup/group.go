@@ -89,7 +89,7 @@ type pendingApply struct {
 }
 
 // newGroup creates a group from the stored state. For a new replica, nothing is written yet.
-func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *group {
+func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *StoredReplica) *group {
 	g := &group{
 		id:               id,
 		replica:          replica,

@@ -143,7 +143,7 @@ func (l *Loop) wake(id base.RangeID, r *hibernatedReplica) *group {
 		return nil // the range was subsumed, and the loop will learn of it shortly (subsume.go)
 	}
 	delete(l.hibernated, id)
-	ld := Loaded{
+	ld := StoredReplica{
 		ReplicaID: r.replica, HardState: &raftpb.HardState{Term: new(r.term), Vote: new(r.vote), Commit: new(r.last)},
 		Truncated: r.truncated, LastIndex: r.last, Applied: r.last, Descriptor: d, terms: &r.terms,
 	}

@@ -186,7 +186,7 @@ func (l *Loop) publishLeaseView(g *group) {
 	}
 	if (!g.lease.everValid || g.lease.lapse.active || g.lease.view == nil || g.lease.stale) && l.leaseUntil(g) > l.now {
 		g.lease.everValid = true
-		l.effects.LeaseReturned = l.effects.LeaseReturned || g.lease.lapse.active
+		l.effects.LeaseRegained = l.effects.LeaseRegained || g.lease.lapse.active
 		g.lease.lapse.end(l.now)
 	}
 	if g.lease.relinquished || !g.lease.published && !g.ownTermApplied() {
@@ -255,7 +255,7 @@ func (l *Loop) maybeStepDown(g *group) (steppedDown bool) {
 
 // requestsSupport reports whether the node requests the support that this replica needs to lead.
 func (l *Loop) requestsSupport(g *group) bool {
-	return l.cfg.Supports == nil || g.soleVoter() || l.cfg.Supports.Asks()
+	return l.cfg.Supports == nil || g.soleVoter() || l.cfg.Supports.RequestsSupport()
 }
 
 // everSupported reports whether any node of the range ever supported this one. If not, the nodes may run a version of

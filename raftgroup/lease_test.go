@@ -44,13 +44,13 @@ func (s supports) Support(from base.NodeID) (support.Token, base.Instant) {
 	return token, s.world.now.Add(200 * time.Millisecond)
 }
 
-func (s supports) Asks() bool { return !s.world.mute[s.node] }
+func (s supports) RequestsSupport() bool { return !s.world.mute[s.node] }
 
 func (s supports) RoundTrip(base.NodeID) time.Duration { return 0 }
 
 func (s supports) FailoverAfter(base.KeyspaceID) time.Duration { return s.world.failoverAfter }
 
-func (s supports) Lent(base.RangeID) base.Instant { return s.world.lent[s.node] }
+func (s supports) LentUntil(base.RangeID) base.Instant { return s.world.lent[s.node] }
 
 func (s supports) EndLease(base.RangeID) {}
 
@@ -107,7 +107,7 @@ func (w *leaseWorld) support(from, of base.NodeID) {
 	w.epoch[k]++
 	w.live[k] = true
 	token := support.Token{Incarnation: w.nodes[from].incarnation, Epoch: w.epoch[k]}
-	w.nodes[from].events.Promised = append(w.nodes[from].events.Promised, Promised{
+	w.nodes[from].events.Promised = append(w.nodes[from].events.Promised, PromiseChange{
 		Node:        of,
 		Incarnation: w.nodes[of].incarnation,
 		Token:       token,
@@ -122,7 +122,7 @@ func (w *leaseWorld) withdraw(from, of base.NodeID) {
 	w.live[k] = false
 	token := support.Token{Incarnation: w.nodes[from].incarnation, Epoch: w.epoch[k]}
 	w.nodes[of].events.SupportLost = append(w.nodes[of].events.SupportLost, from)
-	w.nodes[from].events.Promised = append(w.nodes[from].events.Promised, Promised{
+	w.nodes[from].events.Promised = append(w.nodes[from].events.Promised, PromiseChange{
 		Node:        of,
 		Token:       token,
 		SilentSince: w.now,

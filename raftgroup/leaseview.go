@@ -15,14 +15,14 @@ import (
 // node's clock until which the support certainly lasts. A Loop calls it during steps; readers call it between steps.
 type Supports interface {
 	Support(base.NodeID) (support.Token, base.Instant)
-	// Asks reports whether this node requests support. A node stops requesting it while its disk is stalled.
-	Asks() bool
+	// RequestsSupport reports whether this node requests support. A node stops requesting it while its disk is stalled.
+	RequestsSupport() bool
 	// RoundTrip returns the recent average round trip to a node, or 0 if it is unknown.
 	RoundTrip(base.NodeID) time.Duration
 	// FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. It may change at any time.
 	FailoverAfter(base.KeyspaceID) time.Duration
-	// Lent returns the time until which a storage agent may act on a lease of the range.
-	Lent(base.RangeID) base.Instant
+	// LentUntil returns the time until which a storage agent may act on a lease of the range.
+	LentUntil(base.RangeID) base.Instant
 	// EndLease revokes the lease of a range at once, so that no loan of the lease is extended.
 	EndLease(base.RangeID)
 	// Detached reports whether this node's storage agent for a shard group is unreachable.

@@ -19,7 +19,7 @@ func (l *Loop) endLending(g *group) {
 // leaseIsLent reports whether an agent may still act on a lease that this replica has or had. If so, the replica
 // neither votes nor campaigns, releases no follower from its promise, and does not transfer its leadership.
 func (l *Loop) leaseIsLent(id base.RangeID) bool {
-	return l.cfg.Supports != nil && l.cfg.Supports.Lent(id) > l.now
+	return l.cfg.Supports != nil && l.cfg.Supports.LentUntil(id) > l.now
 }
 
 // leaseMayBeLent reports whether a loan may start at any moment, even during this step.
@@ -32,7 +32,7 @@ func (l *Loop) lentBeyondLease(g *group) bool {
 	if !g.isShardRange() || !l.leaseIsLent(g.id) {
 		return false
 	}
-	return l.cfg.Supports.Lent(g.id) > l.leaseUntil(g) || !g.lease.published
+	return l.cfg.Supports.LentUntil(g.id) > l.leaseUntil(g) || !g.lease.published
 }
 
 // deferCampaign postpones the replica's first campaign by an election timeout if this node's storage agent is

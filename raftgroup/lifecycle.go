@@ -46,15 +46,15 @@ func (l *Loop) groupOrLoad(id base.RangeID) *group {
 	return l.load(id)
 }
 
-func (l *Loop) loadReplica(id base.RangeID) Loaded {
+func (l *Loop) loadReplica(id base.RangeID) StoredReplica {
 	ld := l.store.load(id)
 	if t := l.tombstones[id]; t > ld.Tombstone {
-		ld = Loaded{Tombstone: t} // destroyed in this step, which is not visible in the store yet
+		ld = StoredReplica{Tombstone: t} // destroyed in this step, which is not visible in the store yet
 	}
 	return ld
 }
 
-func (l *Loop) add(id base.RangeID, replica base.ReplicaID, ld *Loaded) *group {
+func (l *Loop) add(id base.RangeID, replica base.ReplicaID, ld *StoredReplica) *group {
 	g := l.newGroup(id, replica, ld)
 	l.groups[id] = g
 	l.updateDeadline(g)
@@ -214,7 +214,7 @@ func (l *Loop) create(m *Message) *group {
 		l.notifyMerged(m, ld.Tombstone)
 		return nil
 	}
-	return l.add(m.Range, m.ToReplica, &Loaded{Tombstone: ld.Tombstone})
+	return l.add(m.Range, m.ToReplica, &StoredReplica{Tombstone: ld.Tombstone})
 }
 
 // fromLeader reports whether only leaders send this type of message.

@@ -40,7 +40,7 @@ type Loop struct {
 	campaignQueue []*group                       // groups that wait to campaign
 	leaderless    []leaderlessReplica            // hibernated followers that lost their leader
 	leaseRechecks []base.RangeID                 // hibernated leaders whose lease must be rechecked
-	promises      map[base.NodeID]Promised       // support promised by this node to others
+	promises      map[base.NodeID]PromiseChange  // support promised by this node to others
 	silentUntil   base.Instant                   // end of Config.SilenceLimit
 
 	nextLapseCheck base.Instant // when a follower may give up on a silent leader
@@ -73,7 +73,7 @@ func NewLoop(cfg Config, now base.Instant) (*Loop, error) {
 		cfg: cfg, store: &stepStore{store: cfg.Store}, rand: base.NewRand(cfg.Seed), now: now,
 		groups: make(map[base.RangeID]*group), hibernated: make(map[base.RangeID]*hibernatedReplica),
 		earlyVotes: make(map[base.RangeID]earlyVote), tombstones: make(map[base.RangeID]base.ReplicaID),
-		promises: make(map[base.NodeID]Promised), silentUntil: now.Add(cfg.SilenceLimit),
+		promises: make(map[base.NodeID]PromiseChange), silentUntil: now.Add(cfg.SilenceLimit),
 		releases: make(map[releaseKey]*pendingRelease), nextReleaseAt: base.Never, nextLapseCheck: base.Never,
 	}, nil
 }
@@ -131,7 +131,8 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 		l.inflight = append(l.inflight, l.batch)
 		l.batch = batch{}
 	}
-	l.effects.Wake, l.effects.Leaders, l.effects.Awake = min(l.timers.next(), l.nextLapseCheck), l.leaders, l.awake
+	l.effects.Wake, l.effects.Leaders, l.effects.AwakeLeaders = min(l.timers.next(),
+		l.nextLapseCheck), l.leaders, l.awake
 	if len(l.releases) > 0 {
 		l.effects.Wake = min(l.effects.Wake, l.nextReleaseAt)
 	}
@@ -308,12 +309,13 @@ func (l *Loop) admin(a *Admin) {
 }
 
 func (e *Effects) reset() {
-	e.Seq, e.LeaseReturned = 0, false
+	e.Seq, e.LeaseRegained = 0, false
 	e.Appends, e.Messages, e.Applies = base.Emptied(e.Appends), base.Emptied(e.Messages), base.Emptied(e.Applies)
 	e.ReadsReady, e.Failed = base.Emptied(e.ReadsReady), base.Emptied(e.Failed)
 	e.SendSnapshot = base.Emptied(e.SendSnapshot)
 	e.DropStaged, e.Changes, e.Leases = base.Emptied(e.DropStaged), base.Emptied(e.Changes), base.Emptied(e.Leases)
-	e.Commits, e.Hibernated, e.Blocked = base.Emptied(e.Commits), base.Emptied(e.Hibernated), base.Emptied(e.Blocked)
+	e.Commits, e.Hibernated, e.BarriersReady = base.Emptied(e.Commits),
+		base.Emptied(e.Hibernated), base.Emptied(e.BarriersReady)
 }
 
 // onUnreachable reports unreachable followers to their leaders.

@@ -64,7 +64,7 @@ func (g *group) keyspace() base.KeyspaceID { return base.KeyspaceID(g.log.desc.G
 
 // onPromised handles a change of this node's support for another node. When the support ends, the replicas that follow
 // a leader on that node start to wait for its return.
-func (l *Loop) onPromised(p *Promised) {
+func (l *Loop) onPromised(p *PromiseChange) {
 	if known, ok := l.promises[p.Node]; !p.Live && (!ok || known.Token != p.Token) {
 		return
 	}

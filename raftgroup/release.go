@@ -47,7 +47,7 @@ func (l *Loop) enqueueRelease(
 	// While the lease is lent, the follower must keep its promise (lent.go). A removed replica need not, because its
 	// vote does not count.
 	if staleReplica == 0 {
-		o.nextSend = max(l.now, l.cfg.Supports.Lent(id))
+		o.nextSend = max(l.now, l.cfg.Supports.LentUntil(id))
 	}
 	if old := l.releases[k]; old != nil {
 		o.term, o.staleReplica = max(o.term, old.term), max(o.staleReplica, old.staleReplica)

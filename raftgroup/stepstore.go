@@ -17,7 +17,7 @@ type stepStore struct {
 	err   error // the first error
 }
 
-func (s *stepStore) load(id base.RangeID) Loaded {
+func (s *stepStore) load(id base.RangeID) StoredReplica {
 	ld, err := s.store.Load(id)
 	s.check(err, id, "load replica")
 	return ld

@@ -17,9 +17,9 @@ type failingStore struct {
 	err error
 }
 
-func (s *failingStore) Load(id base.RangeID) (Loaded, error) {
+func (s *failingStore) Load(id base.RangeID) (StoredReplica, error) {
 	if s.err != nil {
-		return Loaded{}, s.err
+		return StoredReplica{}, s.err
 	}
 	return s.LogStore.Load(id)
 }

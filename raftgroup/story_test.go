@@ -164,7 +164,7 @@ func (s *story) block(t *testing.T, d *datadriven.TestData) {
 
 func (s *story) unblock(t *testing.T, d *datadriven.TestData) {
 	n := s.node(t, d)
-	n.events.Barriers = append(n.events.Barriers, Barrier{Range: testRange, ID: s.barrierID(t, d), End: true})
+	n.events.Barriers = append(n.events.Barriers, Barrier{Range: testRange, ID: s.barrierID(t, d), Release: true})
 }
 
 func (s *story) bump(t *testing.T, d *datadriven.TestData) {

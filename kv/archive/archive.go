@@ -64,23 +64,23 @@ func (k Kind) String() string {
 	return fmt.Sprintf("kind %d", uint8(k))
 }
 
-// Damaged is the error for a corrupt file.
-type Damaged struct {
+// CorruptError is the error for a corrupt file.
+type CorruptError struct {
 	At  int64 // offset of the block, or where the missing data should be
 	Why string
 }
 
-func (e *Damaged) Error() string {
+func (e *CorruptError) Error() string {
 	return fmt.Sprintf("the snapshot is corrupt at byte %d: %s", e.At, e.Why)
 }
 
-// Foreign is the error for a file that is not a Cairn snapshot.
-type Foreign struct{ Why string }
+// FormatError is the error for a file that is not a Cairn snapshot.
+type FormatError struct{ Why string }
 
-func (e *Foreign) Error() string { return "not a Cairn snapshot: " + e.Why }
+func (e *FormatError) Error() string { return "not a Cairn snapshot: " + e.Why }
 
-// ErrEtcd is the Foreign error for a snapshot of etcd.
-var ErrEtcd error = &Foreign{"it looks like an etcd snapshot: convert it with cairn snapshot convert"}
+// ErrEtcd is the FormatError for a snapshot of etcd.
+var ErrEtcd error = &FormatError{"it looks like an etcd snapshot: convert it with cairn snapshot convert"}
 
 // Version is a version of a key.
 type Version struct {

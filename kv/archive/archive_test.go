@@ -118,8 +118,8 @@ func TestFlippedBitsAreDetected(t *testing.T) {
 		for bit := range 8 {
 			file[i] ^= 1 << bit
 			_, err := Read(bytes.NewReader(file), &Visitor{})
-			var damaged *Damaged
-			var foreign *Foreign
+			var damaged *CorruptError
+			var foreign *FormatError
 			switch {
 			case i < len(magic) && errors.As(err, &foreign):
 			case i >= len(magic) && errors.As(err, &damaged):
@@ -136,8 +136,8 @@ func TestTruncationIsDetected(t *testing.T) {
 	file := sample(t)
 	for n := range file {
 		_, err := Read(bytes.NewReader(file[:n]), &Visitor{})
-		var damaged *Damaged
-		var foreign *Foreign
+		var damaged *CorruptError
+		var foreign *FormatError
 		if n < len(magic) && !errors.As(err, &foreign) ||
 			n >= len(magic) && (!errors.As(err, &damaged) || damaged.At > int64(n)) {
 			t.Fatalf("truncated to %d bytes: got error %v", n, err)
@@ -161,7 +161,7 @@ func TestMissingAndDuplicateBlocksAreDetected(t *testing.T) {
 		lost := append(bytes.Clone(file[:at[k]]), file[at[k+1]:]...)
 		doubled := append(append(bytes.Clone(file[:at[k+1]]), block...), file[at[k+1]:]...)
 		for what, b := range map[string][]byte{"lost": lost, "doubled": doubled} {
-			var damaged *Damaged
+			var damaged *CorruptError
 			if _, err := Read(bytes.NewReader(b), &Visitor{}); !errors.As(err, &damaged) || damaged.At < int64(at[k]) {
 				t.Errorf("block %d %s: got error %v, want *Damaged at the block", k, what, err)
 			}
@@ -178,7 +178,7 @@ func TestOtherFilesAreForeign(t *testing.T) {
 		"unknown file format": []byte("hello, world; hello, world"),
 		"an etcd snapshot":    bolt,
 	} {
-		var foreign *Foreign
+		var foreign *FormatError
 		if _, err := Read(bytes.NewReader(b), &Visitor{}); !errors.As(err, &foreign) ||
 			!strings.Contains(err.Error(), want) {
 			t.Errorf("got error %v, want one with %q", err, want)
@@ -210,7 +210,7 @@ func TestVersionsRoundTrip(t *testing.T) {
 	})
 }
 
-// FuzzRead: for any input, Read either returns a *Damaged or *Foreign error, or accepts a complete file.
+// FuzzRead: for any input, Read either returns a *CorruptError or *FormatError, or accepts a complete file.
 func FuzzRead(f *testing.F) {
 	file := sample(f)
 	f.Add(file)
@@ -219,8 +219,8 @@ func FuzzRead(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var s script
 		sum, err := Read(bytes.NewReader(b), s.visitor())
-		var damaged *Damaged
-		var foreign *Foreign
+		var damaged *CorruptError
+		var foreign *FormatError
 		switch {
 		case err == nil && (sum.Bytes != int64(len(b)) || len(b)%512 != 32):
 			t.Fatalf("Read accepted %d of %d bytes", sum.Bytes, len(b))
@@ -270,7 +270,7 @@ func FuzzBlocks(f *testing.F) {
 		}
 		must(t, w.Close())
 		_, err = Read(bytes.NewReader(file.Bytes()), new(script).visitor())
-		var damaged *Damaged
+		var damaged *CorruptError
 		if err != nil && !errors.As(err, &damaged) {
 			t.Fatal(err)
 		}

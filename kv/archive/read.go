@@ -32,8 +32,8 @@ type Summary struct {
 	SHA256 [sha256.Size]byte // the file's final hash
 }
 
-// Read reads and verifies a whole file. r must have no data after the file. It returns a *Damaged error for a corrupt
-// file, and a *Foreign error for a file of another format. The visitor receives everything that precedes a corruption,
+// Read reads and verifies a whole file. r must have no data after the file. It returns a *CorruptError for a corrupt
+// file, and a *FormatError for a file of another format. The visitor receives everything that precedes a corruption,
 // so a caller that acts on the contents should verify the file in a first pass.
 func Read(r io.Reader, v *Visitor) (Summary, error) {
 	f := &reader{input: r, sum: sha256.New(), visitor: v}
@@ -74,7 +74,7 @@ func (f *reader) readBytes(n int) ([]byte, error) {
 	got, err := io.ReadFull(f.input, b)
 	f.offset += int64(got)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return nil, &Damaged{f.offset, "unexpected end of file"}
+		return nil, &CorruptError{f.offset, "unexpected end of file"}
 	}
 	return b, err
 }
@@ -82,10 +82,10 @@ func (f *reader) readBytes(n int) ([]byte, error) {
 // readMagic checks that the file is a snapshot.
 func (f *reader) readMagic() error {
 	b, err := f.readBytes(len(magic))
-	var short *Damaged
+	var short *CorruptError
 	switch {
 	case errors.As(err, &short) && short.At == 0:
-		return &Foreign{"the file is empty"}
+		return &FormatError{"the file is empty"}
 	case err != nil && !errors.As(err, &short):
 		return err
 	case err == nil && bytes.Equal(b, []byte(magic)):
@@ -95,7 +95,7 @@ func (f *reader) readMagic() error {
 	if rest, err := f.readBytes(4); err == nil && binary.LittleEndian.Uint32(rest) == boltMagic {
 		return ErrEtcd
 	}
-	return &Foreign{"unknown file format"}
+	return &FormatError{"unknown file format"}
 }
 
 // boltMagic is at byte 16 of an etcd snapshot.
@@ -111,7 +111,7 @@ func (f *reader) readBlock() error {
 	_, _ = f.sum.Write(h)
 	k, n, want := Kind(h[0]), binary.BigEndian.Uint32(h[1:]), binary.BigEndian.Uint64(h[5:])
 	if n > archiveBlockBytes {
-		return &Damaged{at, fmt.Sprintf("block of %d bytes exceeds the maximum size", n)}
+		return &CorruptError{at, fmt.Sprintf("block of %d bytes exceeds the maximum size", n)}
 	}
 	payload, err := f.readBytes(int(n))
 	if err != nil {
@@ -119,10 +119,10 @@ func (f *reader) readBlock() error {
 	}
 	_, _ = f.sum.Write(payload)
 	if checksum(at, k, payload) != want {
-		return &Damaged{at, "block checksum mismatch"}
+		return &CorruptError{at, "block checksum mismatch"}
 	}
 	if !mayFollow(k, f.lastKind) {
-		return &Damaged{at, fmt.Sprintf("unexpected block of type %s", k)}
+		return &CorruptError{at, fmt.Sprintf("unexpected block of type %s", k)}
 	}
 	f.lastKind = k
 	return f.dispatch(at, k, payload)
@@ -169,11 +169,11 @@ func (f *reader) dispatch(at int64, k Kind, payload []byte) error {
 // problem, or "". Both functions may be nil.
 func decodeBlock[M proto.Message](at int64, payload []byte, m M, check func(M) string, visit func(M) error) error {
 	if err := proto.Unmarshal(payload, m); err != nil {
-		return &Damaged{at, err.Error()}
+		return &CorruptError{at, err.Error()}
 	}
 	if check != nil {
 		if why := check(m); why != "" {
-			return &Damaged{at, why}
+			return &CorruptError{at, why}
 		}
 	}
 	if visit == nil {
@@ -222,7 +222,7 @@ func (f *reader) checkLeases(l *archivepb.Leases) string {
 func (f *reader) visitVersions(at int64, payload []byte) error {
 	err := EachVersion(payload, func(v *Version) error {
 		if !f.order.accept(v) || int64(v.Revision) > f.keyspace.Revision {
-			return &Damaged{at, fmt.Sprintf("misplaced version %d of key %q", v.Revision, v.Key)}
+			return &CorruptError{at, fmt.Sprintf("misplaced version %d of key %q", v.Revision, v.Key)}
 		}
 		f.current.Versions++
 		if f.visitor.Version == nil {
@@ -235,7 +235,7 @@ func (f *reader) visitVersions(at int64, payload []byte) error {
 		return f.visitor.Version(v, &rec)
 	})
 	if errors.Is(err, errVersions) {
-		return &Damaged{at, err.Error()}
+		return &CorruptError{at, err.Error()}
 	}
 	return err
 }
@@ -249,7 +249,7 @@ func (f *reader) readTrailer() (Summary, error) {
 	}
 	_, _ = f.sum.Write(zeros)
 	if bytes.Count(zeros, []byte{0}) != len(zeros) {
-		return Summary{}, &Damaged{at, "padding is not zero"}
+		return Summary{}, &CorruptError{at, "padding is not zero"}
 	}
 	at = f.offset
 	sum, err := f.readBytes(sha256.Size)
@@ -258,13 +258,13 @@ func (f *reader) readTrailer() (Summary, error) {
 	}
 	s := Summary{Bytes: f.offset, SHA256: [sha256.Size]byte(sum)}
 	if !bytes.Equal(f.sum.Sum(nil), sum) {
-		return Summary{}, &Damaged{at, "file checksum mismatch"}
+		return Summary{}, &CorruptError{at, "file checksum mismatch"}
 	}
 	if _, err := io.ReadFull(f.input, f.buf[:1]); !errors.Is(err, io.EOF) {
 		if err != nil {
 			return Summary{}, err
 		}
-		return Summary{}, &Damaged{f.offset, "data after the end of the snapshot"}
+		return Summary{}, &CorruptError{f.offset, "data after the end of the snapshot"}
 	}
 	return s, nil
 }

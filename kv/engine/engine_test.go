@@ -35,7 +35,7 @@ func TestPebbleKeepsSyncedDataAfterCrash(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				disk.Watch(func() {
+				disk.BeforeWrite(func() {
 					crash(func() enginetest.Image {
 						image := disk.Crash(percent)
 						return func() (engine.Engine, error) { return image.Open() }
@@ -51,7 +51,7 @@ func TestPebbleKeepsSyncedDataAfterCrash(t *testing.T) {
 func TestMemKeepsSyncedDataAfterCrash(t *testing.T) {
 	enginetest.RunCrash(t, func(_ *testing.T, crash func(func() enginetest.Image)) enginetest.CrashStore {
 		m := engine.NewMem()
-		return enginetest.CrashStore{Engine: m, Between: func() {
+		return enginetest.CrashStore{Engine: m, BetweenSteps: func() {
 			for keep := range m.Unsynced() + 1 {
 				crash(func() enginetest.Image {
 					image := m.Crash(keep)

@@ -86,8 +86,8 @@ func (m *Mem) Unsynced() int {
 	return len(m.journal)
 }
 
-// Synced returns a copy of the synced value of a key, or ErrNotFound.
-func (m *Mem) Synced(key []byte) ([]byte, error) {
+// GetSynced returns a copy of the synced value of a key, or ErrNotFound.
+func (m *Mem) GetSynced(key []byte) ([]byte, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return treeGet(m.durable, key)

@@ -241,7 +241,7 @@ func (p *Pebble) options() *pebble.Options {
 		MemTableStopWritesThreshold: maxMemtables,
 		// The WAL is rarely synced. Without this option, the sync that closes a WAL file would write a memtable's worth
 		// of data, and block commits meanwhile.
-		WALBytesPerSync: StagedWriteOut,
+		WALBytesPerSync: WriteBackBytes,
 	}
 	// The default scheduler also polls ten times a second, in case the number of concurrent compactions may grow. Here
 	// that number is constant, and the polling would be a third of an idle node's wake-ups.

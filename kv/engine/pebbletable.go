@@ -104,7 +104,7 @@ func (f *stagedFile) WriteAt(p []byte, off int64) (int, error) {
 }
 
 func (f *stagedFile) maybeWriteBack(end int64) error {
-	if f.end = end; f.scratch || end-f.writtenBack < StagedWriteOut {
+	if f.end = end; f.scratch || end-f.writtenBack < WriteBackBytes {
 		return nil
 	}
 	f.writtenBack = end

@@ -59,7 +59,7 @@ func TestScratchFilesAreNotSynced(t *testing.T) {
 			t.Fatal(err)
 		}
 		value := make([]byte, 64<<10)
-		for i := range 3 * engine.StagedWriteOut / len(value) {
+		for i := range 3 * engine.WriteBackBytes / len(value) {
 			for at := range value {
 				value[at] = byte(at * at * (i + 1)) // hardly compressible
 			}

@@ -31,9 +31,9 @@ func NewApplier(b engine.Batch) *Applier { return &Applier{batch: b, finder: fin
 // Batch returns the batch to which the Applier writes.
 func (p *Applier) Batch() engine.Batch { return p.batch }
 
-// Remember makes the Applier consult the cache before the batch, and keep the cache up to date. If the batch is not
+// UseCache makes the Applier consult the cache before the batch, and keep the cache up to date. If the batch is not
 // committed, the caller must discard the cache.
-func (p *Applier) Remember(cache *LatestVersions) { p.latest = cache }
+func (p *Applier) UseCache(cache *LatestVersions) { p.latest = cache }
 
 // Close releases the iterator. It does not close the batch.
 func (p *Applier) Close() error { return p.finder.close() }

@@ -75,14 +75,14 @@ func (b *BulkDeletes) Oldest() *kvpb.BulkDelete {
 	return b.list[0].BulkDelete
 }
 
-// Below reports whether a deletion at or below a revision is unfinished: a compaction at that revision has to wait
-// before it removes versions.
-func (b *BulkDeletes) Below(rev base.Revision) bool {
+// UnfinishedAt reports whether a deletion at or below a revision is unfinished: a compaction at that revision has to
+// wait before it removes versions.
+func (b *BulkDeletes) UnfinishedAt(rev base.Revision) bool {
 	return b != nil && base.Revision(b.list[0].Revision) <= rev
 }
 
-// OfLease reports whether keys of a lease that was revoked are still being deleted.
-func (b *BulkDeletes) OfLease(id int64) bool {
+// DeletingLease reports whether keys of a lease that was revoked are still being deleted.
+func (b *BulkDeletes) DeletingLease(id int64) bool {
 	return b != nil && slices.ContainsFunc(b.list, func(d bulkDelete) bool { return d.Lease == id })
 }
 

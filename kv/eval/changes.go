@@ -43,8 +43,8 @@ func (p *ChangesPage) Continue(req *ChangesRequest) {
 	req.From, req.FromSub, req.FromKey = p.Next, p.NextSub, p.NextKey
 }
 
-// Answers reports whether req starts within the page. original is the request for which the page was read.
-func (p *ChangesPage) Answers(original, req *ChangesRequest) bool {
+// ContainsStartOf reports whether req starts within the page. original is the request for which the page was read.
+func (p *ChangesPage) ContainsStartOf(original, req *ChangesRequest) bool {
 	at := req.position()
 	return at.compare(original.position()) >= 0 && at.compare(position{p.Next, p.NextSub, p.NextKey}) < 0
 }
@@ -282,9 +282,9 @@ func fitPage(events []Event, maxBytes int, maySplit bool) (n, size int, next pos
 	return len(events), size, next
 }
 
-// Part answers a request from the larger page p. The request must start within p, and p must cover its span. The result
-// shares the memory of p.
-func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
+// Slice answers a request from the larger page p. The request must start within p, and p must cover its span. The
+// result shares the memory of p.
+func (p *ChangesPage) Slice(req ChangesRequest) ChangesPage {
 	from := req.position()
 	i, _ := slices.BinarySearchFunc(p.Events, from, func(ev Event, at position) int {
 		return ev.position().compare(at)

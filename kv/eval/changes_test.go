@@ -132,7 +132,7 @@ func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 			r.Fatalf("page cut from a larger one: got\n%v\nwant\n%v", got, *want)
 		}
 	}
-	same(run.Part(req), page)
+	same(run.Slice(req), page)
 	later := req
 	if page.Continue(&later); page.Next >= run.Next {
 		return
@@ -146,7 +146,7 @@ func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 	want, err := eval.Changes(r.engine, r.env, later)
 	noError(r, err)
 	if endOf(&want).compare(endOf(&run)) < 0 {
-		same(run.Part(later), &want)
+		same(run.Slice(later), &want)
 		return
 	}
 	want.Events = slices.DeleteFunc(want.Events, func(ev eval.Event) bool {
@@ -156,7 +156,7 @@ func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 	if n := len(want.Events); later.From != want.Next && (n == 0 || want.Events[n-1].Record.Mod != want.Next) {
 		want.NextSub, want.NextKey = 0, nil // like a page without changes of the revision in which it would end
 	}
-	same(run.Part(later), &want)
+	same(run.Slice(later), &want)
 }
 
 // TestPageEndsBetweenChangesWithEqualPosition: all changes of a deletion have the same position in their revision, as

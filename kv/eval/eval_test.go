@@ -360,7 +360,7 @@ func TestRangesShareAPass(t *testing.T) {
 				p := eval.NewApplier(b)
 				for i := range 30 {
 					at := i % len(envs)
-					p.Remember(heads[at])
+					p.UseCache(heads[at])
 					resp, err := p.Apply(envs[at],
 						command(&pb.PutRequest{Key: fmt.Appendf(nil, "k%d", i%2), PrevKv: true}, 0))
 					noError(t, err)

@@ -35,7 +35,7 @@ func TestVersionCacheChangesNoResult(t *testing.T) {
 				b := e.NewIndexedBatch()
 				p := NewApplier(b)
 				if i == 0 {
-					p.Remember(heads)
+					p.UseCache(heads)
 				}
 				resp, err := p.Apply(&env[i], cmd)
 				got[i] = fmt.Sprint(resp, err)

@@ -35,7 +35,7 @@ func (h *LatestVersions) put(prefix []byte, x cachedVersion) {
 // forgetKeys invalidates all cached versions. The cached lease scopes stay valid.
 func (h *LatestVersions) forgetKeys() {
 	if h != nil {
-		h.keys = h.keys.Renewed()
+		h.keys = h.keys.NewSibling()
 	}
 }
 

@@ -66,7 +66,7 @@ func TestDeleteLeasedDeletesKeysOfOneLease(t *testing.T) {
 	grant(t, e, -4)
 	b := e.NewIndexedBatch()
 	p := eval.NewApplier(b)
-	p.Remember(eval.NewLatestVersions(versioncache.New(0, 0).NewScope()))
+	p.UseCache(eval.NewLatestVersions(versioncache.New(0, 0).NewScope()))
 	put := func(key string, lease int64) {
 		t.Helper()
 		raw, err := proto.Marshal(&pb.PutRequest{Key: []byte(key), Value: []byte("v"), Lease: lease})

@@ -20,7 +20,7 @@ const maxPointDeletes = 64
 
 // DeleteLeased deletes all keys of the range that are attached to a lease, in key order and in one revision. Keys
 // beyond the limit Env.DeleteBytes become a bulk deletion, and are not included in the returned count. Any earlier bulk
-// deletion of the same lease must be finished (BulkDeletes.OfLease).
+// deletion of the same lease must be finished (BulkDeletes.DeletingLease).
 func (p *Applier) DeleteLeased(env *Env, id int64) (deleted int, err error) {
 	w := p.begin(env)
 	w.respondNow = true

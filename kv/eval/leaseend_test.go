@@ -101,7 +101,7 @@ func (m *leasedKeys) end() {
 	m.env.Events, m.env.WantPrev = &events, rapid.Bool().Draw(m.T, "prev")
 	heads := eval.NewLatestVersions(versioncache.New(0, 0).NewScope())
 	b := m.begin()
-	m.applier.Remember(heads)
+	m.applier.UseCache(heads)
 	m.put("k00000", 3)
 	m.put("zz", 3)
 	events = nil

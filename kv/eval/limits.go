@@ -14,14 +14,14 @@ const (
 	MaxTxnReadBytes = 64 << 20
 	// maxCachedLeases limits the number of leaseScopes that a range caches. They take about a megabyte.
 	maxCachedLeases = 16 << 10
-	// RevisionLead is how far the ceiling of an intent lies ahead of the clock. Revisions count microseconds, so this
+	// CeilingAhead is how far the ceiling of an intent lies ahead of the clock. Revisions count microseconds, so this
 	// leaves room for a thousand other writes, and the clock has usually caught up when the client gets its response.
 	//
 	// minHeadroom is the room below the ceiling in a range whose revision is already ahead of the clock. A transaction
 	// takes more microseconds than this, so a series of transactions cannot push revisions ever further ahead.
 	//
 	// All replicas of a range must use the same values.
-	RevisionLead = 1000
+	CeilingAhead = 1000
 	minHeadroom  = 100
 	// maxLeaseLocks limits how many keys a range locks individually when their lease is revoked. If the lease has more
 	// keys, one more lock covers the rest of the range.

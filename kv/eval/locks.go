@@ -48,11 +48,11 @@ func (e *Env) readLocked(req *pb.RangeRequest) bool {
 }
 
 func (e *Env) putLocked(req *pb.PutRequest) bool {
-	return e.locked(req.GetKey(), nil, forWrite) || e.Detaches(req.GetLease())
+	return e.locked(req.GetKey(), nil, forWrite) || e.IntentRevokes(req.GetLease())
 }
 
-// Detaches reports whether the range's intent revokes the lease, and so will delete the lease's keys.
-func (e *Env) Detaches(lease int64) bool {
+// IntentRevokes reports whether the range's intent revokes the lease, and so will delete the lease's keys.
+func (e *Env) IntentRevokes(lease int64) bool {
 	d := e.Intent.GetPrepare().GetDetach()
 	return d != nil && d.Id == lease
 }
@@ -78,7 +78,7 @@ func LeaseLocked(r engine.Reader, env *Env, lease int64) (locked bool, err error
 	if env.Intent == nil {
 		return false, nil
 	}
-	locked = env.AtCeiling() || env.Detaches(lease) || slices.Contains(env.Intent.Leases, lease)
+	locked = env.AtCeiling() || env.IntentRevokes(lease) || slices.Contains(env.Intent.Leases, lease)
 	for _, l := range env.Intent.Locks {
 		if locked || err != nil {
 			break

@@ -21,7 +21,7 @@ import (
 // Prepare sets env.Intent, and raises the range's revision to the command's time. The response is nil unless
 // env.WantResponse is set.
 //
-// If the part reads at a higher revision, Prepare raises the range's revision that far, up to RevisionLead ahead of the
+// If the part reads at a higher revision, Prepare raises the range's revision that far, up to CeilingAhead ahead of the
 // clock. The client may have got that revision from another range, so this range must not refuse it as a future
 // revision.
 func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareResponse, error) {
@@ -31,12 +31,12 @@ func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareRespons
 	}
 	revision := max(int64(env.Counters.Revision), env.NowMicros)
 	for _, op := range part.Success {
-		if at := op.GetRequestRange().GetRevision(); at <= env.NowMicros+RevisionLead {
+		if at := op.GetRequestRange().GetRevision(); at <= env.NowMicros+CeilingAhead {
 			revision = max(revision, at)
 		}
 	}
 	env.Counters.Revision = base.Revision(revision)
-	env.Intent = &kvpb.TxnIntent{Prepare: c, Ceiling: max(revision+minHeadroom, env.NowMicros+RevisionLead)}
+	env.Intent = &kvpb.TxnIntent{Prepare: c, Ceiling: max(revision+minHeadroom, env.NowMicros+CeilingAhead)}
 	addLocks(env.Intent, part)
 	if c.Detach != nil {
 		if err := lockLease(p.batch, env, env.Intent, c.Detach.Id); err != nil {
@@ -114,10 +114,10 @@ func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnRespon
 	return resp, err
 }
 
-// DeletesPrevious reports whether ops delete a key and later put it with ignore_value or ignore_lease. Such a
+// PutNeedsDeletedKey reports whether ops delete a key and later put it with ignore_value or ignore_lease. Such a
 // transaction is refused with ErrGRPCKeyNotFound. Prepare cannot tell, because it does not know which operations are
 // executed.
-func DeletesPrevious(ops []*pb.RequestOp) bool {
+func PutNeedsDeletedKey(ops []*pb.RequestOp) bool {
 	for i, op := range ops {
 		if !needsPrevious(op.GetRequestPut()) {
 			continue

@@ -113,7 +113,7 @@ func (r *randomRun) all() {
 func (r *randomRun) pass() {
 	b := r.engine.NewIndexedBatch()
 	p := eval.NewApplier(b)
-	p.Remember(r.heads)
+	p.UseCache(r.heads)
 	for range rapid.IntRange(1, 8).Draw(r.T, "commands") {
 		r.now += int64(rapid.IntRange(0, 3).Draw(r.T, "micros"))
 		if rapid.IntRange(0, 9).Draw(r.T, "end of the lease") == 0 {
@@ -130,7 +130,7 @@ func (r *randomRun) pass() {
 	noError(r, p.Close())
 	noError(r, b.CommitNoSync())
 	noError(r, b.Close())
-	if rapid.Bool().Draw(r.T, "remove") && !r.env.Bulk.Below(base.Revision(r.model.compacted)) {
+	if rapid.Bool().Draw(r.T, "remove") && !r.env.Bulk.UnfinishedAt(base.Revision(r.model.compacted)) {
 		r.remove()
 	}
 }
@@ -197,7 +197,7 @@ func (r *randomRun) endLease(p *eval.Applier, id int64) {
 	noError(r, other.Close())
 	noError(r, b.CommitNoSync())
 	noError(r, b.Close())
-	for r.env.Bulk.OfLease(id) { // the deletion must finish before keys are attached to this ID again
+	for r.env.Bulk.DeletingLease(id) { // the deletion must finish before keys are attached to this ID again
 		r.continueDelete(p)
 	}
 }

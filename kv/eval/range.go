@@ -34,9 +34,9 @@ func Range(r engine.Reader, env *Env, req *pb.RangeRequest) (*pb.RangeResponse, 
 }
 
 // Page reads the beginning of a span in key order. Its cost is proportional to the result. The page ends with the pair
-// that reaches the request's limit or mostBytes, and Count is the number of live keys up to there. More reports that
+// that reaches the request's limit or maxBytes, and Count is the number of live keys up to there. More reports that
 // the page ended before the span. The next page begins right after the last key.
-func Page(r engine.Reader, env *Env, req *pb.RangeRequest, mostBytes int) (*pb.RangeResponse, error) {
+func Page(r engine.Reader, env *Env, req *pb.RangeRequest, maxBytes int) (*pb.RangeResponse, error) {
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
 	}
@@ -44,7 +44,7 @@ func Page(r engine.Reader, env *Env, req *pb.RangeRequest, mostBytes int) (*pb.R
 		return nil, ErrLocked
 	}
 	v := newView(r, env)
-	v.pageBytes = max(1, mostBytes)
+	v.pageBytes = max(1, maxBytes)
 	resp, err := v.readRange(req)
 	if cerr := v.finder.close(); err == nil && cerr != nil {
 		return nil, cerr
@@ -157,7 +157,7 @@ func (v *view) readSpan(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 		return err
 	}
 	resp.Kvs = found.kvs
-	Arrange(req, resp)
+	SortAndLimit(req, resp)
 	return nil
 }
 
@@ -184,8 +184,8 @@ func (v *view) readPage(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 	return err
 }
 
-// Arrange sorts resp.Kvs, applies the request's limit, and clears fields that the request excludes.
-func Arrange(req *pb.RangeRequest, resp *pb.RangeResponse) {
+// SortAndLimit sorts resp.Kvs, applies the request's limit, and clears fields that the request excludes.
+func SortAndLimit(req *pb.RangeRequest, resp *pb.RangeResponse) {
 	sortPairs(req, resp.Kvs)
 	if limit := req.GetLimit(); limit > 0 && int64(len(resp.Kvs)) > limit {
 		resp.Kvs, resp.More = resp.Kvs[:limit], true

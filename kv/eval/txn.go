@@ -57,13 +57,13 @@ func readOnly(ops []*pb.RequestOp) bool {
 	return true
 }
 
-// Puts reports whether a transaction may put a key, in any branch.
-func Puts(t *pb.TxnRequest) bool {
+// MayPut reports whether a transaction may put a key, in any branch.
+func MayPut(t *pb.TxnRequest) bool {
 	return anyOp(t, func(op *pb.RequestOp) bool { return op.GetRequestPut() != nil })
 }
 
-// DeletesSpan reports whether a transaction may delete a span of keys, in any branch.
-func DeletesSpan(t *pb.TxnRequest) bool {
+// MayDeleteSpan reports whether a transaction may delete a span of keys, in any branch.
+func MayDeleteSpan(t *pb.TxnRequest) bool {
 	return anyOp(t, func(op *pb.RequestOp) bool { return len(op.GetRequestDeleteRange().GetRangeEnd()) > 0 })
 }
 

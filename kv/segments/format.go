@@ -132,9 +132,9 @@ func readFile(f engine.File, buf []byte) ([]byte, error) {
 	return buf, err
 }
 
-// Follow visits the records after a position in all existing segments, and returns the position from which to continue.
-// It does not look for damage or missing files. The simulator uses it to see what a disk holds.
-func Follow(dir engine.SegmentDir, from Position, visit func(Ref, []byte) error) (Position, error) {
+// ScanFrom visits the records after a position in all existing segments, and returns the position from which to
+// continue. It does not look for damage or missing files. The simulator uses it to see what a disk holds.
+func ScanFrom(dir engine.SegmentDir, from Position, visit func(Ref, []byte) error) (Position, error) {
 	numbers, err := dir.List()
 	for _, n := range numbers {
 		if n < from.Segment() {

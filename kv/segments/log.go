@@ -22,8 +22,8 @@ type Config struct {
 	SegmentBytes int
 }
 
-// Log is a log of records. It is safe for concurrent use. After an error of Sync or Release, all later calls of both
-// fail.
+// Log is a log of records. It is safe for concurrent use. After an error of Sync or ReleaseOldest, all later calls of
+// both fail.
 type Log struct {
 	cfg     Config
 	dir     engine.SegmentDir
@@ -300,17 +300,17 @@ func (l *Log) Read(ref Ref) ([]byte, error) {
 	return record, nil
 }
 
-// Expired returns the number of the oldest segment if the log has too many, and otherwise 0.
-func (l *Log) Expired() uint64 {
+// ExpiredSegment returns the number of the oldest segment if the log has too many, and otherwise 0.
+func (l *Log) ExpiredSegment() uint64 {
 	if first := l.first.Load(); l.Durable().Segment() > first+keepSegments {
 		return first
 	}
 	return 0
 }
 
-// Release drops the segment that Expired returns. Before that, it syncs all earlier appends to the log and all earlier
-// commits to the engine.
-func (l *Log) Release() error {
+// ReleaseOldest drops the segment that ExpiredSegment returns. Before that, it syncs all earlier appends to the log and
+// all earlier commits to the engine.
+func (l *Log) ReleaseOldest() error {
 	n, wait, err := l.advanceFirst()
 	if err == nil {
 		err = wait()

@@ -58,7 +58,7 @@ func TestPowerFailureKeepsSyncedRecords(t *testing.T) {
 	defer eng.Close()
 	l, _, err := open(eng, 1)
 	must(t, err)
-	disk.Watch(func() {
+	disk.BeforeWrite(func() {
 		mu.Lock()
 		defer mu.Unlock()
 		images = append(images, image{disk.Crash([]int{0, 50, 50, 100}[len(images)%4]), now.kept, now.synced})
@@ -71,13 +71,13 @@ func TestPowerFailureKeepsSyncedRecords(t *testing.T) {
 		}
 		must(t, l.Sync(ref.End()))
 		mu.Lock()
-		now.synced, now.kept = n, max(now.kept, lastIn[l.Expired()])
+		now.synced, now.kept = n, max(now.kept, lastIn[l.ExpiredSegment()])
 		mu.Unlock()
-		if l.Expired() != 0 {
-			must(t, l.Release())
+		if l.ExpiredSegment() != 0 {
+			must(t, l.ReleaseOldest())
 		}
 	}
-	disk.Watch(nil)
+	disk.BeforeWrite(nil)
 	if files, _ := eng.Segments().List(); now.kept == 0 || len(files) > keepSegments+2 {
 		t.Fatalf("got the files %v, with records up to %d released; want a bounded number", files, now.kept)
 	}

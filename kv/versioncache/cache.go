@@ -84,8 +84,8 @@ type Scope struct {
 // NewScope returns an empty scope.
 func (c *Cache) NewScope() Scope { return Scope{c, c.scopes.Add(1)} }
 
-// Renewed returns an empty scope of the same cache.
-func (s Scope) Renewed() Scope { return s.cache.NewScope() }
+// NewSibling returns an empty scope of the same cache.
+func (s Scope) NewSibling() Scope { return s.cache.NewScope() }
 
 // lock returns the locked shard of a key, and the two parts of the key's hash.
 func (s Scope) lock(key []byte) (sh *shard, tag uint64, check uint32) {

@@ -39,7 +39,7 @@ func (d *mapDisk) termInSegments(at rangeIndex) (term uint64) {
 	}
 	dir := d.eng.Segments()
 	// The error can be ignored: it leaves entries out of the index, so the check that needs them fails.
-	d.scanned, _ = segments.Follow(dir, d.scanned, func(ref segments.Ref, raw []byte) error {
+	d.scanned, _ = segments.ScanFrom(dir, d.scanned, func(ref segments.Ref, raw []byte) error {
 		id, entries, err := store.DecodeRecord(raw)
 		for _, e := range entries {
 			d.logged[rangeIndex{id, e.GetIndex()}] = loggedEntry{e.GetTerm(), ref.At.Segment()}

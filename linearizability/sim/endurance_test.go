@@ -134,7 +134,7 @@ func (w *world) sizes() map[string]float64 {
 	}
 	sizes["index entries"] = float64(index.Count)
 	for _, n := range w.nodes[:survivors] {
-		n.process.store.Loads(0) // a node does that every few seconds
+		n.process.store.MeasureLoads(0) // a node does that every few seconds
 		it, err := n.process.eng.NewIter(engine.IterOptions{Lower: []byte{0}, Upper: []byte{0xff}})
 		if err != nil {
 			w.violate("no fatal error", "%s: %v", n.id, err)

@@ -140,7 +140,7 @@ func (n *node) requestDelay() time.Duration {
 }
 
 func (g *gateway) bumpCommand(a *multirange.Request) []byte {
-	data, err := proto.Marshal(a.Command(g.micros() + eval.RevisionLead))
+	data, err := proto.Marshal(a.Command(g.micros() + eval.CeilingAhead))
 	if err != nil {
 		panic(err)
 	}

@@ -224,9 +224,9 @@ func (p *process) afterEvent() {
 		p.supportQueued = true
 		p.later(passDelay, p.stepSupport)
 	}
-	p.syncs = append(p.syncs, p.driver.Syncs()...)
+	p.syncs = append(p.syncs, p.driver.TakeSyncs()...)
 	p.sync()
-	if !p.applyQueued && n.slow.applyStalls == 0 && p.driver.Applies() {
+	if !p.applyQueued && n.slow.applyStalls == 0 && p.driver.HasApplyWork() {
 		p.applyQueued = true
 		p.later(exponential(n.rand, n.world.plan.Disk.Apply)+time.Microsecond, func() {
 			p.applyQueued = false
@@ -240,7 +240,7 @@ func (p *process) afterEvent() {
 	p.gateway.scheduleRecovery()
 	p.agent.lendIfDue()
 	n.world.rules.checkLeases(p)
-	for _, m := range p.driver.Sends() {
+	for _, m := range p.driver.TakeSnapshotSends() {
 		// Delay the packing, so that a snapshot may contain later state than Raft asked for.
 		p.later(exponential(n.rand, packDelay), func() { p.sendSnapshot(m) })
 	}
@@ -367,7 +367,7 @@ func describeAppend(a *raftgroup.Append) string {
 // sync starts the next sync of the disk.
 func (p *process) sync() {
 	n := p.node
-	for len(p.syncs) > 0 && !p.syncBusy && p.syncs[0].Quick() {
+	for len(p.syncs) > 0 && !p.syncBusy && p.syncs[0].NeedsNoSync() {
 		p.completeSync()
 	}
 	if p.syncBusy || len(p.syncs) == 0 || n.slow.syncStalls > 0 {
@@ -389,14 +389,14 @@ func (p *process) sync() {
 func (p *process) completeSync() {
 	n := p.node
 	p.reachPoint("before sync")
-	for first := true; len(p.syncs) > 0 && (first || p.syncs[0].Quick()); first = false {
+	for first := true; len(p.syncs) > 0 && (first || p.syncs[0].NeedsNoSync()); first = false {
 		y := p.syncs[0]
 		p.syncs = p.syncs[1:]
-		if p.eng.err != nil && !y.Quick() {
+		if p.eng.err != nil && !y.NeedsNoSync() {
 			p.store.Fatal(p.eng.err)
 			return
 		}
-		if err := p.driver.Synced(y); err != nil {
+		if err := p.driver.CompleteSync(y); err != nil {
 			return
 		}
 	}

@@ -252,7 +252,7 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	if m.Raft == nil || !ok {
 		return
 	}
-	if raw, err := d.eng.Synced(keys.RaftReplicaID(m.Range)); (err != nil ||
+	if raw, err := d.eng.GetSynced(keys.RaftReplicaID(m.Range)); (err != nil ||
 		decodeUint64(raw) != uint64(m.FromReplica)) &&
 		!r.createdBySplit(d.eng, m) {
 		r.world.violate("durable before sent", "%s sends %s for %s as replica %d, but the id on disk is %x",
@@ -267,7 +267,7 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	}
 	r.world.count("responses checked against the disk")
 	hard := &raftpb.HardState{}
-	if raw, err := d.eng.Synced(keys.RaftHardState(m.Range)); err == nil {
+	if raw, err := d.eng.GetSynced(keys.RaftHardState(m.Range)); err == nil {
 		if err := proto.Unmarshal(raw, hard); err != nil {
 			r.world.violate("durable before sent", "%s: HardState of %s: %v", p.node.id, m.Range, err)
 		}
@@ -295,11 +295,11 @@ func (r *rules) createdBySplit(eng *engine.Mem, m *raftgroup.Message) bool {
 // hasDurableEntry reports whether a log entry would survive a crash now. If term is not 0, the entry must have that
 // term. An entry that was durably truncated counts as surviving.
 func (d *mapDisk) hasDurableEntry(id base.RangeID, index, term uint64) bool {
-	if raw, err := d.eng.Synced(keys.RaftTruncated(id)); index == 0 ||
+	if raw, err := d.eng.GetSynced(keys.RaftTruncated(id)); index == 0 ||
 		err == nil && len(raw) >= 8 && decodeUint64(raw) >= index {
 		return true
 	}
-	if raw, err := d.eng.Synced(keys.RaftLogEntry(id, index)); err == nil {
+	if raw, err := d.eng.GetSynced(keys.RaftLogEntry(id, index)); err == nil {
 		e := &raftpb.Entry{}
 		return proto.Unmarshal(raw, e) == nil && (term == 0 || e.GetTerm() == term)
 	}

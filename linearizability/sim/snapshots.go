@@ -20,7 +20,7 @@ func (p *process) sendSnapshot(m raftgroup.Message) {
 	w := p.node.world
 	pkg, err := p.driver.Pack(m)
 	if err != nil || p.crashed {
-		p.driver.Sent(m, false /* ok */)
+		p.driver.OnSnapshotSent(m, false /* ok */)
 		return
 	}
 	w.count("snapshots sent")
@@ -41,7 +41,7 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 			p.later(200*time.Millisecond, func() { p.streamSnapshot(m, pkg, left-1) })
 			return
 		}
-		p.driver.Sent(m, false /* ok */)
+		p.driver.OnSnapshotSent(m, false /* ok */)
 	}
 	if target == nil || target.process == nil || !w.net.isOpen(n.index, target.index, classBulk) ||
 		!w.net.isOpen(target.index, n.index, classBulk) {
@@ -63,7 +63,7 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 		}
 		ended = true
 		if ok {
-			p.driver.Sent(m, true /* ok */)
+			p.driver.OnSnapshotSent(m, true /* ok */)
 		} else {
 			failed()
 		}

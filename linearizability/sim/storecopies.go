@@ -201,19 +201,19 @@ func (o *staleCopy) step() {
 		o.end()
 		return
 	}
-	for _, y := range o.driver.Syncs() {
-		if o.driver.Synced(y) != nil {
+	for _, y := range o.driver.TakeSyncs() {
+		if o.driver.CompleteSync(y) != nil {
 			o.end()
 			return
 		}
 	}
-	if o.driver.Applies() {
+	if o.driver.HasApplyWork() {
 		o.driver.Apply()
 	}
 	if o.nextSupport <= now || o.driver.SupportDue() {
 		o.nextSupport = o.driver.Support()
 	}
-	o.driver.Sends() // discard snapshots: no node accepts them
+	o.driver.TakeSnapshotSends() // discard snapshots: no node accepts them
 	w.queue.put(w.now+staleCopyStep, o.step)
 }
 

@@ -124,9 +124,9 @@ func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.N
 		r.UseCache(versioncache.New(0 /* minimum size */, 0 /* salt */).NewScope())
 	}
 	p := pass{Replica: r, batch: data.Batch(), data: data, self: self, out: out}
-	data.Remember(r.latest)
+	data.UseCache(r.latest)
 	err := p.applyEntries(entries)
-	data.Remember(nil) // the cache belongs to this range
+	data.UseCache(nil) // the cache belongs to this range
 	if err != nil {
 		return err
 	}
@@ -159,8 +159,8 @@ type pass struct {
 
 // resetCaches drops cached keys and leases, after the range's keys have changed.
 func (p *pass) resetCaches() {
-	p.UseCache(p.Cache().Renewed())
-	p.data.Remember(nil)
+	p.UseCache(p.Cache().NewSibling())
+	p.data.UseCache(nil)
 	p.out.LeasesMoved = true
 }
 

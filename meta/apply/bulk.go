@@ -85,7 +85,7 @@ func mayDeleteSpan(cmd *kvpb.Command) bool {
 		return true
 	case *kvpb.Command_Txn:
 		txn := &pb.TxnRequest{}
-		return proto.Unmarshal(body.Txn, txn) == nil && eval.DeletesSpan(txn)
+		return proto.Unmarshal(body.Txn, txn) == nil && eval.MayDeleteSpan(txn)
 	}
 	return false
 }

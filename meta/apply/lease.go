@@ -72,7 +72,7 @@ func (p *pass) leaseGrant(c *kvpb.LeaseGrant) (cmdResult, error) {
 	switch {
 	case err != nil:
 		return cmdResult{}, err
-	case p.bulk.OfLease(c.Id):
+	case p.bulk.DeletingLease(c.Id):
 		return refused(p.bulkDeleteError("lease"))
 	case refusal == nil:
 		return refused(rpctypes.ErrGRPCLeaseExist)
@@ -118,7 +118,7 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 			},
 		}, err
 	}
-	if p.bulk.OfLease(c.Id) { // detached before the anchor range merged into this range
+	if p.bulk.DeletingLease(c.Id) { // detached before the anchor range merged into this range
 		return refused(p.bulkDeleteError("lease"))
 	}
 	env := p.env(cmd, false /* wantResponse */)
@@ -170,10 +170,10 @@ func (p *pass) leaseAttach(c *kvpb.LeaseAttach) (cmdResult, error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.GetKey()) {
 		return refused(p.movedError())
 	}
-	if p.bulk.OfLease(c.Id) {
+	if p.bulk.DeletingLease(c.Id) {
 		return refused(p.bulkDeleteError("lease"))
 	}
-	if (&eval.Env{Intent: p.intent}).Detaches(c.Id) {
+	if (&eval.Env{Intent: p.intent}).IntentRevokes(c.Id) {
 		return refused(p.lockedError())
 	}
 	attached, err := p.attach(c)
@@ -231,7 +231,7 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 		return cmdResult{}, err
 	}
 	if !late {
-		if p.bulk.OfLease(c.Id) { // a merge may have brought other keys of the lease since
+		if p.bulk.DeletingLease(c.Id) { // a merge may have brought other keys of the lease since
 			return refused(p.bulkDeleteError("lease"))
 		}
 		if refusal, err := p.checkLeaseUnlocked(c.Id, cmd); refusal != nil || err != nil {

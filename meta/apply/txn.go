@@ -64,7 +64,7 @@ func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere bool)
 		return refused(fmt.Errorf("%s has no transactions over several ranges", ks))
 	case !p.covers(c.Start, c.End):
 		return refused(p.movedError())
-	case desc.IsFrozen(p.desc), p.checkBulkDeleteLimit() != nil, c.Detach != nil && p.bulk.OfLease(c.Detach.Id):
+	case desc.IsFrozen(p.desc), p.checkBulkDeleteLimit() != nil, c.Detach != nil && p.bulk.DeletingLease(c.Detach.Id):
 		return cmdResult{response: &kvpb.TxnPrepareResponse{}}, nil
 	case holder == nil:
 		return p.storeIntent(c, cmd, proposedHere)

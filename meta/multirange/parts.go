@@ -90,6 +90,6 @@ func (r *Read) onPart(req *Request, result *Response) {
 	if r.req.Revision > 0 {
 		resp.Header.Revision = p.maxRevision
 	}
-	eval.Arrange(r.req, resp)
+	eval.SortAndLimit(r.req, resp)
 	r.end(resp, nil)
 }

@@ -148,7 +148,7 @@ func (p *program) decide(prepared []*kvpb.TxnPrepareResponse) (ops []uint32, wri
 		}
 		ops, writes = append(ops, i), writes || op.GetRequestRange() == nil
 	}
-	if eval.DeletesPrevious(p.chosen) {
+	if eval.PutNeedsDeletedKey(p.chosen) {
 		return nil, false, rpctypes.ErrGRPCKeyNotFound
 	}
 	return ops, writes, nil

@@ -64,7 +64,7 @@ func mergeAnswers(
 			all.Count += r.GetCount()
 			all.More = all.More || r.GetMore()
 		}
-		eval.Arrange(req.RequestRange, all)
+		eval.SortAndLimit(req.RequestRange, all)
 		answer.Response = &pb.ResponseOp_ResponseRange{ResponseRange: all}
 		return false
 	case *pb.RequestOp_RequestDeleteRange:

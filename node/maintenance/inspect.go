@@ -87,7 +87,7 @@ func inspect(f io.Reader) (*Contents, error) {
 		Ending: func(e *archivepb.Ending) error { out.Total = e; return nil },
 	})
 	if err == nil && (len(out.Keyspaces) == 0 || out.Keyspaces[0].Name != base.KeyspaceDefault.String()) {
-		err = &archive.Damaged{Why: "the first keyspace is not default"}
+		err = &archive.CorruptError{Why: "the first keyspace is not default"}
 	}
 	if err != nil {
 		return nil, err

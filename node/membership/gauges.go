@@ -48,7 +48,7 @@ type GaugesConfig struct {
 func NewGauges(cfg GaugesConfig) *Gauges {
 	return &Gauges{
 		cfg:         cfg,
-		syncs:       histogram.NewWindow(cfg.Store.Syncs()),
+		syncs:       histogram.NewWindow(cfg.Store.SyncLatency()),
 		puts:        histogram.NewWindow(cfg.Puts),
 		lastReading: cfg.Store.Now(),
 		cpu:         platform.CPUTime(),

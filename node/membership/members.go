@@ -124,7 +124,7 @@ func New(
 		Node:     d.Node(),
 		Store:    s,
 		Engine:   d.Engine,
-		Puts:     s.Writes(),
+		Puts:     s.WriteLatency(),
 		StoreDir: cfg.StoreDir,
 	})
 	m.fence = NewFence(FenceConfig{Node: d.Node(), Epoch: d.Identity().Epoch, Host: m, Logger: cfg.Logger})

@@ -12,7 +12,7 @@ func (p *Placement) throttle() {
 	tick := time.NewTicker(scheduler.ThrottleInterval)
 	defer tick.Stop()
 	var t scheduler.Throttle
-	writes := histogram.NewWindow(p.store.Writes())
+	writes := histogram.NewWindow(p.store.WriteLatency())
 	before := p.store.SnapshotStats()
 	for {
 		select {

@@ -105,9 +105,9 @@ type state struct {
 
 // work lists the extra tasks for the next visit of a range, besides its regular steps.
 type work struct {
-	checkSize bool       // the range was written: check its size
-	tryMerge  bool       // the range has been quiet: merge it with its neighbors if they are small
-	hot       *store.Hot // the range serves many requests: split it
+	checkSize bool            // the range was written: check its size
+	tryMerge  bool            // the range has been quiet: merge it with its neighbors if they are small
+	hot       *store.HotRange // the range serves many requests: split it
 }
 
 // New returns a Controller. Start runs it.

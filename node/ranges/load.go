@@ -20,7 +20,7 @@ func (c *Controller) watchLoads() {
 			return
 		case <-tick.C:
 		}
-		for _, hot := range c.store.Loads(c.cfg.SplitQPS) {
+		for _, hot := range c.store.MeasureLoads(c.cfg.SplitQPS) {
 			c.addWork(base.RangeID(hot.Descriptor.RangeId), func(w *work) { w.hot = &hot })
 		}
 		c.reports.SetRates(c.store.Rates())
@@ -29,7 +29,7 @@ func (c *Controller) watchLoads() {
 
 // splitHot splits a hot range if that spreads its load. If the split fails, the range is judged again after the next
 // window of load measurement. If no split would help, this is logged once, not in every window.
-func (c *Controller) splitHot(ctx context.Context, s *state, hot store.Hot) {
+func (c *Controller) splitHot(ctx context.Context, s *state, hot store.HotRange) {
 	id := base.RangeID(hot.Descriptor.RangeId)
 	log := c.cfg.Logger.With("range", id, "requests_per_second", int64(hot.Rate), "at", printable(hot.Best.Key),
 		"left", percent(hot.Best.Left), "right", percent(hot.Best.Right), "across", percent(hot.Best.Across))

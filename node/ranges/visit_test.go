@@ -105,7 +105,7 @@ func TestUnsplittableHotRangeIsLoggedOnce(t *testing.T) {
 	c := &Controller{cfg: Config{Logger: slog.New(slog.NewTextHandler(&out, nil))}, ctx: t.Context()}
 	s := &state{}
 	for window := 2; window < 5; window++ {
-		c.splitHot(t.Context(), s, store.Hot{
+		c.splitHot(t.Context(), s, store.HotRange{
 			Descriptor:  store.FirstDescriptor(200, 100, 1),
 			Observation: load.Observation{Windows: window},
 		})

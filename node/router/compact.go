@@ -93,7 +93,7 @@ func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal er
 func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byte, revision int64) error {
 	bump := multirange.Request{Kind: multirange.BumpRevision, Key: key, Revision: revision}
 	// The revision of a transaction may be ahead of the clock.
-	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.RevisionLead))
+	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.CeilingAhead))
 	if multirange.IsFutureRevision(err) && r.anyRangeReached(ctx, ks, revision) {
 		_, err = r.Write(ctx, ks, key, bump.Command(revision))
 	}

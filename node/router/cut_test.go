@@ -205,7 +205,7 @@ func TestPlannedStopFailsNoRequest(t *testing.T) {
 			}
 		})
 	}
-	c.Until("the leader has written", func() bool { return leader.Store.Writes().Totals().Count > 100 })
+	c.Until("the leader has written", func() bool { return leader.Store.WriteLatency().Totals().Count > 100 })
 	var delivered atomic.Bool
 	c.Intercept(func(m routertest.Message) routertest.Fate {
 		if m.From == leader.ID && m.To == n.ID && m.Responses.GetClosing() {

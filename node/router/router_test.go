@@ -164,14 +164,14 @@ func TestCommandWithoutBodyIsRefused(t *testing.T) {
 // Writes are timed at the node that leads the range, not at the one that sends them there.
 func TestWritesAreTimedAtLeader(t *testing.T) {
 	c := routertest.New(t, 2, nil)
-	before := c.Nodes[1].Store.Writes().Totals().Count
+	before := c.Nodes[1].Store.WriteLatency().Totals().Count
 	for _, n := range c.Nodes {
 		put(t, c, n, base.KeyspaceDefault, "k", "v")
 	}
-	if got := c.Nodes[1].Store.Writes().Totals().Count - before; got != 2 {
+	if got := c.Nodes[1].Store.WriteLatency().Totals().Count - before; got != 2 {
 		t.Errorf("the leader timed %d writes, want 2", got)
 	}
-	if got := c.Nodes[2].Store.Writes().Totals().Count; got != 0 {
+	if got := c.Nodes[2].Store.WriteLatency().Totals().Count; got != 0 {
 		t.Errorf("the other node timed %d writes, want 0", got)
 	}
 }

@@ -111,7 +111,7 @@ func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Co
 	if err := eval.CheckTxn(req, c.evalLimits()); err != nil || eval.IsReadOnly(req) {
 		return nil, err
 	}
-	if err := c.node().Maintenance.Admit(ctx, eval.Puts(req)); err != nil {
+	if err := c.node().Maintenance.Admit(ctx, eval.MayPut(req)); err != nil {
 		return nil, err
 	}
 	body, err := proto.Marshal(txn.GuardQueue(req))

@@ -42,7 +42,7 @@ func (s *Store) UnblockWrites(id base.RangeID, barrier raftgroup.BarrierID) {
 func (s *Store) unblock(id base.RangeID, barrier raftgroup.BarrierID, waiter raftgroup.ReadID) {
 	s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
 		if len(ev.Barriers) < maxMailboxReads {
-			ev.Barriers = append(ev.Barriers, raftgroup.Barrier{Range: id, ID: barrier, Waiter: waiter, End: true})
+			ev.Barriers = append(ev.Barriers, raftgroup.Barrier{Range: id, ID: barrier, Waiter: waiter, Release: true})
 		}
 	})
 }

@@ -51,8 +51,8 @@ func (n *splitNode) deletionTime(start, end string, want int64) time.Duration {
 		n.now = n.now.Add(time.Millisecond)
 		_, err := n.stepped.Pass(nil)
 		must(n.t, err)
-		for _, y := range n.stepped.Syncs() {
-			must(n.t, n.stepped.Synced(y))
+		for _, y := range n.stepped.TakeSyncs() {
+			must(n.t, n.stepped.CompleteSync(y))
 		}
 		n.stepped.Apply()
 		n.stepped.Expire()

@@ -32,7 +32,7 @@ type cachedPage struct {
 // canAnswer reports whether the cached page contains the start of a requested one.
 func (r *cachedPage) canAnswer(ks base.KeyspaceID, req *eval.ChangesRequest) bool {
 	whole := r.page.NextSub == 0 && r.page.NextKey == nil
-	return r.keyspace == ks && r.req.Prev == req.Prev && r.page.Answers(&r.req, req) && (req.Cut || whole) &&
+	return r.keyspace == ks && r.req.Prev == req.Prev && r.page.ContainsStartOf(&r.req, req) && (req.Cut || whole) &&
 		bytes.Compare(r.req.Start, req.Start) <= 0 &&
 		(len(r.req.End) == 0 || len(req.End) > 0 && bytes.Compare(req.End, r.req.End) <= 0)
 }
@@ -42,7 +42,7 @@ func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest
 	env := view.Env()
 	if req.From >= env.Counters.Compacted {
 		if r := s.changesCache.find(env.Keyspace, &req, env.Counters.Revision, s.Now()); r != nil {
-			return r.page.Part(req), nil
+			return r.page.Slice(req), nil
 		}
 	}
 	// The request resumes within one large revision. Its changes are ordered by key, so the scan is cheap without a
@@ -56,7 +56,7 @@ func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest
 	if r.page, err = eval.Changes(s.eng, env, r.req); err != nil {
 		return eval.ChangesPage{}, err
 	}
-	page := r.page.Part(req)
+	page := r.page.Slice(req)
 	if page.Next < r.page.Next && s.readIsValid(env.Range, from, view) {
 		s.changesCache.add(r)
 	}

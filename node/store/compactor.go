@@ -99,7 +99,7 @@ func (c *compactor) compact(id base.RangeID) error {
 	}
 	view := c.store.viewOf(id, r)
 	if view == nil || view.Counters.Compacted <= base.Revision(compactedUpTo) ||
-		view.Bulk.Below(view.Counters.Compacted) {
+		view.Bulk.UnfinishedAt(view.Counters.Compacted) {
 		return nil
 	}
 	mark := view.Counters.Compacted

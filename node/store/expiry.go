@@ -23,7 +23,7 @@ type expiry struct {
 func (w *worker) expireSegment() error {
 	x := &w.expiry
 	if !x.running {
-		if n := w.store.log.Expired(); n > x.segment {
+		if n := w.store.log.ExpiredSegment(); n > x.segment {
 			*x = expiry{segment: n, ranges: w.truncateSegment(n), running: true}
 			w.store.wakeWorkers()
 		}
@@ -92,9 +92,9 @@ func (w *worker) moveEntries(x *expiry) error {
 }
 
 func (s *Store) releaseSegment() {
-	if err := s.log.Release(); err != nil {
+	if err := s.log.ReleaseOldest(); err != nil {
 		s.fatal(err)
-	} else if s.log.Expired() != 0 {
+	} else if s.log.ExpiredSegment() != 0 {
 		s.wakeWorkers()
 	}
 }

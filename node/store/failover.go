@@ -42,7 +42,7 @@ func (s *Store) OnRefused(node base.NodeID) {
 	p := s.supports
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.notifyLoops(endedPromises(p.supporter.Refused(node)), nil /* supported */, nil /* lost */)
+	p.notifyLoops(endedPromises(p.supporter.OnRefused(node)), nil /* supported */, nil /* lost */)
 }
 
 // failoverLog records the recent failovers in which this node has voted. If a node loses the leadership of many ranges

@@ -33,7 +33,7 @@ type Lender struct {
 func (s *Store) NewLender(group string) *Lender {
 	all := &s.supports.lenders
 	if s.cfg.Incarnation > 1 {
-		all.oldLoansEnd = s.cfg.Locked.Add(lending.MaxLoan)
+		all.oldLoansEnd = s.cfg.LockedAt.Add(lending.MaxLoan)
 	}
 	all.byGroup[group] = &Lender{store: s, due: make(chan struct{}, 1), core: lending.New()}
 	return all.byGroup[group]
@@ -123,8 +123,8 @@ func (p *supports) publishLeases(changes ...raftgroup.LeaseChange) {
 // EndLease implements raftgroup.Supports.
 func (p *supports) EndLease(id base.RangeID) { p.publishLeases(raftgroup.LeaseChange{Range: id}) }
 
-// Lent implements raftgroup.Supports.
-func (p *supports) Lent(id base.RangeID) (until base.Instant) {
+// LentUntil implements raftgroup.Supports.
+func (p *supports) LentUntil(id base.RangeID) (until base.Instant) {
 	if len(p.lenders.byGroup) == 0 {
 		return 0
 	}

@@ -38,7 +38,7 @@ type loadStats struct {
 
 const noSample = math.MaxUint64
 
-// allLoadStats holds the stats of active ranges. Loads removes entries that no replica refers to any more.
+// allLoadStats holds the stats of active ranges. MeasureLoads removes entries that no replica refers to any more.
 type allLoadStats struct {
 	mu      sync.Mutex
 	byRange map[base.RangeID]*loadStats
@@ -160,16 +160,16 @@ func (s *Store) RequestRate() (rate float64) {
 	return rate
 }
 
-// Hot is a range that has been hot for a while, and the analysis of its load.
-type Hot struct {
+// HotRange is a range that has been hot for a while, and the analysis of its load.
+type HotRange struct {
 	Descriptor *metapb.RangeDescriptor // as of the measurement
 	load.Observation
 }
 
-// Loads measures all active ranges, and must be called every LoadInterval. It returns the hot ranges that this node
-// leads and that may split. A range is hot if it has served at least threshold requests per second for a whole sampling
-// window (meta/load), and is returned once per window. With threshold 0, no range is hot.
-func (s *Store) Loads(threshold float64) (hot []Hot) {
+// MeasureLoads measures all active ranges, and must be called every LoadInterval. It returns the hot ranges that this
+// node leads and that may split. A range is hot if it has served at least threshold requests per second for a whole
+// sampling window (meta/load), and is returned once per window. With threshold 0, no range is hot.
+func (s *Store) MeasureLoads(threshold float64) (hot []HotRange) {
 	s.loads.mu.Lock()
 	ids := slices.Sorted(maps.Keys(s.loads.byRange))
 	s.loads.mu.Unlock()
@@ -189,7 +189,7 @@ func (s *Store) Loads(threshold float64) (hot []Hot) {
 		}
 		v := t.measure(s, id, d, ok && st.Role == raftgroup.Leader, threshold)
 		if v.Windows > 0 {
-			hot = append(hot, Hot{d, v})
+			hot = append(hot, HotRange{d, v})
 		}
 		if v.Rate < LoadIdle && r.load.CompareAndSwap(t, nil) {
 			s.dropLoadStats(id, t)

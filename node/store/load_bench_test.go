@@ -121,7 +121,7 @@ func BenchmarkReadLeasedHot(b *testing.B) {
 	for hot := false; !hot; {
 		select {
 		case <-tick.C:
-			s.Loads(1)
+			s.MeasureLoads(1)
 		default:
 		}
 		_, err := s.ReadLeased(leftRange, req, resp)

@@ -19,7 +19,7 @@ import (
 
 // sendLoad sends puts and as many reads to a range within one LoadInterval, for keys that begin with the given letters.
 // It returns the hot ranges.
-func (n *splitNode) sendLoad(id base.RangeID, puts int, threshold float64, letters string) []Hot {
+func (n *splitNode) sendLoad(id base.RangeID, puts int, threshold float64, letters string) []HotRange {
 	n.t.Helper()
 	until := n.now.Add(LoadInterval)
 	answered := 0
@@ -44,7 +44,7 @@ func (n *splitNode) sendLoad(id base.RangeID, puts int, threshold float64, lette
 		n.t.Fatalf("got %d of %d responses, %s after the interval", answered, puts, n.now.Sub(until))
 	}
 	n.now = until
-	return n.store.Loads(threshold)
+	return n.store.MeasureLoads(threshold)
 }
 
 // A range above the threshold is reported as hot once per window, with a split key that spreads its puts and reads.
@@ -59,7 +59,7 @@ func TestHotRangeIsReportedWithSplitKey(t *testing.T) {
 	if r := n.store.Rate(leftRange); r < 85 || r > 101 {
 		t.Fatalf("rate after 20 s with 100 requests/s: got %.1f", r)
 	}
-	var hot []Hot
+	var hot []HotRange
 	seconds := 0
 	for ; hot == nil; seconds++ {
 		hot = n.sendLoad(leftRange, 100, 150, "abxy")
@@ -75,7 +75,7 @@ func TestHotRangeIsReportedWithSplitKey(t *testing.T) {
 	must(t, err)
 	must(t, n.propose(leftRange, cmd))
 	n.now = n.now.Add(LoadInterval)
-	n.store.Loads(150)
+	n.store.MeasureLoads(150)
 	if r := n.store.Rate(leftRange); r != 0 {
 		t.Fatalf("rate after the split: got %.1f requests/s, want 0", r)
 	}
@@ -110,7 +110,7 @@ func TestNoSplitHelpsOneHotKey(t *testing.T) {
 		}
 		n.turn()
 		n.now = until
-		for _, h := range n.store.Loads(100) {
+		for _, h := range n.store.MeasureLoads(100) {
 			if found++; h.Helps || h.Windows != found {
 				t.Fatalf("window %d: got %+v, want a split not to help", found, h)
 			}
@@ -134,7 +134,7 @@ func TestSingleKeyspaceIsNeverHot(t *testing.T) {
 	}
 }
 
-// The statistics of an idle range are dropped, by Loads or when it hibernates.
+// The statistics of an idle range are dropped, by MeasureLoads or when it hibernates.
 func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	n.sendLoad(leftRange, 50, 0, "a")
@@ -144,7 +144,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	}
 	for range 200 {
 		n.now = n.now.Add(LoadInterval)
-		n.store.Loads(1)
+		n.store.MeasureLoads(1)
 	}
 	if r.load.Load() != nil || len(n.store.loads.byRange) != 0 || n.store.Rate(leftRange) != 0 {
 		t.Fatalf("after minutes without requests: got statistics of %d ranges, want none", len(n.store.loads.byRange))
@@ -165,7 +165,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	if r.load.Load() != nil {
 		t.Fatal("the hibernated replica has statistics")
 	}
-	n.store.Loads(1)
+	n.store.MeasureLoads(1)
 	if len(n.store.loads.byRange) != 0 {
 		t.Fatal("the store has statistics of a hibernated replica")
 	}
@@ -173,7 +173,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	must(t, n.store.Read(leftRange, &pb.RangeRequest{Key: []byte("a")}, &pb.RangeResponse{}))
 	for range 200 {
 		n.now = n.now.Add(LoadInterval)
-		n.store.Loads(1)
+		n.store.MeasureLoads(1)
 	}
 	if len(n.store.loads.byRange) != 0 {
 		t.Fatal("after one read of a hibernated replica: the store keeps its statistics")

@@ -27,7 +27,7 @@ type logStore struct {
 var _ raftgroup.LogStore = (*logStore)(nil)
 
 // Load implements raftgroup.LogStore.
-func (s *logStore) Load(id base.RangeID) (raftgroup.Loaded, error) {
+func (s *logStore) Load(id base.RangeID) (raftgroup.StoredReplica, error) {
 	l, err := s.load(id)
 	switch {
 	case err != nil:
@@ -39,8 +39,8 @@ func (s *logStore) Load(id base.RangeID) (raftgroup.Loaded, error) {
 }
 
 // load returns the stored state without checking the log.
-func (s *logStore) load(id base.RangeID) (raftgroup.Loaded, error) {
-	var l raftgroup.Loaded
+func (s *logStore) load(id base.RangeID) (raftgroup.StoredReplica, error) {
+	var l raftgroup.StoredReplica
 	if tomb, err := readUint(s.eng, keys.RaftTombstone(id)); err != nil {
 		return l, err
 	} else {
@@ -84,7 +84,7 @@ func (s *logStore) load(id base.RangeID) (raftgroup.Loaded, error) {
 // committed, because a leader proposes a change only after it has applied the previous one. A replica that did not know
 // this could campaign in a configuration that is two changes old, whose quorums need not overlap with the current ones
 // (etcd #12359).
-func (s *logStore) commitConfChanges(id base.RangeID, l *raftgroup.Loaded) error {
+func (s *logStore) commitConfChanges(id base.RangeID, l *raftgroup.StoredReplica) error {
 	var previous uint64
 	for next := max(l.Applied, l.Truncated.Index) + 1; next <= l.LastIndex; {
 		entries, err := s.readEntries(id, next, l.LastIndex+1, PageBytes, 0 /* usedBytes */, nil)

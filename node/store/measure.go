@@ -58,8 +58,8 @@ func (s *Store) withMetrics(done Done) Done {
 	}
 }
 
-// Writes returns the latency of the writes led by this node, from the proposal until it is applied.
-func (s *Store) Writes() *histogram.Histogram { return &s.writes }
+// WriteLatency returns the latency of the writes led by this node, from the proposal until it is applied.
+func (s *Store) WriteLatency() *histogram.Histogram { return &s.writes }
 
 // pendingWrites returns the number of pending proposals.
 func (w *waiters) pendingWrites() (n int) {
@@ -73,8 +73,8 @@ func (w *waiters) pendingWrites() (n int) {
 	return n
 }
 
-// Commits returns the latency of writing applied entries to the engine.
-func (s *Store) Commits() *histogram.Histogram { return &s.commits }
+// CommitLatency returns the latency of writing applied entries to the engine.
+func (s *Store) CommitLatency() *histogram.Histogram { return &s.commits }
 
 // RoundTrips returns the round-trip times of support requests to another node.
 func (s *Store) RoundTrips(node base.NodeID) histogram.Totals {

@@ -188,8 +188,8 @@ func TestMergeEndsRequestsToRightRange(t *testing.T) {
 		n.now = n.now.Add(time.Millisecond)
 		_, err := n.stepped.Pass(nil)
 		must(t, err)
-		for _, y := range n.stepped.Syncs() {
-			must(t, n.stepped.Synced(y))
+		for _, y := range n.stepped.TakeSyncs() {
+			must(t, n.stepped.CompleteSync(y))
 		}
 		n.stepped.Apply()
 	}
@@ -275,8 +275,8 @@ func TestMergeIsAtomic(t *testing.T) {
 		_, err := n.stepped.Pass(nil)
 		must(t, err)
 		image()
-		for _, y := range n.stepped.Syncs() {
-			must(t, n.stepped.Synced(y))
+		for _, y := range n.stepped.TakeSyncs() {
+			must(t, n.stepped.CompleteSync(y))
 			image()
 		}
 		n.stepped.Apply()
@@ -304,7 +304,7 @@ func TestMergeIsAtomicOnPebble(t *testing.T) {
 	n := restart(t, eng)
 	n.turn()
 	var images []*enginetest.Disk
-	disk.Watch(func() { images = append(images, disk.Crash(0), disk.Crash(100)) })
+	disk.BeforeWrite(func() { images = append(images, disk.Crash(0), disk.Crash(100)) })
 	n.execute(leftRange, n.mergeCommand(&kvpb.FrozenRange{
 		Descriptor_:  right,
 		AppliedIndex: apply.InitialIndex,
@@ -312,7 +312,7 @@ func TestMergeIsAtomicOnPebble(t *testing.T) {
 		Compacted:    -1,
 	}))
 	must(t, eng.Flush())
-	disk.Watch(nil)
+	disk.BeforeWrite(nil)
 	images = append(images, disk.Crash(0))
 	n.stepped.Stop()
 	must(t, eng.Close())
@@ -373,20 +373,20 @@ func TestConfirmedGenerationIsDurable(t *testing.T) {
 		n.now = n.now.Add(time.Millisecond)
 		_, perr := n.stepped.Pass(nil)
 		must(t, perr)
-		syncs = append(syncs, n.stepped.Syncs()...)
+		syncs = append(syncs, n.stepped.TakeSyncs()...)
 		n.stepped.Apply()
 		if *answered {
 			t.Fatal("generation was confirmed before it was durable")
 		}
 	}
 	for _, y := range syncs {
-		must(t, n.stepped.Synced(y))
+		must(t, n.stepped.CompleteSync(y))
 	}
 	n.turn()
 	if !*answered || *err != nil {
 		t.Fatalf("durable generation: got a response %t, error %v; want success", *answered, *err)
 	}
-	if _, err := n.eng.(*engine.Mem).Synced(keys.RaftCompacted(99)); err != nil {
+	if _, err := n.eng.(*engine.Mem).GetSynced(keys.RaftCompacted(99)); err != nil {
 		t.Error("an earlier write is not durable")
 	}
 }
@@ -583,12 +583,12 @@ func TestDelayedSnapshotOfRightRangeIsDropped(t *testing.T) {
 			b := &laggingNode{splitNode: n, ahead: newAhead(t)}
 			n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
 				base.Never, func(proto.Message, error) {})
-			for !n.stepped.Applies() {
+			for !n.stepped.HasApplyWork() {
 				n.now = n.now.Add(time.Millisecond)
 				_, err := n.stepped.Pass(nil)
 				must(t, err)
-				for _, y := range n.stepped.Syncs() {
-					must(t, n.stepped.Synced(y))
+				for _, y := range n.stepped.TakeSyncs() {
+					must(t, n.stepped.CompleteSync(y))
 				}
 			}
 			taken := 0

@@ -47,8 +47,8 @@ func TestMergeWhileRightReplicaWakes(t *testing.T) {
 		n.now = n.now.Add(time.Millisecond)
 		_, err := n.stepped.Pass(nil)
 		must(t, err)
-		for _, y := range n.stepped.Syncs() {
-			must(t, n.stepped.Synced(y))
+		for _, y := range n.stepped.TakeSyncs() {
+			must(t, n.stepped.CompleteSync(y))
 		}
 	}
 	n.store.hibernate(rightRange)

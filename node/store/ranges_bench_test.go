@@ -115,8 +115,8 @@ func (c *steppedCluster) turn() {
 			_, err := h.Pass(func(eff *raftgroup.Effects) { c.messages += len(eff.Messages) })
 			must(c.tb, err)
 		}
-		for _, y := range h.Syncs() {
-			must(c.tb, h.Synced(y))
+		for _, y := range h.TakeSyncs() {
+			must(c.tb, h.CompleteSync(y))
 		}
 		h.Apply()
 	}

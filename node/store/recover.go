@@ -57,7 +57,7 @@ func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*re
 }
 
 // describe returns the state of an initialized replica.
-func (s *logStore) describe(stored *raftgroup.Loaded, createdMicros int64) (*recoverypb.Replica, error) {
+func (s *logStore) describe(stored *raftgroup.StoredReplica, createdMicros int64) (*recoverypb.Replica, error) {
 	out := &recoverypb.Replica{
 		Descriptor_: stored.Descriptor, ReplicaId: uint64(stored.ReplicaID), AppliedIndex: stored.Applied,
 		LastIndex: stored.LastIndex, LastTerm: stored.Truncated.Term,
@@ -188,7 +188,7 @@ func Recover(
 
 // checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty
 // entry of a new leader, shows that the range got its quorum back: its other voters may serve it now.
-func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.Loaded, dryRun bool) error {
+func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.StoredReplica, dryRun bool) error {
 	next := step.Descriptor_
 	changed := &base.Refused{
 		For:     base.RefusedChanged,
@@ -233,7 +233,7 @@ func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.Loade
 // the first entry that would change the old descriptor. So the earlier entries have the effects that clients may have
 // seen. Later descriptor changes, which the plan does not know, are rejected because their generation is outdated.
 func (s *logStore) recoverReplica(
-	eng engine.Engine, b engine.Batch, step *recoverypb.Step, stored *raftgroup.Loaded,
+	eng engine.Engine, b engine.Batch, step *recoverypb.Step, stored *raftgroup.StoredReplica,
 ) error {
 	next := step.Descriptor_
 	id := base.RangeID(next.RangeId)

@@ -190,10 +190,10 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 	var images []*enginetest.Disk
 	n.watch = func(on bool) {
 		if !on {
-			disk.Watch(nil)
+			disk.BeforeWrite(nil)
 			return
 		}
-		disk.Watch(func() {
+		disk.BeforeWrite(func() {
 			mu.Lock()
 			defer mu.Unlock()
 			for _, percent := range []int{0, 50, 100} {
@@ -298,7 +298,7 @@ func TestTombstonePreventsOldReplica(t *testing.T) {
 	to, err := desc.RemoveVoter(l.store.View(id).Descriptor, old)
 	c.change(l, to, err)
 	c.heal(5 * time.Second)
-	load := func(r engine.Engine) raftgroup.Loaded {
+	load := func(r engine.Engine) raftgroup.StoredReplica {
 		ld, err := n.logsIn(r).Load(id)
 		must(t, err)
 		return ld

@@ -82,8 +82,8 @@ func (n *splitNode) turn() {
 		n.now = n.now.Add(time.Millisecond)
 		_, err := n.stepped.Pass(nil)
 		must(n.t, err)
-		for _, y := range n.stepped.Syncs() {
-			must(n.t, n.stepped.Synced(y))
+		for _, y := range n.stepped.TakeSyncs() {
+			must(n.t, n.stepped.CompleteSync(y))
 		}
 		n.stepped.Apply()
 	}
@@ -197,7 +197,7 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			n := newSplitNode(t, c.prepare)
 			n.store.cfg.OnFatal = func(err error) { t.Error(err) }
-			right := raftgroup.Loaded{}
+			right := raftgroup.StoredReplica{}
 			stored := n.eng
 			cmd, err := apply.Split(n.store.View(leftRange).Descriptor, []byte("m"), rightRange)
 			must(t, err)

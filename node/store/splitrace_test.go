@@ -21,8 +21,8 @@ func (n *splitNode) commitOnly(id base.RangeID, cmd proto.Message) *applier {
 		n.now = n.now.Add(time.Millisecond)
 		_, err := n.stepped.Pass(nil)
 		must(n.t, err)
-		for _, y := range n.stepped.Syncs() {
-			must(n.t, n.stepped.Synced(y))
+		for _, y := range n.stepped.TakeSyncs() {
+			must(n.t, n.stepped.CompleteSync(y))
 		}
 	}
 	return a

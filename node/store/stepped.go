@@ -33,8 +33,8 @@ type Sync struct {
 	pendingSync
 }
 
-// Quick reports whether the batch itself needs no sync, only the batches before it.
-func (y *Sync) Quick() bool { return y.wait == nil }
+// NeedsNoSync reports whether the batch itself needs no sync, only the batches before it.
+func (y *Sync) NeedsNoSync() bool { return y.wait == nil }
 
 // StartStepped is like Start, but leaves all background work to the returned Stepped.
 func (s *Store) StartStepped(t transport.Transport) (*Stepped, error) {
@@ -84,8 +84,8 @@ func (h *Stepped) Pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err
 	return wake, nil
 }
 
-// Syncs returns the batches committed since the previous call, in order. Pass each to Synced.
-func (h *Stepped) Syncs() (out []*Sync) {
+// TakeSyncs returns the batches committed since the previous call, in order. Pass each to CompleteSync.
+func (h *Stepped) TakeSyncs() (out []*Sync) {
 	for _, w := range h.store.workers {
 		w.syncer.mu.Lock()
 		for _, p := range w.syncer.queue {
@@ -98,9 +98,9 @@ func (h *Stepped) Syncs() (out []*Sync) {
 	return out
 }
 
-// Synced makes the first pending batch durable and notifies its loop. Batches become durable in the order of their
-// commits.
-func (h *Stepped) Synced(y *Sync) error {
+// CompleteSync makes the first pending batch durable and notifies its loop. Batches become durable in the order of
+// their commits.
+func (h *Stepped) CompleteSync(y *Sync) error {
 	if len(h.waits) == 0 || h.waits[0] != y {
 		return errors.New("batches must become durable in the order of their commits")
 	}
@@ -122,8 +122,8 @@ func (h *Stepped) Synced(y *Sync) error {
 	return nil
 }
 
-// Applies reports whether Apply has work: committed entries or watch requests.
-func (h *Stepped) Applies() bool {
+// HasApplyWork reports whether Apply has work: committed entries or watch requests.
+func (h *Stepped) HasApplyWork() bool {
 	for _, w := range h.store.workers {
 		if len(w.applier.queue)+len(w.applier.publisher.requests) > 0 {
 			return true
@@ -181,7 +181,7 @@ func (h *Stepped) Stop() {
 	h.store.snapshots.stop()
 	h.store.compactor.cancel()
 	h.store.close() // close the log first, so that the waits below write nothing
-	for _, y := range append(h.waits, h.Syncs()...) {
+	for _, y := range append(h.waits, h.TakeSyncs()...) {
 		if y.wait != nil {
 			_ = y.wait() // releases the engine's batch
 		}
@@ -189,16 +189,16 @@ func (h *Stepped) Stop() {
 	h.waits = nil
 }
 
-// Sends returns the snapshots that the loops have requested since the previous call. Report the outcome of each with
-// Sent.
-func (h *Stepped) Sends() []raftgroup.Message {
+// TakeSnapshotSends returns the snapshots that the loops have requested since the previous call. Report the outcome of
+// each with OnSnapshotSent.
+func (h *Stepped) TakeSnapshotSends() []raftgroup.Message {
 	out := h.sends
 	h.sends = nil
 	return out
 }
 
-// Sent reports the outcome of sending a snapshot to its loop.
-func (h *Stepped) Sent(m raftgroup.Message, ok bool) {
+// OnSnapshotSent reports the outcome of sending a snapshot to its loop.
+func (h *Stepped) OnSnapshotSent(m raftgroup.Message, ok bool) {
 	h.store.sendAdmin(m.Range, raftgroup.Admin{Range: m.Range, Sent: &raftgroup.SnapshotSent{To: m.ToReplica, OK: ok}})
 }
 

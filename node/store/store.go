@@ -36,10 +36,10 @@ type Config struct {
 	Logger      *slog.Logger
 	// Clock is the node's monotonic clock, used for deadlines and timers. The default is Now.
 	Clock func() base.Instant
-	// Locked is a time on Clock at which this process held the engine's file lock, so that all earlier processes had
-	// exited. The leases that they lent to storage agents end by Locked + lending.MaxLoan. The default is the time at
+	// LockedAt is a time on Clock at which this process held the engine's file lock, so that all earlier processes had
+	// exited. The leases that they lent to storage agents end by LockedAt + lending.MaxLoan. The default is the time at
 	// which New is called.
-	Locked base.Instant
+	LockedAt base.Instant
 	// HibernateAfter is the time without activity after which a replica hibernates.
 	HibernateAfter time.Duration
 	// This node requests support from its peers every SupportInterval, for SupportDuration.
@@ -80,8 +80,8 @@ func (c *Config) EnsureDefaults() {
 	if c.Clock == nil {
 		c.Clock = Now
 	}
-	if c.Locked == 0 {
-		c.Locked = c.Clock()
+	if c.LockedAt == 0 {
+		c.LockedAt = c.Clock()
 	}
 	if c.OnFatal == nil {
 		c.OnFatal = func(error) {}
@@ -221,8 +221,8 @@ func (s *Store) SetClusterVersion(v base.Version) {
 // shard may prefer as its leader the copy that can start serving first.
 func (s *Store) AllowsLeadDelays() bool { return s.allowsLeadDelays.Load() }
 
-// Syncs returns the latency from the commit of a batch until it is durable.
-func (s *Store) Syncs() *histogram.Histogram { return &s.syncs }
+// SyncLatency returns the latency from the commit of a batch until it is durable.
+func (s *Store) SyncLatency() *histogram.Histogram { return &s.syncs }
 
 // FirstID returns the first ID for this process's requests and proposals. IDs are unique across restarts of the node,
 // because their upper 24 bits are the incarnation. A copy of the store may start with the same incarnation, so the

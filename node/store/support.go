@@ -97,8 +97,8 @@ func (p *supports) Support(node base.NodeID) (support.Token, base.Instant) {
 // RoundTrip implements raftgroup.Supports.
 func (p *supports) RoundTrip(node base.NodeID) time.Duration { return p.supportFrom(node).roundTrip }
 
-// Asks implements raftgroup.Supports.
-func (p *supports) Asks() bool { return !p.diskStalled.Load() }
+// RequestsSupport implements raftgroup.Supports.
+func (p *supports) RequestsSupport() bool { return !p.diskStalled.Load() }
 
 // run is the goroutine that requests and withdraws support in time.
 func (p *supports) run(stop <-chan struct{}) {
@@ -154,24 +154,24 @@ func (p *supports) pass() (next base.Instant) {
 	now := p.store.Now()
 	hangs := p.store.syncHangs(now)
 	if !hangs {
-		p.requester.Synced(base.Instant(p.lastDurableWrite.Load()))
-		p.requester.SyncTook(now, time.Duration(p.syncTook.Load()))
+		p.requester.OnSynced(base.Instant(p.lastDurableWrite.Load()))
+		p.requester.RecordSyncDuration(now, time.Duration(p.syncTook.Load()))
 	}
-	p.requester.Busy(now, p.store.busy())
+	p.requester.SetBusy(now, p.store.busy())
 	ended := p.supporter.Withdraw(now)
-	lost, lossAt := p.requester.Lost(now)
-	var asks []support.Ask
+	lost, lossAt := p.requester.TakeLost(now)
+	var asks []support.OutgoingRequest
 	// A request from this process makes the peers end their promises to the previous process. That process may have
 	// lent leases that rest on those promises, so wait until its loans have expired.
 	if next = p.lenders.oldLoansEnd; now >= next {
-		asks, next = p.requester.Due(now)
+		asks, next = p.requester.DueRequests(now)
 	}
 	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.requester.DiskStale(now))
 	next = min(next, lossAt, p.supporter.NextEnd())
 	p.notifyLoops(endedPromises(ended), nil /* supported */, lost)
 	probe := false
 	if len(p.sharedReplicas) > 0 {
-		due, at := p.requester.Probe(now)
+		due, at := p.requester.ProbeDue(now)
 		if next = min(next, at); due && !p.probing && !hangs {
 			probe, p.probing = true, true
 		}
@@ -196,7 +196,7 @@ func (p *supports) pass() (next base.Instant) {
 }
 
 // notifyLoops sends changes of support to every loop. The caller holds p.mu.
-func (p *supports) notifyLoops(promised []raftgroup.Promised, supported, lost []base.NodeID) {
+func (p *supports) notifyLoops(promised []raftgroup.PromiseChange, supported, lost []base.NodeID) {
 	if len(promised)+len(supported)+len(lost) == 0 {
 		return
 	}
@@ -209,9 +209,14 @@ func (p *supports) notifyLoops(promised []raftgroup.Promised, supported, lost []
 	}
 }
 
-func endedPromises(ended []support.Ended) (out []raftgroup.Promised) {
+func endedPromises(ended []support.Ended) (out []raftgroup.PromiseChange) {
 	for _, e := range ended {
-		out = append(out, raftgroup.Promised{Node: e.Node, Token: e.Token, Cause: e.Cause, SilentSince: e.SilentSince})
+		out = append(out, raftgroup.PromiseChange{
+			Node:        e.Node,
+			Token:       e.Token,
+			Cause:       e.Cause,
+			SilentSince: e.SilentSince,
+		})
 	}
 	return out
 }
@@ -256,12 +261,12 @@ func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 	p.mu.Lock()
 	before, _, _ := p.supporter.Supports(from)
 	now := p.store.Now()
-	a, ended, err := p.supporter.Requested(now, from, q)
-	due := err == nil && p.requester.Join(now, q)
+	a, ended, err := p.supporter.OnRequest(now, from, q)
+	due := err == nil && p.requester.AlignWith(now, q)
 	promised := endedPromises(ended)
 	fresh := err == nil && a.Token != before
 	if fresh {
-		promised = append(promised, raftgroup.Promised{
+		promised = append(promised, raftgroup.PromiseChange{
 			Node:        from,
 			Incarnation: q.Incarnation,
 			Token:       a.Token,
@@ -290,14 +295,14 @@ func (p *supports) onAnswer(from base.NodeID, a support.Answer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := p.store.Now()
-	if sent, ok := p.requester.Sent(from, a.Seq); ok {
+	if sent, ok := p.requester.SentAt(from, a.Seq); ok {
 		if p.roundTrips[from] == nil {
 			p.roundTrips[from] = &histogram.Histogram{}
 		}
 		p.roundTrips[from].Record(now.Sub(sent))
 		p.roundTrip.Add((int64(min(now.Sub(sent), maxRoundTrip)) - p.roundTrip.Load()) / 8) // as in TCP (RFC 6298)
 	}
-	fresh := p.requester.Answered(now, from, a)
+	fresh := p.requester.OnAnswer(now, from, a)
 	token, until := p.requester.Support(from)
 	c, _ := p.cells.LoadOrStore(from, &supportCell{})
 	if old := c.(*supportCell).current.Load(); old == nil || old.token != token || old.until != until {

@@ -110,8 +110,8 @@ func TestNodeWithStalledDiskRequestsNoSupport(t *testing.T) {
 		t.Errorf("stalled disk: got %d requests in 4 s, want at most 3", stuck)
 	}
 	for range 2 { // the delayed write shows how slow the disk was; the next one shows that it has recovered
-		for _, y := range h.Syncs() {
-			must(t, h.Synced(y))
+		for _, y := range h.TakeSyncs() {
+			must(t, h.CompleteSync(y))
 		}
 		*now = now.Add(100 * time.Millisecond)
 		h.Support()
@@ -127,8 +127,8 @@ func TestOneHungSyncIsStalledDisk(t *testing.T) {
 	stalledAfter := func(d time.Duration) bool {
 		for end := now.Add(d); *now < end; *now = now.Add(100 * time.Millisecond) {
 			h.Support()
-			for _, y := range h.Syncs() {
-				must(t, h.Synced(y))
+			for _, y := range h.TakeSyncs() {
+				must(t, h.CompleteSync(y))
 			}
 		}
 		return s.DiskStalled()

@@ -106,7 +106,7 @@ func (x *logWorld) replace(id base.RangeID) {
 }
 
 func (x *logWorld) sync() {
-	for _, y := range x.stepped.Syncs() {
+	for _, y := range x.stepped.TakeSyncs() {
 		if y.wait != nil {
 			must(x.t, y.wait())
 		}

@@ -76,7 +76,7 @@ func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err 
 		inspect(eff)
 	}
 	w.leaders.Store(int64(eff.Leaders))
-	if idle := w.awakeLeaders.Swap(int64(eff.Awake)) == 0; idle && eff.Awake > 0 {
+	if idle := w.awakeLeaders.Swap(int64(eff.AwakeLeaders)) == 0; idle && eff.AwakeLeaders > 0 {
 		w.store.supports.signal()
 	}
 	if err := w.carryOut(eff); err != nil {
@@ -96,7 +96,7 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 			r.committed.Store(c.Index)
 		}
 	}
-	if w.store.supports.publishLeases(eff.Leases...); eff.LeaseReturned {
+	if w.store.supports.publishLeases(eff.Leases...); eff.LeaseRegained {
 		w.store.notifySupportGained()
 	}
 	if len(eff.Messages) > 0 {
@@ -113,8 +113,8 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 	if len(eff.ReadsReady) > 0 {
 		w.store.waiters.resolveReads(eff.ReadsReady)
 	}
-	for i := range eff.Blocked {
-		w.onBarrierReady(&eff.Blocked[i])
+	for i := range eff.BarriersReady {
+		w.onBarrierReady(&eff.BarriersReady[i])
 	}
 	for _, f := range eff.Failed {
 		if f.ID.Node == w.store.node {

@@ -147,8 +147,8 @@ func (p *pairState) next(drift base.Instant) (out []*pairState) {
 	if len(p.asks) < 2 {
 		do(func(c *pairState) {
 			c.requester.nextRequestAt = c.clocks[0]
-			c.requester.Synced(c.clocks[0])
-			asks, _ := c.requester.Due(c.clocks[0])
+			c.requester.OnSynced(c.clocks[0])
+			asks, _ := c.requester.DueRequests(c.clocks[0])
 			c.asks = append(c.asks, asks[0].Request)
 		})
 	}
@@ -162,7 +162,7 @@ func (p *pairState) next(drift base.Instant) (out []*pairState) {
 	}
 	for i := range p.answers {
 		do(func(c *pairState) {
-			c.requester.Answered(c.clocks[0], 2, c.answers[i])
+			c.requester.OnAnswer(c.clocks[0], 2, c.answers[i])
 			c.answers = slices.Delete(c.answers, i, i+1)
 		})
 	}
@@ -195,7 +195,7 @@ func (p *pairState) next(drift base.Instant) (out []*pairState) {
 }
 
 func (p *pairState) deliverAsk(i int, keep bool) {
-	a, ended, err := p.supporter.Requested(p.clocks[1], 1, p.asks[i])
+	a, ended, err := p.supporter.OnRequest(p.clocks[1], 1, p.asks[i])
 	p.end(ended)
 	if err == nil && len(p.answers) < 2 {
 		p.answers = append(p.answers, a)

@@ -57,8 +57,8 @@ const maxInflight = 16
 // lent leases to end, and the requests before a peer's first answer wait for the connection to that peer.
 const slowModeDuration = 5 * time.Second
 
-// Ask is a Request with its destination.
-type Ask struct {
+// OutgoingRequest is a Request with its destination.
+type OutgoingRequest struct {
 	To      base.NodeID
 	Request Request
 }
@@ -100,46 +100,46 @@ func (r *Requester) SetPeers(now base.Instant, nodes []base.NodeID) {
 	slices.Sort(r.order)
 }
 
-// Busy sets whether this node leads an active range. When the node becomes busy, the next requests are due at once.
-func (r *Requester) Busy(now base.Instant, busy bool) {
+// SetBusy sets whether this node leads an active range. When the node becomes busy, the next requests are due at once.
+func (r *Requester) SetBusy(now base.Instant, busy bool) {
 	if busy && !r.busy {
 		r.nextRequestAt = min(r.nextRequestAt, now)
 	}
 	r.busy = busy
 }
 
-// Join is called with each request of a peer, and reports whether this node's own requests are now due. An idle node
-// sends its requests early, together with those of an idle peer, if at least half of its interval has passed. So idle
-// nodes synchronize, and each wakes up once per interval, instead of once for itself and once for every peer.
-func (r *Requester) Join(now base.Instant, q Request) (due bool) {
+// AlignWith is called with each request of a peer, and reports whether this node's own requests are now due. An idle
+// node sends its requests early, together with those of an idle peer, if at least half of its interval has passed. So
+// idle nodes synchronize, and each wakes up once per interval, instead of once for itself and once for every peer.
+func (r *Requester) AlignWith(now base.Instant, q Request) (due bool) {
 	if due = !r.busy && q.Duration >= r.cfg.IdleDuration && r.nextRequestAt.Sub(now) <= r.interval/2; due {
 		r.nextRequestAt = min(r.nextRequestAt, now)
 	}
 	return due
 }
 
-// Synced records the completion of a synced write that started at began.
-func (r *Requester) Synced(began base.Instant) { r.lastSync = max(r.lastSync, began) }
+// OnSynced records the completion of a synced write that started at began.
+func (r *Requester) OnSynced(began base.Instant) { r.lastSync = max(r.lastSync, began) }
 
-// SyncTook records the duration of a sync. A disk that is slow, but completes its syncs, does not count as stale.
-// Otherwise a backup that runs on all machines at once would leave no node that may lead.
-func (r *Requester) SyncTook(now base.Instant, d time.Duration) {
+// RecordSyncDuration records the duration of a sync. A disk that is slow, but completes its syncs, does not count as
+// stale. Otherwise a backup that runs on all machines at once would leave no node that may lead.
+func (r *Requester) RecordSyncDuration(now base.Instant, d time.Duration) {
 	if d >= r.slowSync || now >= r.slowSyncUntil {
 		r.slowSync, r.slowSyncUntil = min(d, maxSlowSync), now.Add(slowModeDuration)
 	}
 }
 
 // DiskStale reports whether the disk has completed no write for so long that the node must not request support, because
-// a node that cannot write must not lead. The caller should then make a small synced write and report it with Synced.
+// a node that cannot write must not lead. The caller should then make a small synced write and report it with OnSynced.
 func (r *Requester) DiskStale(now base.Instant) bool {
 	// lastSync is the start of a sync, and only advances when the next sync ends. So allow for two slow syncs.
 	return now.Sub(r.lastSync) >= r.diskLimit()+2*r.slowSync
 }
 
-// Probe reports whether the caller should write to the disk now, so that an unused disk does not become stale. If not,
-// next is when to call again. On an idle node next is Never: the node wakes up for its next requests anyway, within
-// half of the disk limit.
-func (r *Requester) Probe(now base.Instant) (due bool, next base.Instant) {
+// ProbeDue reports whether the caller should write to the disk now, so that an unused disk does not become stale. If
+// not, next is when to call again. On an idle node next is Never: the node wakes up for its next requests anyway,
+// within half of the disk limit.
+func (r *Requester) ProbeDue(now base.Instant) (due bool, next base.Instant) {
 	at := r.lastSync.Add(r.diskLimit() / 2)
 	if at <= now || !r.busy {
 		return at <= now, base.Never
@@ -154,8 +154,8 @@ func (r *Requester) diskLimit() time.Duration {
 	return max(r.cfg.DiskLimit, r.cfg.IdleDuration)
 }
 
-// Due returns the requests to send at now, and the time of the next call. The caller owns the slice.
-func (r *Requester) Due(now base.Instant) (asks []Ask, next base.Instant) {
+// DueRequests returns the requests to send at now, and the time of the next call. The caller owns the slice.
+func (r *Requester) DueRequests(now base.Instant) (asks []OutgoingRequest, next base.Instant) {
 	if len(r.order) == 0 {
 		return nil, base.Never
 	}
@@ -181,7 +181,7 @@ func (r *Requester) Due(now base.Instant) (asks []Ask, next base.Instant) {
 		if len(p.inflight) > maxInflight {
 			p.inflight = slices.Delete(p.inflight, 0, 1)
 		}
-		asks = append(asks, Ask{id, Request{r.cfg.Incarnation, r.seq, duration}})
+		asks = append(asks, OutgoingRequest{id, Request{r.cfg.Incarnation, r.seq, duration}})
 	}
 	return asks, r.nextRequestAt
 }
@@ -204,8 +204,8 @@ func (r *Requester) pace(now base.Instant) (interval, duration time.Duration) {
 	return r.cfg.Interval, r.cfg.Duration
 }
 
-// Sent returns the time at which an unanswered request was sent.
-func (r *Requester) Sent(to base.NodeID, seq uint64) (base.Instant, bool) {
+// SentAt returns the time at which an unanswered request was sent.
+func (r *Requester) SentAt(to base.NodeID, seq uint64) (base.Instant, bool) {
 	if p := r.peers[to]; p != nil {
 		for _, f := range p.inflight {
 			if f.seq == seq {
@@ -216,9 +216,9 @@ func (r *Requester) Sent(to base.NodeID, seq uint64) (base.Instant, bool) {
 	return 0, false
 }
 
-// Answered handles an answer that arrived at now. It reports whether support began, either after a gap or under a new
+// OnAnswer handles an answer that arrived at now. It reports whether support began, either after a gap or under a new
 // token. Fortifications under an older token no longer count.
-func (r *Requester) Answered(now base.Instant, from base.NodeID, a Answer) (fresh bool) {
+func (r *Requester) OnAnswer(now base.Instant, from base.NodeID, a Answer) (fresh bool) {
 	p := r.peers[from]
 	if p == nil || a.Incarnation != r.cfg.Incarnation || a.Token.Less(p.token) {
 		return false
@@ -256,8 +256,8 @@ func (p *peer) recordRoundTrip(now base.Instant, trip time.Duration) {
 	p.shortest = min(p.shortest, trip)
 }
 
-// Lost returns the nodes whose support expired since the previous call, and the time of the next expiration.
-func (r *Requester) Lost(now base.Instant) (lost []base.NodeID, next base.Instant) {
+// TakeLost returns the nodes whose support expired since the previous call, and the time of the next expiration.
+func (r *Requester) TakeLost(now base.Instant) (lost []base.NodeID, next base.Instant) {
 	next = base.Never
 	for _, id := range r.order {
 		p := r.peers[id]

@@ -42,7 +42,7 @@ func pair(t testing.TB, now base.Instant) (*Requester, *Supporter) {
 
 func ask(t testing.TB, r *Requester, now base.Instant) Request {
 	t.Helper()
-	asks, _ := r.Due(now)
+	asks, _ := r.DueRequests(now)
 	if len(asks) != 1 || asks[0].To != 2 {
 		t.Fatalf("got requests %+v, want one to node 2", asks)
 	}
@@ -54,18 +54,18 @@ func ask(t testing.TB, r *Requester, now base.Instant) Request {
 func TestRelianceStartsAtRequest(t *testing.T) {
 	r, s := pair(t, 1000*ms)
 	q := ask(t, r, 1000*ms)
-	a, _, err := s.Requested(77*ms, 1, q)
+	a, _, err := s.OnRequest(77*ms, 1, q)
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.Answered(0, 2, a) // long after the request
+	r.OnAnswer(0, 2, a) // long after the request
 	if _, until := r.Support(2); until != 1000*ms+450*ms {
 		t.Errorf("relies until %d ms, want 1450: 500 ms from the request, less twice the drift", until/ms)
 	}
 	if s.NextEnd() != 577*ms+1 {
 		t.Errorf("promised until %d", s.NextEnd())
 	}
-	r.Answered(0, 2, a) // duplicate
+	r.OnAnswer(0, 2, a) // duplicate
 	if _, until := r.Support(2); until != 1450*ms {
 		t.Errorf("a duplicate answer extends the reliance to %d", until/ms)
 	}
@@ -73,8 +73,8 @@ func TestRelianceStartsAtRequest(t *testing.T) {
 
 func TestWithdrawalEndsTheToken(t *testing.T) {
 	r, s := pair(t, 0)
-	a, _, _ := s.Requested(0, 1, ask(t, r, 0))
-	r.Answered(0, 2, a)
+	a, _, _ := s.OnRequest(0, 1, ask(t, r, 0))
+	r.OnAnswer(0, 2, a)
 	if ended := s.Withdraw(500 * ms); len(ended) != 0 {
 		t.Errorf("at the last instant of the promise: got %+v, want none", ended)
 	}
@@ -85,14 +85,14 @@ func TestWithdrawalEndsTheToken(t *testing.T) {
 	if _, _, ok := s.Supports(1); ok {
 		t.Error("still supported after the withdrawal")
 	}
-	r.Synced(590 * ms)
-	b, _, _ := s.Requested(600*ms, 1, ask(t, r, 600*ms))
-	if b.Token != (Token{1, 2}) || !r.Answered(0, 2, b) {
+	r.OnSynced(590 * ms)
+	b, _, _ := s.OnRequest(600*ms, 1, ask(t, r, 600*ms))
+	if b.Token != (Token{1, 2}) || !r.OnAnswer(0, 2, b) {
 		t.Errorf("supported again under token %+v", b.Token)
 	}
 	late := a // an answer with the old token to a pending request
 	late.Seq = ask(t, r, 800*ms).Seq
-	if token, until := r.Support(2); r.Answered(0, 2, late) || token != b.Token || until != 1050*ms {
+	if token, until := r.Support(2); r.OnAnswer(0, 2, late) || token != b.Token || until != 1050*ms {
 		t.Errorf("after an answer with an old token: got %+v until %d", token, until/ms)
 	}
 }
@@ -100,13 +100,13 @@ func TestWithdrawalEndsTheToken(t *testing.T) {
 func TestIncarnations(t *testing.T) {
 	_, s := pair(t, 0)
 	d := 500 * time.Millisecond
-	if _, _, err := s.Requested(0, 1, Request{Incarnation: 3, Seq: 1, Duration: d}); err != nil {
+	if _, _, err := s.OnRequest(0, 1, Request{Incarnation: 3, Seq: 1, Duration: d}); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := s.Requested(1*ms, 1, Request{Incarnation: 2, Seq: 9, Duration: d}); err == nil {
+	if _, _, err := s.OnRequest(1*ms, 1, Request{Incarnation: 2, Seq: 9, Duration: d}); err == nil {
 		t.Error("a former process was promised support")
 	}
-	a, ended, err := s.Requested(2*ms, 1, Request{Incarnation: 4, Seq: 1, Duration: d})
+	a, ended, err := s.OnRequest(2*ms, 1, Request{Incarnation: 4, Seq: 1, Duration: d})
 	if err != nil || len(ended) != 1 || a.Token != (Token{1, 2}) {
 		t.Errorf("new process: got %+v, ended %+v, error %v", a, ended, err)
 	}
@@ -118,22 +118,22 @@ func TestIncarnations(t *testing.T) {
 func TestInvalidMessagesAreRejected(t *testing.T) {
 	r, s := pair(t, 0)
 	for _, q := range []Request{{0, 1, time.Millisecond}, {1, 1, 0}, {1, 1, -1}, {1, 1, time.Hour}} {
-		if _, _, err := s.Requested(0, 1, q); err == nil {
+		if _, _, err := s.OnRequest(0, 1, q); err == nil {
 			t.Errorf("request %+v was accepted", q)
 		}
 	}
 	for _, from := range []base.NodeID{0, 2} {
-		if _, _, err := s.Requested(0, from, Request{1, 1, time.Millisecond}); err == nil {
+		if _, _, err := s.OnRequest(0, from, Request{1, 1, time.Millisecond}); err == nil {
 			t.Errorf("a request from %s was accepted", from)
 		}
 	}
 	q := ask(t, r, 0)
 	for _, a := range []Answer{{1, q.Seq + 1, Token{1, 1}}, {2, q.Seq, Token{1, 1}}} {
-		if r.Answered(0, 2, a); r.peers[2].until != 0 {
+		if r.OnAnswer(0, 2, a); r.peers[2].until != 0 {
 			t.Errorf("answer %+v was accepted", a)
 		}
 	}
-	if r.Answered(0, 3, Answer{1, q.Seq, Token{1, 1}}) {
+	if r.OnAnswer(0, 3, Answer{1, q.Seq, Token{1, 1}}) {
 		t.Error("an answer from an unknown node was accepted")
 	}
 	for _, c := range []Config{
@@ -152,18 +152,18 @@ func TestInvalidMessagesAreRejected(t *testing.T) {
 
 func TestStalledDiskAsksNobody(t *testing.T) {
 	r, _ := pair(t, 0)
-	if asks, _ := r.Due(499 * ms); len(asks) != 1 {
+	if asks, _ := r.DueRequests(499 * ms); len(asks) != 1 {
 		t.Fatalf("got %d requests with a healthy disk", len(asks))
 	}
-	if asks, next := r.Due(1000 * ms); len(asks) != 0 || next > 1100*ms {
+	if asks, next := r.DueRequests(1000 * ms); len(asks) != 0 || next > 1100*ms {
 		t.Errorf("got %d requests with a stalled disk, next check at %d", len(asks), next/ms)
 	}
-	r.Synced(999 * ms)
-	if asks, _ := r.Due(1200 * ms); len(asks) != 1 {
+	r.OnSynced(999 * ms)
+	if asks, _ := r.DueRequests(1200 * ms); len(asks) != 1 {
 		t.Errorf("got %d requests after the disk has recovered", len(asks))
 	}
-	r.Busy(1200*ms, true)
-	if due, at := r.Probe(1200 * ms); due || at != 999*ms+250*ms {
+	r.SetBusy(1200*ms, true)
+	if due, at := r.ProbeDue(1200 * ms); due || at != 999*ms+250*ms {
 		t.Errorf("probe due: %t, next at %d", due, at/ms)
 	}
 }
@@ -233,14 +233,14 @@ func (w *world) step(t testing.TB) {
 	case x < 10:
 		w.start(t, 1)
 	case x < 400:
-		w.requester.Synced(w.clock(0))
-		asks, _ := w.requester.Due(w.clock(0))
+		w.requester.OnSynced(w.clock(0))
+		asks, _ := w.requester.DueRequests(w.clock(0))
 		for _, a := range asks {
 			w.asks = append(w.asks, a.Request)
 		}
 	case x < 700 && len(w.asks) > 0:
 		i := int(w.rand.Int63n(int64(len(w.asks))))
-		if a, _, err := w.supporter.Requested(w.clock(1), 1, w.asks[i]); err == nil && w.rand.Int63n(10) > 0 {
+		if a, _, err := w.supporter.OnRequest(w.clock(1), 1, w.asks[i]); err == nil && w.rand.Int63n(10) > 0 {
 			w.answers = append(w.answers, a)
 		}
 		if w.rand.Int63n(10) > 0 { // otherwise it is delivered again
@@ -248,7 +248,7 @@ func (w *world) step(t testing.TB) {
 		}
 	case x < 900 && len(w.answers) > 0:
 		i := int(w.rand.Int63n(int64(len(w.answers))))
-		w.requester.Answered(w.clock(0), 2, w.answers[i])
+		w.requester.OnAnswer(w.clock(0), 2, w.answers[i])
 		w.answers = append(w.answers[:i], w.answers[i+1:]...)
 	default:
 		w.supporter.Withdraw(w.clock(1))
@@ -304,8 +304,8 @@ func TestCheckDetectsExcessiveDrift(t *testing.T) {
 
 // busy makes r the requester of a node with an active range and a healthy disk.
 func busy(r *Requester, now base.Instant) *Requester {
-	r.Busy(now, true)
-	r.Synced(now)
+	r.SetBusy(now, true)
+	r.OnSynced(now)
 	return r
 }
 
@@ -325,7 +325,7 @@ func TestOnlyDelaysAfterTheStartLengthenSupport(t *testing.T) {
 		{"a late answer", 2, 79 * ms, SupportIdleDuration},
 	} {
 		q := ask(t, busy(r, now), now)
-		r.Answered(now+c.trip, 2, Answer{2, q.Seq, Token{c.peer, 1}})
+		r.OnAnswer(now+c.trip, 2, Answer{2, q.Seq, Token{c.peer, 1}})
 		now += 80 * ms
 		if got := ask(t, busy(r, now), now).Duration; got != c.want {
 			t.Errorf("after %s: got a request for %s, want %s", c.after, got, c.want)
@@ -360,14 +360,14 @@ func TestIdleNodesWakeUpTogether(t *testing.T) {
 		if awake[now] = true; nodes[i].DiskStale(now) {
 			t.Fatalf("the disk of node %d is stale at %d ms", i+1, now/ms)
 		}
-		asks, requestAt := nodes[i].Due(now)
-		probe, probeAt := nodes[i].Probe(now)
+		asks, requestAt := nodes[i].DueRequests(now)
+		probe, probeAt := nodes[i].ProbeDue(now)
 		if next[i] = min(requestAt, probeAt); probe {
-			nodes[i].Synced(now)
+			nodes[i].OnSynced(now)
 			probes++
 		}
 		for _, a := range asks {
-			if nodes[a.To-1].Join(now, a.Request) {
+			if nodes[a.To-1].AlignWith(now, a.Request) {
 				next[a.To-1] = now
 			}
 		}
@@ -383,7 +383,8 @@ func TestOnlyIdleNodesJoinEachOther(t *testing.T) {
 	r := must[*Requester](t)(NewRequester(Config{Self: 1, Incarnation: 1}, 0))
 	r.SetPeers(0, []base.NodeID{2})
 	idle := ask(t, r, 0)
-	if r.Join(100*ms, idle) || r.Join(300*ms, Request{1, 1, SupportDuration}) || busy(r, 300*ms).Join(300*ms, idle) {
+	if r.AlignWith(100*ms, idle) || r.AlignWith(300*ms, Request{1, 1, SupportDuration}) ||
+		busy(r, 300*ms).AlignWith(300*ms, idle) {
 		t.Error("joined too early, or a busy peer, or while busy")
 	}
 }
@@ -391,14 +392,14 @@ func TestOnlyIdleNodesJoinEachOther(t *testing.T) {
 func TestRefusalCountsOnlyIfNoRequestFollows(t *testing.T) {
 	r, s := pair(t, 0)
 	request := ask(t, r, 0)
-	_, _, _ = s.Requested(0, 1, request)
-	if ended := append(s.Refused(1), s.Withdraw(400*ms)...); len(ended) > 0 {
+	_, _, _ = s.OnRequest(0, 1, request)
+	if ended := append(s.OnRefused(1), s.Withdraw(400*ms)...); len(ended) > 0 {
 		t.Fatalf("a refusal has shortened a promise: %+v", ended)
 	}
-	_, _, _ = s.Requested(400*ms, 1, request)
-	ended := append(s.Withdraw(1000*ms), s.Refused(1)...)
+	_, _, _ = s.OnRequest(400*ms, 1, request)
+	ended := append(s.Withdraw(1000*ms), s.OnRefused(1)...)
 	request.Incarnation++
-	_, restart, _ := s.Requested(1000*ms, 1, request)
+	_, restart, _ := s.OnRequest(1000*ms, 1, request)
 	var causes []Cause
 	for _, e := range append(ended, restart...) {
 		causes = append(causes, e.Cause)
@@ -410,8 +411,8 @@ func TestRefusalCountsOnlyIfNoRequestFollows(t *testing.T) {
 
 func TestSlowDiskIsNotStale(t *testing.T) {
 	r, _ := pair(t, 0)
-	r.Busy(0, true)
-	r.SyncTook(1000*ms, time.Second)
+	r.SetBusy(0, true)
+	r.RecordSyncDuration(1000*ms, time.Second)
 	if slow, stalled := r.DiskStale(2000*ms), r.DiskStale(4000*ms); slow || !stalled {
 		t.Errorf("after a sync of 1s, stale during the next one and 2s later: got %t %t, want false true",
 			slow, stalled)
@@ -423,8 +424,8 @@ func TestSlowDiskIsNotStale(t *testing.T) {
 func TestDistantIdleNodeDoesNotJoinRightAfterItsRequests(t *testing.T) {
 	r := must[*Requester](t)(NewRequester(Config{Self: 1, Incarnation: 1}, 0))
 	r.SetPeers(0, []base.NodeID{2})
-	r.Answered(250*ms, 2, Answer{Incarnation: 1, Seq: ask(t, r, 0).Seq, Token: Token{1, 1}})
-	if q := ask(t, r, 400*ms); r.Join(401*ms, q) {
+	r.OnAnswer(250*ms, 2, Answer{Incarnation: 1, Seq: ask(t, r, 0).Seq, Token: Token{1, 1}})
+	if q := ask(t, r, 400*ms); r.AlignWith(401*ms, q) {
 		t.Error("the next requests are due after a millisecond")
 	}
 }

@@ -59,10 +59,10 @@ func NewSupporter(cfg Config, now base.Instant) (*Supporter, error) {
 	return &Supporter{cfg: cfg, started: now, promises: make(map[base.NodeID]*promise)}, nil
 }
 
-// Requested handles a request for support, and also returns the promises that have ended: expired promises, and any
+// OnRequest handles a request for support, and also returns the promises that have ended: expired promises, and any
 // promise to an earlier incarnation of the requester. A rejected request returns an error and changes nothing, except
 // that expired support is withdrawn.
-func (s *Supporter) Requested(now base.Instant, from base.NodeID, q Request) (Answer, []Ended, error) {
+func (s *Supporter) OnRequest(now base.Instant, from base.NodeID, q Request) (Answer, []Ended, error) {
 	if from == 0 || from == s.cfg.Self || q.Incarnation == 0 {
 		return Answer{}, nil, fmt.Errorf("invalid support request from %s, incarnation %d", from, q.Incarnation)
 	}
@@ -112,7 +112,7 @@ func (s *Supporter) Withdraw(now base.Instant) (ended []Ended) {
 // OnRefused records that the machine of a node has refused or reset a connection. If the support for that node has
 // already ended, OnRefused reports the end again with the new cause. It never shortens a promise, because a firewall
 // may refuse connections to a node that is still running.
-func (s *Supporter) Refused(id base.NodeID) []Ended {
+func (s *Supporter) OnRefused(id base.NodeID) []Ended {
 	p := s.promises[id]
 	if p == nil || p.refused {
 		return nil

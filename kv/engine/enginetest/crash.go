@@ -11,8 +11,8 @@ import (
 // CrashStore is a new, empty engine whose crashes are simulated.
 type CrashStore struct {
 	Engine engine.Engine
-	// Between, if not nil, is called between two steps, and may take crash images.
-	Between func()
+	// BetweenSteps, if not nil, is called between two steps, and may take crash images.
+	BetweenSteps func()
 }
 
 // Image is the content of the disk after a simulated crash. Calling it opens an engine on that content.
@@ -91,8 +91,8 @@ func (s *crashRun) run(t *testing.T, c CrashStore) {
 			s.durable = s.started
 		}
 		s.mu.Unlock()
-		if c.Between != nil {
-			c.Between()
+		if c.BetweenSteps != nil {
+			c.BetweenSteps()
 		}
 	}
 	for i := range rounds {

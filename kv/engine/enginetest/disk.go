@@ -40,9 +40,9 @@ func (d *Disk) Open() (*engine.Pebble, error) {
 	return engine.OpenPebble(engine.PebbleConfig{Dir: "store", FS: fs, CacheBytes: 1 << 20})
 }
 
-// Watch registers a function to be called before each write operation, on the goroutine that writes. A nil f removes
-// it.
-func (d *Disk) Watch(f func()) {
+// BeforeWrite registers a function to be called before each write operation, on the goroutine that writes. A nil f
+// removes it.
+func (d *Disk) BeforeWrite(f func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.before = f
