@@ -105,7 +105,7 @@ func newPolicySet(e env) *cobra.Command {
 	var keys strings.Builder
 	for _, k := range policy.Keys() {
 		scope := ""
-		if k.Own {
+		if k.PerKeyspace {
 			scope = " (also per keyspace)"
 		}
 		fmt.Fprintf(&keys, "  %-17s %s\n  %-17s   %s%s\n", k.Name, k.About, "", k.Values(), scope)
@@ -165,7 +165,7 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 	v := policyView{Keyspace: ks, Generation: stored.GetGeneration(), Values: map[string]policyKey{}}
 	rows := [][]string{{"KEY", "VALUE", "SET", "DESCRIPTION"}}
 	for _, k := range policy.Keys() {
-		if ks != "" && !k.Own {
+		if ks != "" && !k.PerKeyspace {
 			continue
 		}
 		set := k.Get(stored) != k.Get(&metapb.PolicyRecord{})

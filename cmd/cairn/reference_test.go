@@ -158,7 +158,7 @@ func policyReference() string {
 		if value := key.Get(policy.Cluster(nil)); value != "default" {
 			fmt.Fprintf(&m, "- Default: `%s`\n", value)
 		}
-		if key.Own {
+		if key.PerKeyspace {
 			m.WriteString("- A keyspace or shard group can override it.\n")
 		}
 	}

@@ -294,8 +294,8 @@ func (g *gateway) try(c *call) {
 
 // localReplica returns what this node knows about the range, like the router.
 func (g *gateway) localReplica(id base.RangeID) route.LocalReplica {
-	own := route.LocalReplica{Node: g.process.node.id, Has: g.process.store.View(id) != nil}
-	if own.Has {
+	own := route.LocalReplica{Node: g.process.node.id, Initialized: g.process.store.View(id) != nil}
+	if own.Initialized {
 		st, _ := g.process.store.State(id)
 		own.Leader = st.LeaderNode
 	}

@@ -80,8 +80,8 @@ func (s *leaseExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, e
 // proposeWrite proposes the client's command. Like the router, it runs the command as a distributed transaction if the
 // keys lie in several ranges.
 func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	canUseTxn := txn.Supports(cmd)
-	if d := s.gateway.cache.Find(s.keyspace, key); !canUseTxn || d == nil || !txn.Exceeds(cmd, d) {
+	canUseTxn := txn.MaySpanRanges(cmd)
+	if d := s.gateway.cache.Find(s.keyspace, key); !canUseTxn || d == nil || !txn.HasKeysOutside(cmd, d) {
 		// Propose the original bytes, because world.commands identifies the write by their hash.
 		m, err := s.do(&call{key: key, req: s.caller.req, write: true, data: s.caller.data})
 		if !canUseTxn || !isSeveralRanges(err) {

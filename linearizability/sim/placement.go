@@ -75,10 +75,10 @@ func (g *placement) runScheduler() {
 	if g.scheduler == nil {
 		g.schedulers++
 		g.scheduler = scheduler.New(scheduler.Config{
-			Node:  p.node.id,
-			Life:  uint64(p.node.incarnation)<<16 | g.schedulers,
-			Seed:  p.node.rand.Uint64(),
-			Index: base.KeyspaceMeta,
+			Node:     p.node.id,
+			Instance: uint64(p.node.incarnation)<<16 | g.schedulers,
+			Seed:     p.node.rand.Uint64(),
+			Index:    base.KeyspaceMeta,
 		})
 		w.count("schedulers started")
 	}

@@ -302,7 +302,7 @@ func (w *world) hasLiveReplica(d *metapb.RangeDescriptor, id base.NodeID) bool {
 // concurrent moves per node, and waits before it retries a range whose move was canceled.
 func (w *world) recoveryLimit() time.Duration {
 	if w.system != nil {
-		return recoverLimit + 3*scheduler.DecidePatience
+		return recoverLimit + 3*scheduler.NoProgressTimeout
 	}
 	return recoverLimit
 }
@@ -392,7 +392,7 @@ func (s *systemTable) removeEmptyNodes() {
 	for _, rec := range s.records {
 		id, since := base.NodeID(rec.NodeId), time.Duration(rec.SinceUnixMicros)*time.Microsecond
 		if rec.State == metapb.NodeState_NODE_STATE_LEAVING &&
-			s.world.now >= since+operation.OperationSettle && s.replicasOn(id) == 0 {
+			s.world.now >= since+operation.SettleTime && s.replicasOn(id) == 0 {
 			if err := s.applyEvent(id, liveness.Left, "no replicas left"); err != nil {
 				s.world.violate("members", "%s: %v", id, err)
 			}

@@ -163,7 +163,7 @@ func (s *shardServer) step() {
 	if !s.core.Serves(f) {
 		s.setServing(lending.Right{})
 	}
-	if s.process.node.world.tracing() && (next.Action != leadership.Rest || next.Reason != "") {
+	if s.process.node.world.tracing() && (next.Action != leadership.Idle || next.Reason != "") {
 		s.process.node.world.tracef("%s %s shard: %+v", s.process.node.id, s.shard.id, next)
 	}
 	switch next.Action {

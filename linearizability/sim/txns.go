@@ -71,8 +71,8 @@ func (x txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 // Post implements txn.Executor.
 func (x txnExecutor) Post(p txn.Proposal) { x.send(p, func(proto.Message, error) {}) }
 
-// send sends a command after a random delay. The delay sometimes exceeds txn.Patience, so that recovery starts while
-// the coordinator is still running.
+// send sends a command after a random delay. The delay sometimes exceeds txn.IntentTimeout, so that recovery starts
+// while the coordinator is still running.
 func (x txnExecutor) send(p txn.Proposal, done func(proto.Message, error)) {
 	process := x.gateway.process
 	if process.node.process != process {
@@ -80,7 +80,7 @@ func (x txnExecutor) send(p txn.Proposal, done func(proto.Message, error)) {
 	}
 	delay := exponential(process.node.rand, 20*time.Microsecond)
 	if chance(process.node.rand, 10_000 /* perMillion */) && !process.node.world.clientsStopped {
-		delay = exponential(process.node.rand, txn.Patience)
+		delay = exponential(process.node.rand, txn.IntentTimeout)
 	}
 	process.later(delay, func() {
 		if process.reachPoint(txnStep); !process.crashed {

@@ -16,7 +16,7 @@ import (
 func (p *pass) bumpRevision(c *kvpb.BumpRevision, nowMicros int64) (cmdResult, error) {
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {
-	case ks.Single() && !desc.Splits(p.desc):
+	case ks.Single() && !desc.CanSplit(p.desc):
 		return refused(fmt.Errorf("cannot raise the revision of %s: its revisions are consecutive numbers", ks))
 	case !desc.Contains(p.desc, ks, c.GetKey()):
 		return refused(p.movedError())

@@ -222,7 +222,7 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	switch {
 	case !desc.Contains(p.desc, ks, c.GetKey()), c.Within != nil && !p.covers(c.Within.Start, c.Within.End):
 		return refused(p.movedError())
-	case ks.Single() && !desc.Splits(p.desc):
+	case ks.Single() && !desc.CanSplit(p.desc):
 		return refused(fmt.Errorf("%s is a single range: leases are not detached from it", ks))
 	}
 	resp := &kvpb.LeaseDetachResponse{Span: &kvpb.LeaseSpan{Start: p.desc.Start, End: p.desc.End}}

@@ -100,7 +100,7 @@ func (p *pass) abortMerge(c *kvpb.AbortMerge) (cmdResult, error) {
 
 // finishMerge completes a merge on the left range.
 func (p *pass) finishMerge(c *kvpb.Subsumed) (cmdResult, error) {
-	next, err := p.advanceDescriptor(c.GetExpectedGeneration(), desc.Subsumed)
+	next, err := p.advanceDescriptor(c.GetExpectedGeneration(), desc.FinishMerge)
 	if err != nil {
 		return refused(err)
 	}

@@ -101,7 +101,7 @@ func (s *story) parseMerge(
 	case "abort-stale":
 		return abortMerge(1), at
 	case "subsumed":
-		return subsumed(at.Generation), next(desc.Subsumed(at))
+		return subsumed(at.Generation), next(desc.FinishMerge(at))
 	case "subsumed-stale":
 		return subsumed(1), at
 	case "bump":
@@ -183,7 +183,7 @@ func drawMergeStep(t *rapid.T, d *metapb.RangeDescriptor) (*kvpb.Command, *metap
 		next, err = desc.AbortMerge(d)
 	case 3:
 		cmd = subsumed(expected.Generation)
-		next, err = desc.Subsumed(d)
+		next, err = desc.FinishMerge(d)
 	case 4:
 		right.Frozen = &metapb.Frozen{IntoRangeId: d.RangeId, IntoGeneration: d.Generation, IntoStart: d.Start}
 		revision := rapid.Int64Range(1, 2000).Draw(t, "its revision")

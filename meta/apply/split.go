@@ -20,7 +20,7 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.staleError())
 	}
-	if ks := base.KeyspaceID(p.desc.KeyspaceId); !desc.Splits(p.desc) {
+	if ks := base.KeyspaceID(p.desc.KeyspaceId); !desc.CanSplit(p.desc) {
 		return refused(fmt.Errorf("%s is always a single range and cannot be split", ks))
 	}
 	if p.bulk != nil {

@@ -60,7 +60,7 @@ func (p *pass) covers(start, end []byte) bool {
 func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere bool) (cmdResult, error) {
 	ks, holder := base.KeyspaceID(p.desc.KeyspaceId), p.intent.GetPrepare()
 	switch {
-	case ks < base.KeyspaceDefault || !desc.Splits(p.desc):
+	case ks < base.KeyspaceDefault || !desc.CanSplit(p.desc):
 		return refused(fmt.Errorf("%s has no transactions over several ranges", ks))
 	case !p.covers(c.Start, c.End):
 		return refused(p.movedError())

@@ -10,8 +10,8 @@ import (
 // A single keyspace is converted to a sharded keyspace in place (RFC 18). The kind of a keyspace is normally encoded in
 // its ID, but the ID cannot change, because it is part of every stored key. So the descriptors record the conversion.
 
-// Splits reports whether a range may split and merge. d may be nil.
-func Splits(d *metapb.RangeDescriptor) bool {
+// CanSplit reports whether a range may split and merge. d may be nil.
+func CanSplit(d *metapb.RangeDescriptor) bool {
 	return d != nil &&
 		(base.KeyspaceID(d.KeyspaceId).CanSplit() || d.Conversion == metapb.Conversion_CONVERSION_FINISHED)
 }
@@ -31,7 +31,7 @@ func Convert(d *metapb.RangeDescriptor, to metapb.Conversion) (*metapb.RangeDesc
 		return nil, errors.New("it is not a single keyspace")
 	case to == d.Conversion:
 		return d, nil
-	case Splits(d):
+	case CanSplit(d):
 		return nil, errors.New("its conversion is finished, and cannot be reverted")
 	case to == metapb.Conversion_CONVERSION_FINISHED && !Converted(d):
 		return nil, errors.New("its conversion has not started")

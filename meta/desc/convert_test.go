@@ -21,7 +21,7 @@ func TestConversionIsRevertedOnlyBeforeItsEnd(t *testing.T) {
 	} {
 		next, err := desc.Convert(d, step.to)
 		if next.GetGeneration() != step.generation || (err == nil) != (step.generation > 0) ||
-			desc.Splits(next) != (step.generation == 4) {
+			desc.CanSplit(next) != (step.generation == 4) {
 			t.Fatalf("step %d: got %s, %v; want generation %d", i, desc.Format(next), err, step.generation)
 		}
 		if err == nil {

@@ -14,7 +14,7 @@ import (
 // its own generation by any other step (AbortMerge does only that), which rules the merge out. Only then may the right
 // range unfreeze. So a single log decides the outcome.
 //
-// After it subsumed its neighbour, the left range allows no step but Subsumed. Otherwise it could split again at the
+// After it subsumed its neighbour, the left range allows no step but FinishMerge. Otherwise it could split again at the
 // same key, and would look like a range that gave the merge up. Replicas of the right range that have not learned of
 // the merge could then unfreeze, as long as a majority of them remains.
 
@@ -69,8 +69,8 @@ func Merge(left, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error)
 	return next, nil
 }
 
-// Subsumed allows other steps again once the replicas of the subsumed range are gone.
-func Subsumed(d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
+// FinishMerge allows other steps again once the replicas of the subsumed range are gone.
+func FinishMerge(d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	if d.GetAbsorbing() == 0 {
 		return nil, errors.New("the range has not subsumed another one")
 	}

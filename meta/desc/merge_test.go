@@ -88,12 +88,12 @@ func TestMergeRevertsSplit(t *testing.T) {
 		if desc.MergeOutcome(frozen, merged) != desc.Merged {
 			t.Fatalf("MergeOutcome for %s, merged into %s: want Merged", desc.Format(frozen), desc.Format(merged))
 		}
-		a, err := desc.Subsumed(merged)
+		a, err := desc.FinishMerge(merged)
 		after := legal(t, a, err)
 		if after.Absorbing != 0 || after.Generation != merged.Generation+1 || !desc.SameSpan(after, whole) {
 			t.Fatalf("Subsumed: got %s", desc.Format(after))
 		}
-		if _, err := desc.Subsumed(after); err == nil {
+		if _, err := desc.FinishMerge(after); err == nil {
 			t.Fatal("Subsumed succeeded twice")
 		}
 		if _, _, err := desc.Split(after, []byte("k"), 11); err != nil {
@@ -176,7 +176,7 @@ func TestMergeStatesRejectOtherSteps(t *testing.T) {
 				refuse("a change of replicas", err)
 			}
 		}
-		if _, err := desc.Subsumed(frozen); err == nil {
+		if _, err := desc.FinishMerge(frozen); err == nil {
 			t.Fatal("Subsumed succeeded for a frozen range")
 		}
 		if _, err := desc.Unfreeze(merged, left); err == nil {

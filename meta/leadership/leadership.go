@@ -93,7 +93,7 @@ type Facts struct {
 	Down       []base.ReplicaID        // replicas whose node does not support this one
 	Elected    Elected                 // only if the database elects its leaders
 
-	WeighsDelays bool // all nodes report Held.LeadDelay, and choose by it
+	UseLeadDelay bool // all nodes report Held.LeadDelay, and choose by it
 }
 
 // Action is what a Step asks for.
@@ -101,7 +101,7 @@ type Action uint8
 
 // Actions.
 const (
-	Rest     Action = iota // nothing, until the facts change
+	Idle     Action = iota // nothing, until the facts change
 	Fence                  // ask the nodes of Replicas what they hold, and report each answer to OnHeld
 	Propose                // propose Leader, in the term of the facts
 	Lead                   // let the local copy lead at Epoch, then call OnLeading
@@ -118,7 +118,7 @@ type Step struct {
 	Leader   *metapb.ShardLeader
 	Replicas []base.ReplicaID
 	To       base.ReplicaID
-	// Reason says what the copy waits for in a Rest or Fence step, and why leadership moves in a Transfer step.
+	// Reason says what the copy waits for in an Idle or Fence step, and why leadership moves in a Transfer step.
 	Reason string
 }
 

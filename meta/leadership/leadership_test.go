@@ -122,7 +122,7 @@ func TestChoice(t *testing.T) {
 // The copy may have answered Fence(8) and lost its disk since. It must not acknowledge the last writes of epoch 7.
 func TestCopyDoesNotFollowLeaderOfEarlierTerm(t *testing.T) {
 	d := &metapb.RangeDescriptor{ShardLeader: &metapb.ShardLeader{Epoch: 7, ReplicaId: 2}}
-	for term, want := range map[uint64]leadership.Action{7: leadership.Follow, 8: leadership.Rest} {
+	for term, want := range map[uint64]leadership.Action{7: leadership.Follow, 8: leadership.Idle} {
 		if got := new(leadership.Copy).Next(leadership.Facts{
 			Descriptor: d,
 			Replica:    1,
@@ -144,7 +144,7 @@ func TestAdoptionNeedsAllAnswersAndOneDatabase(t *testing.T) {
 	}{
 		"only a majority has answered": {[]leadership.Held{database, nothing}, leadership.Fence},
 		"all have answered":            {[]leadership.Held{database, nothing, nothing}, leadership.Propose},
-		"two have a database":          {[]leadership.Held{database, nothing, database}, leadership.Rest},
+		"two have a database":          {[]leadership.Held{database, nothing, database}, leadership.Idle},
 	} {
 		f := leadership.Facts{Descriptor: &metapb.RangeDescriptor{}, Replica: 1, Term: 7, Leads: true}
 		for id := range uint64(3) {

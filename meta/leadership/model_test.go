@@ -277,7 +277,7 @@ func (w *model) lose(n *modelNode) {
 func (n *modelNode) facts() Facts {
 	return Facts{
 		Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()),
-		Term: n.term, Leads: n.leads, Successor: n.successor, WeighsDelays: true,
+		Term: n.term, Leads: n.leads, Successor: n.successor, UseLeadDelay: true,
 	}
 }
 
@@ -311,7 +311,7 @@ func (w *model) take(n *modelNode) {
 	}
 	f := n.facts()
 	next := n.core.Next(f)
-	if next.Action == Rest {
+	if next.Action == Idle {
 		return
 	}
 	w.note("n%d gen %d: %s", n.id, f.Descriptor.Generation, describe(next))

@@ -20,7 +20,7 @@ const delayMargin = 250 * time.Millisecond
 // positions still count, so the result is equally safe. Replicas that have the same answers reach the same result, and
 // so do not pass the leadership back and forth.
 func (c *Copy) preferQuickest(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
-	if mostAdvanced == 0 || !f.WeighsDelays || pinnedLeader(f.Descriptor) != 0 {
+	if mostAdvanced == 0 || !f.UseLeadDelay || pinnedLeader(f.Descriptor) != 0 {
 		return mostAdvanced
 	}
 	var delays []time.Duration
@@ -56,5 +56,5 @@ func majorityHasAllWrites(d *metapb.RangeDescriptor) bool {
 // answer may show that a quicker copy is safe too.
 func (c *Copy) ChoiceIsSlow(f Facts) bool {
 	mostAdvanced, _ := c.choose(f)
-	return f.WeighsDelays && mostAdvanced != 0 && c.answers[c.preferQuickest(f, mostAdvanced)].LeadDelay > delayMargin
+	return f.UseLeadDelay && mostAdvanced != 0 && c.answers[c.preferQuickest(f, mostAdvanced)].LeadDelay > delayMargin
 }

@@ -43,7 +43,7 @@ func TestQuickestSafeCopyIsChosen(t *testing.T) {
 			d.Replicas = append(d.Replicas, r)
 		}
 		for local := range base.ReplicaID(len(c.answers)) {
-			f := leadership.Facts{Descriptor: d, Replica: local + 1, Term: 7, Leads: true, WeighsDelays: !c.old}
+			f := leadership.Facts{Descriptor: d, Replica: local + 1, Term: 7, Leads: true, UseLeadDelay: !c.old}
 			var core leadership.Copy
 			epoch := core.Next(f).Epoch
 			for i, h := range c.answers {

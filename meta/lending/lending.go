@@ -2,7 +2,7 @@
 //
 // The agent cannot read the node's leases. Instead it gets a set of shards that it may serve, and a single deadline
 // that is no later than the expiry of any of their leases. Until the agent confirms that it has stopped serving, or the
-// deadline passes, the node must not give up these leases early: see Lender.Lent.
+// deadline passes, the node must not give up these leases early: see Lender.LentUntil.
 //
 // Leases with the same followers expire together. A renewal therefore looks at one lease per set of followers, and idle
 // shards cost nothing.
@@ -150,15 +150,15 @@ func (l *Lender) OnAnswered() {
 func (l *Lender) OnDetached() {
 	next := New()
 	for _, id := range slices.Concat(slices.Collect(maps.Keys(l.loans)), slices.Collect(maps.Keys(l.recalled))) {
-		l.abandoned[id] = l.Lent(id)
+		l.abandoned[id] = l.LentUntil(id)
 	}
 	next.abandoned = l.abandoned
 	*l = *next
 }
 
-// Lent returns the time until which the agent may serve under a lease of the range, or 0. It does not grow after
+// LentUntil returns the time until which the agent may serve under a lease of the range, or 0. It does not grow after
 // OnLease has reported the end of the lease.
-func (l *Lender) Lent(id base.RangeID) base.Instant {
+func (l *Lender) LentUntil(id base.RangeID) base.Instant {
 	until := max(l.recalled[id], l.abandoned[id])
 	if o := l.loans[id]; o != nil && o.sentEpoch != 0 {
 		until = max(until, l.maxDeadline)
@@ -174,7 +174,7 @@ func (l *Lender) changes() (out []*agentpb.Right) {
 			epoch = o.Epoch
 		}
 		if epoch != o.sentEpoch {
-			l.recalled[id] = l.Lent(id)
+			l.recalled[id] = l.LentUntil(id)
 			o.sentEpoch = epoch
 			out = append(out, &agentpb.Right{Shard: o.Shard, Epoch: epoch})
 		}

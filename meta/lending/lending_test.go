@@ -49,7 +49,7 @@ func sends(t *testing.T, l *Lender, now base.Instant, want string) {
 
 func lent(t *testing.T, l *Lender, want base.Instant) {
 	t.Helper()
-	if got := l.Lent(0); got != want {
+	if got := l.LentUntil(0); got != want {
 		t.Fatalf("got a loan until %d ms, want %d", got/ms, want/ms)
 	}
 }

@@ -52,7 +52,7 @@ type modelLease struct {
 func (w *world) renewableTime(from base.Instant) (sum time.Duration) {
 	last := step{time: w.began}
 	for _, s := range w.steps {
-		if last.valid && s.valid && s.time.Sub(last.time) <= lessor.LessorLate && s.time > from {
+		if last.valid && s.valid && s.time.Sub(last.time) <= lessor.MaxStepGap && s.time > from {
 			sum += s.time.Sub(max(from, last.time))
 		}
 		last = s
@@ -94,7 +94,7 @@ func (w *world) step() {
 			w.Fatalf("Step returned a revoke of %v after %s of %d s", r, w.renewableTime(k.from), k.rec.Ttl)
 		}
 		w.pending = slices.DeleteFunc(w.pending, func(a pendingRevoke) bool {
-			if a.Revoke == r && w.now.Sub(a.requestedAt) < lessor.LeaseRevokePatience {
+			if a.Revoke == r && w.now.Sub(a.requestedAt) < lessor.RevokeTimeout {
 				w.Fatalf("Step returned %v, whose revoke is pending", r)
 			}
 			return a.Revoke == r
@@ -239,7 +239,7 @@ func TestLeasesExpireEventuallyButNotEarly(t *testing.T) {
 		for range rapid.IntRange(1, 60).Draw(rt, "acts") {
 			w.act()
 		}
-		end := w.now.Add(60*time.Second + lessor.LeaseRevokePatience + 2*lessor.LeaseRevokeRetry)
+		end := w.now.Add(60*time.Second + lessor.RevokeTimeout + 2*lessor.LeaseRevokeRetry)
 		for w.now < end {
 			w.runWithoutFaults()
 			for len(w.pending) > 0 {

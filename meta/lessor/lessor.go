@@ -4,7 +4,7 @@
 // keep-alive needs no log entry.
 //
 // No lease expires early. The lessor does not count wall time, but only time during which clients could have renewed
-// their leases. If two steps are more than LessorLate apart, the node or something that it depended on was stalled. If
+// their leases. If two steps are more than MaxStepGap apart, the node or something that it depended on was stalled. If
 // the range's leader lease does not hold at a step, the node could not answer clients. Neither interval counts, for any
 // lease. A new leader gives each lease its full TTL again, because it does not know the latest keep-alives. Only a
 // leader with a valid leader lease proposes a revoke, and the proposal can only commit in its own term.
@@ -112,7 +112,7 @@ func (l *Lessor) update(rec *kvpb.LeaseRecord, now base.Instant) *lease {
 	if rec.Ending && !e.ending {
 		e.ending = true
 		if e.state == alive {
-			l.revokeLater(e, now.Add(LeaseEndingPatience))
+			l.revokeLater(e, now.Add(RemoteRevokeTimeout))
 		}
 	}
 	if isNew {
@@ -203,7 +203,7 @@ func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base
 			l.expireOrRequeue(l.alive[0])
 			continue
 		}
-		e.state, e.sortKey = revoking, int64(now.Add(LeaseRevokePatience))
+		e.state, e.sortKey = revoking, int64(now.Add(RevokeTimeout))
 		l.timers.push(e)
 		l.revoking++
 		revokes = append(revokes, Revoke{e.id, e.grantNumber})
@@ -213,7 +213,7 @@ func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base
 
 func (l *Lessor) nextWake(now, wake base.Instant) base.Instant {
 	if len(l.alive) > 0 && l.revoking < LeaseRevokesAtOnce {
-		wake = min(wake, now.Add(max(LessorSoonest, time.Duration(l.alive[0].sortKey)-l.elapsed)))
+		wake = min(wake, now.Add(max(MinStepInterval, time.Duration(l.alive[0].sortKey)-l.elapsed)))
 	}
 	if len(l.timers) > 0 {
 		wake = min(wake, base.Instant(l.timers[0].sortKey))
@@ -233,7 +233,7 @@ func (l *Lessor) advance(now base.Instant, valid bool) {
 // the last Step if the leader lease has lapsed.
 func (l *Lessor) elapsedAt(now base.Instant) time.Duration {
 	gap := max(0, now.Sub(l.lastStep))
-	if gap > LessorLate {
+	if gap > MaxStepGap {
 		return l.elapsed
 	}
 	return l.elapsed + gap

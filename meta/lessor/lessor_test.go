@@ -91,14 +91,14 @@ func TestRevokesAreTimely(t *testing.T) {
 		revokes, wake := l.Step(now, base.Never)
 		for _, r := range revokes {
 			end := max(ends[r.ID], base.Instant(10*time.Second))
-			if now < end || now.Sub(end) > lessor.LessorSoonest {
+			if now < end || now.Sub(end) > lessor.MinStepInterval {
 				t.Fatalf("lease %d is revoked %s after its expiry", r.ID, now.Sub(end))
 			}
 			l.Remove(r.ID, r.Granted)
 		}
 		now = wake
 	}
-	if most := int(20*time.Second/lessor.LessorSoonest) + 1; steps > most {
+	if most := int(20*time.Second/lessor.MinStepInterval) + 1; steps > most {
 		t.Errorf("got %d steps, want at most %d", steps, most)
 	}
 }
@@ -117,10 +117,10 @@ func TestRevokesAreRepeated(t *testing.T) {
 		}
 		now = now.Add(lessor.LessorInterval)
 	}
-	if got := asked[1]; len(got) != 2 || got[0] != 2*time.Second || got[1] != 2*time.Second+lessor.LeaseRevokePatience {
+	if got := asked[1]; len(got) != 2 || got[0] != 2*time.Second || got[1] != 2*time.Second+lessor.RevokeTimeout {
 		t.Errorf("revokes of lease 1: got %v", got)
 	}
-	if got := asked[7]; len(got) != 1 || got[0] != lessor.LeaseEndingPatience {
+	if got := asked[7]; len(got) != 1 || got[0] != lessor.RemoteRevokeTimeout {
 		t.Errorf("revokes of lease 7: got %v", got)
 	}
 	// A new leader does not know when the revoke was started.

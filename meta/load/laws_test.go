@@ -69,7 +69,7 @@ func TestRateCountsRequestsWithoutElapsedTime(t *testing.T) {
 var someKey = rapid.SliceOfN(rapid.ByteRange('a', 'c'), 1, 4)
 
 var someSpan = rapid.Custom(func(t *rapid.T) load.Span {
-	s := load.Span{Start: someKey.Draw(t, "start"), Whole: rapid.IntRange(0, 9).Draw(t, "whole") == 0}
+	s := load.Span{Start: someKey.Draw(t, "start"), KeepTogether: rapid.IntRange(0, 9).Draw(t, "whole") == 0}
 	switch rapid.IntRange(0, 5).Draw(t, "end") {
 	case 0:
 		s.End = []byte{0}
@@ -87,7 +87,7 @@ func TestSplitKeyDividesLoad(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		seed := rapid.Uint64().Draw(t, "seed")
 		pool := rapid.SliceOfN(someSpan, 1, 12).Draw(t, "requests")
-		shown := rapid.SliceOfN(rapid.SampledFrom(pool), load.LoadTouches, 3*load.LoadTouches).Draw(t, "shown")
+		shown := rapid.SliceOfN(rapid.SampledFrom(pool), load.MinSamples, 3*load.MinSamples).Draw(t, "shown")
 		find := func() (load.SplitKey, bool) {
 			s := load.NewSample(base.NewRand(seed))
 			for _, sp := range shown {
@@ -108,7 +108,7 @@ func TestSplitKeyDividesLoad(t *testing.T) {
 		if !helps {
 			return
 		}
-		if busier := max(cut.Left, cut.Right) + cut.Across; busier > load.LoadShare {
+		if busier := max(cut.Left, cut.Right) + cut.Across; busier > load.MaxBusierShare {
 			t.Fatalf("the busier half keeps %v of the load", busier)
 		}
 		before, behind := 0, 0
@@ -131,7 +131,7 @@ func TestSingleHotKeyIsNotSplit(t *testing.T) {
 		hot := someKey.Draw(t, "hot")
 		s := load.NewSample(base.NewRand(rapid.Uint64().Draw(t, "seed")))
 		other := rapid.SliceOfN(someKey, 1, 5).Draw(t, "others")
-		for i := range 10 * load.LoadTouches {
+		for i := range 10 * load.MinSamples {
 			key := hot
 			if i%20 == 0 {
 				key = other[i/20%len(other)]
@@ -148,7 +148,7 @@ func TestSingleHotKeyIsNotSplit(t *testing.T) {
 func TestSampledKeysAreTruncated(t *testing.T) {
 	s := load.NewSample(base.NewRand(1))
 	long := bytes.Repeat([]byte{'k'}, 100*load.LoadKeyBytes)
-	for i := range 2 * load.LoadTouches {
+	for i := range 2 * load.MinSamples {
 		s.Touch(load.Span{Start: append([]byte{byte('a' + i%2)}, long...)})
 	}
 	cut, helps := s.Best()
@@ -187,7 +187,7 @@ func TestSpanOfRead(t *testing.T) {
 					},
 				},
 			},
-		}, &pb.TxnResponse{}, load.Span{Start: []byte("c"), End: []byte("p\x00"), Whole: true}},
+		}, &pb.TxnResponse{}, load.Span{Start: []byte("c"), End: []byte("p\x00"), KeepTogether: true}},
 	} {
 		if got, ok := load.OfRead(c.req, c.resp); !ok || !reflect.DeepEqual(got, c.want) {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
@@ -234,7 +234,7 @@ func TestSpanOfCommand(t *testing.T) {
 				Body: &kvpb.Command_DeleteRange{
 					DeleteRange: encode(&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}),
 				},
-			}, load.Span{Start: []byte("k"), End: []byte("l"), Whole: true}},
+			}, load.Span{Start: []byte("k"), End: []byte("l"), KeepTogether: true}},
 		{"a transaction with one key",
 			&kvpb.Command{
 				Body: &kvpb.Command_Txn{
@@ -243,9 +243,9 @@ func TestSpanOfCommand(t *testing.T) {
 						Success: []*pb.RequestOp{put("k")},
 					}),
 				},
-			}, load.Span{Start: []byte("k"), Whole: true}},
+			}, load.Span{Start: []byte("k"), KeepTogether: true}},
 		{"a nested transaction", &kvpb.Command{Body: &kvpb.Command_Txn{Txn: encode(nested)}},
-			load.Span{Start: []byte("a"), End: []byte{0}, Whole: true}},
+			load.Span{Start: []byte("a"), End: []byte{0}, KeepTogether: true}},
 	} {
 		if got, ok := load.OfCommand(encode(c.cmd)); !ok || !reflect.DeepEqual(got, c.want) {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)

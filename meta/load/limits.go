@@ -12,21 +12,21 @@ const (
 	// before they have proved hot themselves.
 	LoadSettle = 5 * time.Second
 	LoadWindow = 5 * time.Second
-	// LoadTouchesPerSecond limits the rate at which a hot range samples requests. Sampling then costs some microseconds
-	// per second.
-	LoadTouchesPerSecond = 100
-	// LoadTouches is the minimum number of samples for a split decision. A candidate key must have been compared with
+	// SamplesPerSecond limits the rate at which a hot range samples requests. Sampling then costs some microseconds per
+	// second.
+	SamplesPerSecond = 100
+	// MinSamples is the minimum number of samples for a split decision. A candidate key must have been compared with
 	// half as many. The share of the load on each side of the key is then known to within 0.07 (one standard deviation
 	// of 50 samples).
-	LoadTouches = 100
+	MinSamples = 100
 	// maxCandidates is the number of candidate split keys. The best of 32 random ones is within 3 % of the middle.
 	maxCandidates = 32
 	// LoadKeyBytes is the length to which a sampled key is truncated. A prefix suffices, because a split key need not
 	// exist. All candidates of a range then take at most 16 KiB.
 	LoadKeyBytes = 512
-	// LoadShare is the maximum share of the load that the busier part may keep. A split that moves less than a quarter
-	// is not worthwhile.
-	LoadShare = 0.75
+	// MaxBusierShare is the maximum share of the load that the busier part may keep. A split that moves less than a
+	// quarter is not worthwhile.
+	MaxBusierShare = 0.75
 	// acrossWeight is the weight of a read that covers both parts, which would need two ranges after the split.
 	acrossWeight = 2
 )

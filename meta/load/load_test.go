@@ -126,7 +126,7 @@ func (w *world) span(ps []pattern) load.Span {
 	case "scanall":
 		return load.Span{Start: []byte(p.key), End: []byte{0}}
 	case "txn":
-		return load.Span{Start: []byte(p.key), End: []byte(p.other + "\x00"), Whole: true}
+		return load.Span{Start: []byte(p.key), End: []byte(p.other + "\x00"), KeepTogether: true}
 	default:
 		panic("unknown pattern: " + p.verb)
 	}

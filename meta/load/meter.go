@@ -50,7 +50,7 @@ func (m *Meter) Observe(now base.Instant, n uint64, threshold float64) Observati
 	if m.sample == nil {
 		m.startWindow(now)
 	}
-	if now.Sub(m.sampleStart) < LoadWindow || m.sample.Seen() < LoadTouches {
+	if now.Sub(m.sampleStart) < LoadWindow || m.sample.Seen() < MinSamples {
 		return v
 	}
 	m.windows++
@@ -78,6 +78,6 @@ func (m *Meter) Touch(s Span) {
 // Gap returns the number of requests until the next sample. The gap is random, so that a client that cycles through a
 // few keys is not always sampled at the same key.
 func (m *Meter) Gap() uint64 {
-	mean := max(1, int64(m.rate.PerSecond()/LoadTouchesPerSecond))
+	mean := max(1, int64(m.rate.PerSecond()/SamplesPerSecond))
 	return uint64(1 + m.rnd.Int63n(2*mean-1))
 }

@@ -58,7 +58,7 @@ func (c *candidate) count(sp Span) {
 		c.right++
 	case across:
 		c.across++
-		c.splitsRequest = c.splitsRequest || sp.Whole
+		c.splitsRequest = c.splitsRequest || sp.KeepTogether
 	}
 }
 
@@ -71,13 +71,14 @@ type SplitKey struct {
 // cost returns the share of the busier half. Requests across the key cost both halves.
 func (c SplitKey) cost() float64 { return max(c.Left, c.Right) + acrossWeight*c.Across }
 
-// Best returns the cheapest split, and whether it is worthwhile: the busier half must keep at most LoadShare, and no
-// sampled request may need two-phase commit after the split. Best ignores candidates that have seen too few requests.
+// Best returns the cheapest split, and whether it is worthwhile: the busier half must keep at most MaxBusierShare, and
+// no sampled request may need two-phase commit after the split. Best ignores candidates that have seen too few
+// requests.
 func (s *Sample) Best() (best SplitKey, helps bool) {
 	for i := range s.candidates {
 		c := &s.candidates[i]
 		n := c.left + c.right + c.across
-		if n < LoadTouches/2 {
+		if n < MinSamples/2 {
 			continue
 		}
 		cut := SplitKey{
@@ -86,7 +87,7 @@ func (s *Sample) Best() (best SplitKey, helps bool) {
 			Right:  float64(c.right) / float64(n),
 			Across: float64(c.across) / float64(n),
 		}
-		good := !c.splitsRequest && cut.cost() <= LoadShare
+		good := !c.splitsRequest && cut.cost() <= MaxBusierShare
 		if best.Key == nil || good && !helps || good == helps && cut.compare(best) < 0 {
 			best, helps = cut, good
 		}

@@ -16,9 +16,9 @@ import (
 // for all keys from Start on.
 type Span struct {
 	Start, End []byte
-	// Whole means that the keys should stay in one range. After a split between them, the request would need two-phase
-	// commit.
-	Whole bool
+	// KeepTogether means that the keys should stay in one range. After a split between them, the request would need
+	// two-phase commit.
+	KeepTogether bool
 }
 
 func (s Span) isOpenEnded() bool { return len(s.End) == 1 && s.End[0] == 0 }
@@ -53,7 +53,7 @@ func (s Span) union(o Span) Span {
 	if o.Start == nil {
 		return s
 	}
-	h := Span{Start: s.Start, End: s.endKey(), Whole: s.Whole || o.Whole}
+	h := Span{Start: s.Start, End: s.endKey(), KeepTogether: s.KeepTogether || o.KeepTogether}
 	if bytes.Equal(s.Start, o.Start) && len(s.End) == 0 && len(o.End) == 0 {
 		return s
 	}
@@ -86,7 +86,7 @@ func OfRead(req, resp proto.Message) (Span, bool) {
 		return s, true
 	case *pb.TxnRequest:
 		s := ofTxn(req)
-		s.Whole = true
+		s.KeepTogether = true
 		return s, s.Start != nil
 	}
 	return Span{}, false
@@ -106,12 +106,12 @@ func OfCommand(data []byte) (Span, bool) {
 	case *kvpb.Command_DeleteRange:
 		req := &pb.DeleteRangeRequest{}
 		err := proto.Unmarshal(body.DeleteRange, req)
-		return Span{Start: req.Key, End: req.RangeEnd, Whole: true}, err == nil
+		return Span{Start: req.Key, End: req.RangeEnd, KeepTogether: true}, err == nil
 	case *kvpb.Command_Txn:
 		req := &pb.TxnRequest{}
 		err := proto.Unmarshal(body.Txn, req)
 		s := ofTxn(req)
-		s.Whole = true
+		s.KeepTogether = true
 		return s, err == nil && s.Start != nil
 	}
 	return Span{}, false

@@ -112,7 +112,7 @@ func (s *story) effect(t *testing.T) proto.Message {
 		s.right = must(desc.Unfreeze(s.right, body.Unfreeze.Left))
 		return &kvpb.UnfreezeResponse{Descriptor_: s.right}
 	case *kvpb.Command_Subsumed:
-		s.left = must(desc.Subsumed(s.left))
+		s.left = must(desc.FinishMerge(s.left))
 		return &kvpb.SubsumedResponse{Descriptor_: s.left}
 	}
 	t.Fatal("the Run proposes nothing")

@@ -125,9 +125,9 @@ func New(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read
 	return r
 }
 
-// NewFix returns a read that only chooses the revision. The result is a response without keys, with the revision in its
-// header. All later reads at that revision belong to one snapshot, so the data can be read in pages.
-func NewFix(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
+// NewRevisionOnly returns a read that only chooses the revision. The result is a response without keys, with the
+// revision in its header. All later reads at that revision belong to one snapshot, so the data can be read in pages.
+func NewRevisionOnly(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
 	req = proto.CloneOf(req)
 	req.Revision = 0
 	r := New(ks, req, id)

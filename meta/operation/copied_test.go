@@ -22,7 +22,7 @@ func TestPartialCopyCountsAsProgress(t *testing.T) {
 		Bytes: map[uint64]uint64{100: 4000},
 	}
 	op = nextRelocate(op, w, pace).Op
-	took := OperationStalled + estimateInterval
+	took := StalledAfter + estimateInterval
 	w.Now, w.NowMicros, w.Copied = w.Now.Add(took), took.Microseconds(), 1000
 	if op = nextRelocate(op, w, pace).Op; op.GetBytesLeft() != 3000 || op.BytesTotal != 4000 ||
 		op.Waiting != "" || op.EstimateMicros != 3*took.Microseconds() {

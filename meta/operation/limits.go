@@ -7,16 +7,16 @@ const (
 	// minBytesForEstimate is the minimum amount of data for which the remaining time is estimated from bytes instead of
 	// from the number of replicas. The size of a nearly empty store does not fall when replicas leave.
 	minBytesForEstimate = 1 << 20
-	// OperationStalled is the time without progress after which an operation shows why it waits. It is longer than one
-	// step in the move of a small range.
-	OperationStalled = 3 * time.Second
+	// StalledAfter is the time without progress after which an operation shows why it waits. It is longer than one step
+	// in the move of a small range.
+	StalledAfter = 3 * time.Second
 	// estimateInterval is the minimum interval between updates of an operation's record that change only its estimate.
 	// Each update is a write to `sys`.
 	estimateInterval = 5 * time.Second
-	// OperationSettle is how long a scheduler's earlier decisions may still move replicas or leaders to a node after it
-	// was cordoned, drained or marked as leaving. Assignments expire after a few seconds without renewal, and the index
+	// SettleTime is how long a scheduler's earlier decisions may still move replicas or leaders to a node after it was
+	// cordoned, drained or marked as leaving. Assignments expire after a few seconds without renewal, and the index
 	// lags slightly.
-	OperationSettle = 10 * time.Second
+	SettleTime = 10 * time.Second
 	// MaxExamples is the number of remaining ranges that an operation lists as examples. It asks the schedulers why
 	// these ranges have not moved.
 	MaxExamples = 3

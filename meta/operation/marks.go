@@ -20,7 +20,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	case op.State == cancelled:
 		return Change{}, nil
 	case !Active(op):
-		return Change{}, Ended(op)
+		return Change{}, EndedError(op)
 	}
 	c, err := unmark(op, nodes, nowMicros, false /* pausing */)
 	if err != nil {
@@ -43,7 +43,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 func Pause(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (Change, error) {
 	switch {
 	case !Active(op):
-		return Change{}, Ended(op)
+		return Change{}, EndedError(op)
 	case op.Kind == hold:
 		return Change{}, &base.Refused{For: base.RefusedState, Reason: "a hold cannot be paused: it moves nothing",
 			Instead: fmt.Sprintf("end it with cairn op cancel %d", op.OpId)}
@@ -68,7 +68,7 @@ func pausedReason(op *metapb.Operation) string {
 func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (Change, error) {
 	switch {
 	case !Active(op):
-		return Change{}, Ended(op)
+		return Change{}, EndedError(op)
 	case op.State == running:
 		return Change{}, nil
 	}
@@ -80,7 +80,7 @@ func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	}
 	resumed := proto.CloneOf(op)
 	resumed.Nodes = remaining
-	marked, err := mark(resumed, &Known{NowMicros: nowMicros, Nodes: nodes})
+	marked, err := mark(resumed, &StartState{NowMicros: nowMicros, Nodes: nodes})
 	if err != nil {
 		return Change{}, err
 	}
@@ -128,9 +128,9 @@ func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, p
 	return c, nil
 }
 
-// Released returns the operation after an operator removed the operation's mark from a node. The operation continues
+// WithoutNode returns the operation after an operator removed the operation's mark from a node. The operation continues
 // with the other nodes, or is cancelled if there are none.
-func Released(op *metapb.Operation, node uint64, nowMicros int64) *metapb.Operation {
+func WithoutNode(op *metapb.Operation, node uint64, nowMicros int64) *metapb.Operation {
 	return Changed(op, nowMicros, func(op *metapb.Operation) {
 		op.Nodes = slices.DeleteFunc(op.Nodes, func(id uint64) bool { return id == node })
 		if len(op.Nodes) == 0 {
@@ -151,8 +151,8 @@ func departedNodes(op *metapb.Operation, nodes []*metapb.NodeRecord) (out []uint
 	return out
 }
 
-// Ended returns the error for a change of an operation that has ended.
-func Ended(op *metapb.Operation) error {
+// EndedError returns the error for a change of an operation that has ended.
+func EndedError(op *metapb.Operation) error {
 	return &base.Refused{
 		For:     base.RefusedState,
 		Reason:  fmt.Sprintf("operation %d has ended: %s", op.OpId, State(op.State)),
@@ -189,8 +189,8 @@ func ForceRemove(r *metapb.NodeRecord, nowMicros int64) (*metapb.NodeRecord, err
 	return applyAll(r, events, "forced by an operator", nowMicros)
 }
 
-// IsUndone reports whether the node no longer has the operation's mark.
-func IsUndone(op *metapb.Operation, r *metapb.NodeRecord) bool {
+// LostMark reports whether the node no longer has the operation's mark.
+func LostMark(op *metapb.Operation, r *metapb.NodeRecord) bool {
 	if op.State != running || !slices.Contains(op.Nodes, r.NodeId) {
 		return false
 	}

@@ -17,8 +17,8 @@ type ClusterState struct {
 	NowMicros int64        // Unix time, for records
 	Now       base.Instant // monotonic time of the caller
 	Nodes     []*metapb.NodeRecord
-	// Unknown is the reason why the following fields could not be determined, or empty if they are valid.
-	Unknown string
+	// UnknownReason is the reason why the following fields could not be determined, or empty if they are valid.
+	UnknownReason string
 	// Replicas has the counts from the stored descriptors, for a decommission.
 	Replicas *ReplicaCounts
 	// Leads has, for a drain, each node's report of the ranges that it leads.
@@ -31,15 +31,15 @@ type ClusterState struct {
 	Range *metapb.RangeDescriptor
 	// Leader is the node that leads that range, or 0 if it is unknown.
 	Leader uint64
-	// Why is the schedulers' reason for a lack of progress. Empty if they gave none.
-	Why string
+	// StallReason is the schedulers' reason for a lack of progress. Empty if they gave none.
+	StallReason string
 }
 
 // Leads is a node's report of the ranges that it leads.
 type Leads struct {
 	Ranges   uint64
 	Examples []uint64 // the IDs of a few of the ranges, as examples
-	Silent   string   // why the node did not answer, or ""
+	NoAnswer string   // why the node did not answer, or ""
 }
 
 // Next returns the records to write, which show the operation's progress or its end. The caller passes the same Pace to
@@ -55,8 +55,8 @@ func Next(op *metapb.Operation, cluster *ClusterState, pace *Pace) (Change, erro
 		return Change{}, nil
 	case op.State == paused:
 		return Change{}, nil
-	case cluster.Unknown != "":
-		return recordProgress(op, cluster, pace, remainingWork{unknownReason: cluster.Unknown}), nil
+	case cluster.UnknownReason != "":
+		return recordProgress(op, cluster, pace, remainingWork{unknownReason: cluster.UnknownReason}), nil
 	}
 	switch op.Kind {
 	case drain:
@@ -90,8 +90,8 @@ func nextDrain(op *metapb.Operation, cluster *ClusterState, pace *Pace) Change {
 			continue
 		}
 		l := cluster.Leads[id]
-		if l.Silent != "" {
-			m.unknownReason = fmt.Sprintf("%s does not report its leaders: %s", base.NodeID(id), l.Silent)
+		if l.NoAnswer != "" {
+			m.unknownReason = fmt.Sprintf("%s does not report its leaders: %s", base.NodeID(id), l.NoAnswer)
 		}
 		m.remaining += l.Ranges
 		m.examples = append(m.examples, l.Examples...)
@@ -103,8 +103,8 @@ func nextDrain(op *metapb.Operation, cluster *ClusterState, pace *Pace) Change {
 }
 
 // nextDecommission lets a node leave once no stored descriptor lists a replica on it. The scan of the descriptors must
-// have started at least OperationSettle after the node was marked as leaving, because earlier decisions may place
-// replicas on the node until then.
+// have started at least SettleTime after the node was marked as leaving, because earlier decisions may place replicas
+// on the node until then.
 func nextDecommission(op *metapb.Operation, cluster *ClusterState, pace *Pace) (Change, error) {
 	if cluster.Replicas == nil {
 		return recordProgress(op, cluster, pace, remainingWork{
@@ -118,13 +118,13 @@ func nextDecommission(op *metapb.Operation, cluster *ClusterState, pace *Pace) (
 		if r == nil || hasLeft(r) {
 			continue
 		}
-		h, marked := cluster.Replicas.Of(id), pace.Marked(r, cluster.Now)
+		h, marked := cluster.Replicas.Of(id), pace.FirstSeen(r, cluster.Now)
 		m.remaining += h.Replicas
 		m.bytes += cluster.Bytes[id]
 		m.examples = append(m.examples, h.Examples...)
 		switch {
 		case h.Replicas > 0:
-		case cluster.Replicas.At < marked.Add(OperationSettle):
+		case cluster.Replicas.At < marked.Add(SettleTime):
 			m.settling = true
 		default:
 			left, err := apply(r, liveness.Left, fmt.Sprintf("operation %d: it holds nothing", op.OpId),
@@ -249,10 +249,12 @@ func explainStall(op *metapb.Operation, cluster *ClusterState, m remainingWork) 
 		rest += fmt.Sprintf(", first %s", base.RangeID(slices.Min(m.examples)))
 	}
 	switch {
-	case cluster.Why != "":
-		return rest + ": " + cluster.Why
+	case cluster.StallReason != "":
+		return rest + ": " + cluster.StallReason
 	case op.Kind == decommission &&
-		formatAcceptingNodes(&Known{Nodes: nodesOutside(op, cluster.Nodes)}) == formatAcceptingNodes(&Known{}):
+		formatAcceptingNodes(&StartState{
+			Nodes: nodesOutside(op, cluster.Nodes),
+		}) == formatAcceptingNodes(&StartState{}):
 		// The other nodes yield the same text as an empty list of nodes, so none of them accepts replicas.
 		return rest + ", and no other node accepts replicas: uncordon or add one"
 	case len(m.examples) > 0:

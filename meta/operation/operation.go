@@ -44,8 +44,8 @@ type Change struct {
 	Nodes []*metapb.NodeRecord // only those that change
 }
 
-// Nothing reports whether there is nothing to write.
-func (c Change) Nothing() bool { return c.Op == nil && len(c.Nodes) == 0 }
+// IsEmpty reports whether there is nothing to write.
+func (c Change) IsEmpty() bool { return c.Op == nil && len(c.Nodes) == 0 }
 
 // Active reports whether the operation has not ended.
 func Active(op *metapb.Operation) bool { return op.State == running || op.State == paused }

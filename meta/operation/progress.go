@@ -67,9 +67,9 @@ type sighting struct {
 	seenAt     base.Instant
 }
 
-// Marked returns when this node first saw this generation of the record. Unlike a timestamp in the record, the result
-// is never earlier than the write, even if clocks differ.
-func (p *Pace) Marked(r *metapb.NodeRecord, now base.Instant) base.Instant {
+// FirstSeen returns when this node first saw this generation of the record. Unlike a timestamp in the record, the
+// result is never earlier than the write, even if clocks differ.
+func (p *Pace) FirstSeen(r *metapb.NodeRecord, now base.Instant) base.Instant {
 	if p.marked == nil {
 		p.marked = make(map[uint64]sighting)
 	}
@@ -100,7 +100,7 @@ func (p *Pace) Observe(now base.Instant, left, bytes uint64) {
 
 // Stalled reports whether there has been no progress for a while.
 func (p *Pace) Stalled(now base.Instant) bool {
-	return p.since != 0 && now.Sub(p.lastProgress) >= OperationStalled
+	return p.since != 0 && now.Sub(p.lastProgress) >= StalledAfter
 }
 
 // Estimate returns the expected remaining time in microseconds, or 0 if unknown.

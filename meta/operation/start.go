@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Known is the state of the cluster against which Start validates a request.
-type Known struct {
+// StartState is the state of the cluster against which Start validates a request.
+type StartState struct {
 	NowMicros  int64 // Unix time
 	Operations []*metapb.Operation
 	Nodes      []*metapb.NodeRecord
@@ -23,7 +23,7 @@ type Known struct {
 // Start returns the records that begin an operation with a new id. If the same operation is already active, it returns
 // that one. Errors are *base.Refused. Whether the operation is safe is not checked here: node/operations asks the
 // planner.
-func Start(request *metapb.Operation, id uint64, k *Known) (Change, error) {
+func Start(request *metapb.Operation, id uint64, k *StartState) (Change, error) {
 	op := &metapb.Operation{
 		OpId:              id,
 		Generation:        1,
@@ -70,7 +70,7 @@ func Start(request *metapb.Operation, id uint64, k *Known) (Change, error) {
 }
 
 // checkWellFormed returns an error if the operation lacks something, or names unknown nodes or ranges.
-func checkWellFormed(op *metapb.Operation, requestedVoters int, k *Known) error {
+func checkWellFormed(op *metapb.Operation, requestedVoters int, k *StartState) error {
 	switch op.Kind {
 	case drain, decommission, hold:
 		if len(op.Nodes) == 0 {
@@ -127,7 +127,7 @@ func malformed(reason, instead string) error {
 }
 
 // checkMembers returns an error unless all nodes are members.
-func checkMembers(ids []uint64, k *Known) error {
+func checkMembers(ids []uint64, k *StartState) error {
 	for _, id := range ids {
 		r := byID(k.Nodes).find(id)
 		switch {
@@ -162,7 +162,7 @@ func whyNoNewReplicas(r *metapb.NodeRecord) string {
 }
 
 // formatAcceptingNodes lists the nodes that receive new replicas.
-func formatAcceptingNodes(k *Known) string {
+func formatAcceptingNodes(k *StartState) string {
 	var ids []uint64
 	for _, r := range k.Nodes {
 		if whyNoNewReplicas(r) == "" {
@@ -216,7 +216,7 @@ func conflict(op, other *metapb.Operation) string {
 }
 
 // mark returns the node records with the operation's marks.
-func mark(op *metapb.Operation, k *Known) (out []*metapb.NodeRecord, err error) {
+func mark(op *metapb.Operation, k *StartState) (out []*metapb.NodeRecord, err error) {
 	for _, id := range op.Nodes {
 		old := byID(k.Nodes).find(id)
 		next := old

@@ -138,7 +138,7 @@ func (s *story) start(c *datadriven.TestData) (string, error) {
 	if n := number(c, "for"); n > 0 {
 		asked.UntilUnixMicros = s.now + int64(n)*1_000_000
 	}
-	ch, err := operation.Start(asked, uint64(len(s.ops)+1), &operation.Known{
+	ch, err := operation.Start(asked, uint64(len(s.ops)+1), &operation.StartState{
 		NowMicros:  s.now,
 		Operations: s.ops,
 		Nodes:      s.nodes,
@@ -151,14 +151,14 @@ func (s *story) look(c *datadriven.TestData) (string, error) {
 	s.now += int64(number(c, "after")) * 1_000_000
 	now := base.Instant(s.now * 1000)
 	w := &operation.ClusterState{
-		NowMicros: s.now,
-		Now:       now,
-		Unknown:   word(c, "unknown"),
-		Leads:     map[uint64]operation.Leads{},
-		Replicas:  &operation.ReplicaCounts{At: now},
-		Why:       word(c, "why"),
-		Leader:    number(c, "leader"),
-		Bytes:     map[uint64]uint64{},
+		NowMicros:     s.now,
+		Now:           now,
+		UnknownReason: word(c, "unknown"),
+		Leads:         map[uint64]operation.Leads{},
+		Replicas:      &operation.ReplicaCounts{At: now},
+		StallReason:   word(c, "why"),
+		Leader:        number(c, "leader"),
+		Bytes:         map[uint64]uint64{},
 	}
 	for _, n := range s.nodes {
 		w.Leads[n.NodeId] = operation.Leads{}
@@ -174,7 +174,7 @@ func (s *story) look(c *datadriven.TestData) (string, error) {
 		}
 	}
 	if n := number(c, "silent"); n > 0 {
-		w.Leads[n] = operation.Leads{Silent: "connection refused"}
+		w.Leads[n] = operation.Leads{NoAnswer: "connection refused"}
 	}
 	for _, d := range s.ranges {
 		w.Replicas.Add(d)
@@ -206,8 +206,8 @@ func (s *story) changeNode(c *datadriven.TestData) (string, error) {
 	}
 	out := s.apply(operation.Change{Nodes: []*metapb.NodeRecord{rec}})
 	for _, op := range slices.Clone(s.ops) {
-		if operation.IsUndone(op, rec) {
-			out += s.apply(operation.Change{Op: operation.Released(op, rec.NodeId, s.now)})
+		if operation.LostMark(op, rec) {
+			out += s.apply(operation.Change{Op: operation.WithoutNode(op, rec.NodeId, s.now)})
 		}
 	}
 	return out, nil

@@ -20,7 +20,7 @@ type Key struct {
 	About        string // one line, for tables
 	Details      string // sentences that follow About in the reference
 	Takes        string // description of valid values
-	Own          bool   // keyspaces may override it
+	PerKeyspace  bool   // keyspaces may override it
 	Get          func(*metapb.PolicyRecord) string
 	set          func(*metapb.PolicyRecord, string) error
 	low          string // minimum value as text; empty: none
@@ -63,7 +63,7 @@ func Set(p *metapb.PolicyRecord, assignment string) error {
 
 // Set parses a value and stores it in a record.
 func (k Key) Set(p *metapb.PolicyRecord, value string) error {
-	if p.KeyspaceId != 0 && !k.Own {
+	if p.KeyspaceId != 0 && !k.PerKeyspace {
 		return fmt.Errorf("%s applies to the whole cluster: set it without --keyspace", k.Name)
 	}
 	if err := k.set(p, value); err != nil {
@@ -242,12 +242,12 @@ const (
 
 func numberKey(name, about string, low, high int, overridable bool, field func(*metapb.PolicyRecord) *uint32) Key {
 	k := Key{
-		Name:  name,
-		About: about,
-		Takes: "a number",
-		Own:   overridable,
-		low:   strconv.Itoa(low),
-		high:  strconv.Itoa(high),
+		Name:        name,
+		About:       about,
+		Takes:       "a number",
+		PerKeyspace: overridable,
+		low:         strconv.Itoa(low),
+		high:        strconv.Itoa(high),
 	}
 	return numeric(k, field, func(n uint64) string {
 		return strconv.FormatUint(n, 10)
@@ -283,7 +283,7 @@ func failoverAfterKey() Key {
 		Details: "A leader that returns within this time continues without a failover. Cairn does not wait for a " +
 			"process that is known to have ended. This key needs cluster version 0.3.",
 		Takes:        "a time such as 0, 500ms or 10s",
-		Own:          true,
+		PerKeyspace:  true,
 		low:          "0",
 		high:         shortDuration(maxFailoverAfter),
 		numericValue: func(p *metapb.PolicyRecord) uint64 { return p.GetPlacement().GetFailoverAfterMillis() },
@@ -411,7 +411,7 @@ func onOffKey(name, about string, off func(*metapb.PolicyRecord) *bool) Key {
 }
 
 func constraintsKey(name, about string, field func(*metapb.PolicyRecord) *[]*metapb.Constraint) Key {
-	return Key{Name: name, About: about, Takes: "constraints such as +region=eu:2,-zone=a,~ssd", Own: true,
+	return Key{Name: name, About: about, Takes: "constraints such as +region=eu:2,-zone=a,~ssd", PerKeyspace: true,
 		Get: func(p *metapb.PolicyRecord) string {
 			if cs := *field(nonNilView(p)); len(cs) > 0 {
 				return allocator.FormatConstraints(constraintsFromProto(cs))

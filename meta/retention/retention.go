@@ -71,7 +71,7 @@ func Parse(mode, retention string) (Policy, error) {
 // Range is the state of a range on this node.
 type Range struct {
 	ID                  base.RangeID
-	Timed               bool // revisions are microseconds since the cluster was created
+	TimestampRevisions  bool // revisions are microseconds since the cluster was created
 	Follower            bool // another node leads the range, and compacts it
 	Converted           bool // the keyspace was converted: only its newer revisions are timestamps
 	Revision, Compacted base.Revision
@@ -142,11 +142,12 @@ func (k *Keeper) Step(now base.Instant, micros int64, ranges []Range) (due []Dec
 		r := &ranges[i]
 		rev := base.Revision(0)
 		switch {
-		case r.Timed && k.policy.Mode == Periodic && Ahead(r.Revision, micros):
+		case r.TimestampRevisions && k.policy.Mode == Periodic && Ahead(r.Revision, micros):
 			rev = k.targetBySamples(now, r)
-		case r.Timed && k.policy.Mode == Periodic:
+		case r.TimestampRevisions && k.policy.Mode == Periodic:
 			rev = k.targetByTime(now, micros, r)
-		case r.Timed, r.Converted && k.policy.Mode == Revision: // a number of revisions has no useful meaning here
+		case r.TimestampRevisions, r.Converted && k.policy.Mode == Revision:
+			// A number of revisions has no useful meaning here.
 		case k.policy.Mode == Periodic:
 			rev = k.targetBySamples(now, r)
 		default:

@@ -149,7 +149,7 @@ func TestCompactionIntervalAfterIdleTime(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := Range{ID: 100, Timed: true, Revision: 1_000_000, Compacted: -1}
+	r := Range{ID: 100, TimestampRevisions: true, Revision: 1_000_000, Compacted: -1}
 	at := func(second int) []Decision {
 		return k.Step(base.Instant(0).Add(time.Duration(second)*time.Second), int64(second)*1_000_000, []Range{r})
 	}
@@ -183,7 +183,9 @@ func TestRevisionModeKeepsRevisions(t *testing.T) {
 	if rev := n.step(); rev != 0 {
 		t.Fatalf("compacted again at revision %d", rev)
 	}
-	if due := n.keeper.Step(n.now, 1e12, []Range{{ID: 100, Timed: true, Revision: 1e12, Compacted: -1}}); due != nil {
+	if due := n.keeper.Step(n.now, 1e12, []Range{
+		{ID: 100, TimestampRevisions: true, Revision: 1e12, Compacted: -1},
+	}); due != nil {
 		t.Fatalf("sharded keyspace: got %v, want no compaction", due)
 	}
 }
@@ -199,7 +201,7 @@ func TestPeriodicCompactionInvariants(t *testing.T) {
 			t.Fatal(err)
 		}
 		sharded := rapid.Bool().Draw(t, "sharded")
-		r := Range{ID: 1, Timed: sharded, Revision: 1, Compacted: -1}
+		r := Range{ID: 1, TimestampRevisions: sharded, Revision: 1, Compacted: -1}
 		type write struct {
 			at  base.Instant
 			rev base.Revision
@@ -259,7 +261,7 @@ func TestPeriodicCompactionInvariants(t *testing.T) {
 func TestRangeAheadOfTheTimeIsCompacted(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: time.Hour})
 	first := base.Revision((365 * 24 * time.Hour).Microseconds())
-	n.state.Timed, n.state.Revision = true, first
+	n.state.TimestampRevisions, n.state.Revision = true, first
 	for step := range 2*stepsPerPeriod + 1 {
 		want := map[int]base.Revision{stepsPerPeriod: first, 2 * stepsPerPeriod: first + stepsPerPeriod}[step]
 		if got := n.step(); got != want {

@@ -26,7 +26,7 @@ func WithDefaults(p *metapb.RolloutPolicy) *metapb.RolloutPolicy {
 	if len(out.Stages) == 0 {
 		out.Stages = []string{"1", zoneStage, "25%"}
 	}
-	out.SettleMillis = cmp.Or(out.SettleMillis, uint64(operation.OperationSettle.Milliseconds()))
+	out.SettleMillis = cmp.Or(out.SettleMillis, uint64(operation.SettleTime.Milliseconds()))
 	out.BakeMillis = cmp.Or(out.BakeMillis, uint64(defaultBake.Milliseconds()))
 	out.DeadlineMillis = cmp.Or(out.DeadlineMillis, uint64(defaultDeadline.Milliseconds()))
 	out.MaxSlowdown = cmp.Or(out.MaxSlowdown, defaultSlowdown)

@@ -176,7 +176,7 @@ func (s *step) canaryRating(id uint64) (rating int) {
 
 // startApplying gives a reserved batch its target. It checks safety only after the policy's settle time, because an
 // earlier decision of a scheduler could still move a replica to the batch. The schedulers send no confirmation, but
-// within that time they withdraw such moves, or their assignments expire (operation.OperationSettle).
+// within that time they withdraw such moves, or their assignments expire (operation.SettleTime).
 func (s *step) startApplying() *Change {
 	if up := filter(s.record.Nodes, s.isUp); len(up) < len(s.record.Nodes) && !s.rollout.Reverting {
 		return s.change("released "+operation.FormatNodes(s.record.Nodes)+": a node went down", releaseBatch)

@@ -71,7 +71,7 @@ func (l *Lookup) Next() Question {
 		return Question{Found: d}
 	}
 	q := l.question(l.keyspace, l.key)
-	if l.questions >= LookupQuestions || l.answered && q.same(l.pending) {
+	if l.questions >= MaxLookupQuestions || l.answered && q.same(l.pending) {
 		return Question{Failed: &NoRange{Keyspace: l.keyspace, Key: l.key, Asked: l.questions}}
 	}
 	l.pending, l.answered = q, false

@@ -123,7 +123,7 @@ func TestLookupIsBounded(t *testing.T) {
 			if q.Found != nil || q.Failed != nil {
 				return
 			}
-			if asked == route.LookupQuestions {
+			if asked == route.MaxLookupQuestions {
 				t.Fatal("too many requests")
 			}
 			ds := rapid.SliceOfN(any, 0, 3).Draw(t, "answer")
@@ -187,9 +187,9 @@ func TestAttemptsReachAllReplicas(t *testing.T) {
 			})
 		}
 		own := route.LocalReplica{
-			Node:   base.NodeID(rapid.IntRange(1, 6).Draw(t, "own")),
-			Has:    rapid.Bool().Draw(t, "has"),
-			Leader: base.NodeID(rapid.IntRange(0, 8).Draw(t, "leader")),
+			Node:        base.NodeID(rapid.IntRange(1, 6).Draw(t, "own")),
+			Initialized: rapid.Bool().Draw(t, "has"),
+			Leader:      base.NodeID(rapid.IntRange(0, 8).Draw(t, "leader")),
 		}
 		var r route.Retry
 		step := func(err error) base.NodeID {
@@ -211,14 +211,15 @@ func TestAttemptsReachAllReplicas(t *testing.T) {
 		for _, rep := range d.Replicas {
 			n := base.NodeID(rep.NodeId)
 			alone := len(d.Replicas) == 1
-			if want := n != own.Node || own.Has || alone; asked[n] != want && !(own.Has && own.Leader == n) {
+			if want := n != own.Node || own.Initialized || alone; asked[n] != want &&
+				!(own.Initialized && own.Leader == n) {
 				t.Errorf("%s of %s: got %v requests (local replica %+v)", n, desc.Format(d), asked[n], own)
 			}
 		}
-		if own.Has && own.Leader != 0 && !asked[own.Leader] {
+		if own.Initialized && own.Leader != 0 && !asked[own.Leader] {
 			t.Errorf("no request to the leader known to the local replica: %v (local replica %+v)", asked, own)
 		}
-		if !own.Has && asked[own.Node] && desc.ReplicaOn(d, own.Node) == nil {
+		if !own.Initialized && asked[own.Node] && desc.ReplicaOn(d, own.Node) == nil {
 			t.Errorf("the requesting node has no replica, but sent a request to itself: %v", asked)
 		}
 	})

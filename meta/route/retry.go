@@ -13,10 +13,10 @@ import (
 // LocalReplica describes the local replica of a range. The zero value means that there is none.
 type LocalReplica struct {
 	Node base.NodeID
-	// Has reports whether the node has an initialized replica. An uninitialized one cannot answer, and its information
-	// does not count: it may have been removed since, and know a leader from long ago.
-	Has    bool
-	Leader base.NodeID // leader known to that replica, or 0
+	// Initialized reports whether the node has an initialized replica. An uninitialized one cannot answer, and its
+	// information does not count: it may have been removed since, and know a leader from long ago.
+	Initialized bool
+	Leader      base.NodeID // leader known to that replica, or 0
 }
 
 // Order returns the nodes to try for a range, without duplicates: the local node if it has a replica (it answers at
@@ -25,7 +25,7 @@ type LocalReplica struct {
 // without a replica.
 func Order(d *metapb.RangeDescriptor, local LocalReplica) []base.NodeID {
 	out := make([]base.NodeID, 0, len(d.GetReplicas()))
-	if local.Has && desc.ReplicaOn(d, local.Node) != nil {
+	if local.Initialized && desc.ReplicaOn(d, local.Node) != nil {
 		out = append(out, local.Node)
 	}
 	for _, learners := range []bool{false, true} {
@@ -62,7 +62,7 @@ func (r Retry) Target(d *metapb.RangeDescriptor, local LocalReplica) base.NodeID
 	switch {
 	case r.hint != 0:
 		return r.hint
-	case local.Has && local.Leader != 0 && (r.busy || r.turn%(len(d.GetReplicas())+1) == 0):
+	case local.Initialized && local.Leader != 0 && (r.busy || r.turn%(len(d.GetReplicas())+1) == 0):
 		return local.Leader
 	}
 	nodes := Order(d, local)
@@ -92,7 +92,7 @@ func (r Retry) After(err error) (Retry, Try) {
 		noRange   *NoRange
 	)
 	r.busy = false
-	if r.tries++; r.tries >= RetryTries {
+	if r.tries++; r.tries >= MaxAttempts {
 		return r, Try{GiveUp: true}
 	}
 	switch {
@@ -135,7 +135,7 @@ const noHint base.NodeID = 0
 // retryNow retries without a pause, on the hinted node if there is one. After too many such retries in a row, it backs
 // off instead.
 func (r Retry) retryNow(hint base.NodeID) (Retry, Try) {
-	if r.immediateRetries >= RetryHints {
+	if r.immediateRetries >= MaxImmediateRetries {
 		return r.nextTurn().backOff(0 /* minWait */)
 	}
 	r.immediateRetries++

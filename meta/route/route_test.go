@@ -110,9 +110,9 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
 		c.ScanArgs(t, "self", &self)
 		c.MaybeScanArgs(t, "leader", &leader)
 		return targets(ds[0], route.LocalReplica{
-			Node:   base.NodeID(self),
-			Has:    c.HasArg("has"),
-			Leader: base.NodeID(leader),
+			Node:        base.NodeID(self),
+			Initialized: c.HasArg("has"),
+			Leader:      base.NodeID(leader),
 		}), nil
 	case "retry":
 		return retries(c.Input)
@@ -283,7 +283,7 @@ func TestRetriesAreBounded(t *testing.T) {
 			&base.NotLeader{}, &base.NotLeader{HintNode: 3}, &base.RangeMoved{}, &base.Throttled{}, &route.NoRange{},
 		}
 		direct := 0
-		for range route.RetryTries {
+		for range route.MaxAttempts {
 			var try route.Try
 			r, try = r.After(rapid.SampledFrom(kinds).Draw(t, "err"))
 			switch {
@@ -296,7 +296,7 @@ func TestRetriesAreBounded(t *testing.T) {
 			default:
 				direct = 0
 			}
-			if direct > route.RetryHints {
+			if direct > route.MaxImmediateRetries {
 				t.Fatalf("got %d attempts without a pause", direct)
 			}
 		}

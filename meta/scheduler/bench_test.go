@@ -13,7 +13,7 @@ import (
 // has changed, and the planner runs.
 func BenchmarkStep(b *testing.B) {
 	const nodes, ranges = 100, 100_000
-	d := scheduler.New(scheduler.Config{Node: 1, Life: 1, Index: base.KeyspaceMeta})
+	d := scheduler.New(scheduler.Config{Node: 1, Instance: 1, Index: base.KeyspaceMeta})
 	var records []*metapb.NodeRecord
 	for i := range uint64(nodes) {
 		records = append(records, &metapb.NodeRecord{NodeId: i + 1, State: metapb.NodeState_NODE_STATE_ACTIVE})

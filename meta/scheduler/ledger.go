@@ -254,7 +254,7 @@ func (s *Scheduler) whyInfeasible(e *entry, r *rangeInfo) string {
 		(n == nil || n.view.State != allocator.Active || n.view.Draining) {
 		return fmt.Sprintf("%s must not lead any more", e.decision.Leader)
 	}
-	switch patience := DecidePatience + 2*r.copyTime; {
+	switch patience := NoProgressTimeout + 2*r.copyTime; {
 	case e.assignment.lastSent == 0 && s.now.Sub(e.since) >= maxReserveWait:
 		return s.missingReservation(e, r)
 	case s.now.Sub(e.progressAt) >= patience:

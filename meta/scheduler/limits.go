@@ -52,9 +52,9 @@ const (
 	// maxReserveWait is how long a decision waits for its reservations before it is abandoned. The planner is not told
 	// which node refused, and may choose it again.
 	maxReserveWait = 15 * time.Second
-	// DecidePatience is how long a decision may continue without progress. A snapshot of SplitBytes takes a second at
-	// SnapshotBytesPerSecond, and may wait for its turn for about this long.
-	DecidePatience = 2 * time.Minute
+	// NoProgressTimeout is how long a decision may continue without progress. A snapshot of SplitBytes takes a second
+	// at SnapshotBytesPerSecond, and may wait for its turn for about this long.
+	NoProgressTimeout = 2 * time.Minute
 	// failureBackoff is how long a range is left alone after a failed decision, because the reason may persist for a
 	// while.
 	failureBackoff = 10 * time.Second
@@ -77,7 +77,7 @@ const (
 	// throttleSteps is the number of steps in which the rate rises to its limit.
 	throttleSteps = 8
 	// throttleMinRate is the lowest rate in bytes per second. At this rate, a range still moves well within
-	// DecidePatience.
+	// NoProgressTimeout.
 	throttleMinRate = 8 << 20
 	// maxOverloadWait is how long a decommission waits for overloaded nodes: longer than the effect of earlier moves on
 	// their latency.

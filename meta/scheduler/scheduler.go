@@ -38,9 +38,9 @@ import (
 // Config configures a Scheduler.
 type Config struct {
 	Node base.NodeID
-	// Life orders the Schedulers that this node creates, across restarts: incarnation<<16 | count. It must be below
-	// 1<<40. A Scheduler's assignments and reservations supersede those made with a lower Life.
-	Life uint64
+	// Instance orders the Schedulers that this node creates, across restarts: incarnation<<16 | count. It must be below
+	// 1<<40. A Scheduler's assignments and reservations supersede those made with a lower Instance.
+	Instance uint64
 	// Seed breaks ties between equally good nodes.
 	Seed uint64
 	// Index is the keyspace of the index range, root or meta. Nodes report the ranges that it may list.
@@ -79,8 +79,8 @@ const (
 	// Withdrawn means that the leader has stopped following an abandoned decision. What names the node that confirmed
 	// this, or says that the assignment expired.
 	Withdrawn
-	Held  // a goal has been blocked for long, or because many nodes fail; What has the reason
-	Freed // a goal is no longer blocked
+	Blocked   // a goal has been blocked for long, or because many nodes fail; What has the reason
+	Unblocked // a goal is no longer blocked
 )
 
 func (k EventKind) String() string {
@@ -90,7 +90,7 @@ func (k EventKind) String() string {
 // Event is a log record of a decision.
 type Event struct {
 	Kind       EventKind
-	Range      base.RangeID            // for Held: set if it concerns a single range
+	Range      base.RangeID            // for Blocked: set if it concerns a single range
 	Descriptor *metapb.RangeDescriptor // of the range, if known; must not be modified
 	Seq        uint64
 	Generation base.Generation // the generation for which the decision was made
@@ -159,7 +159,7 @@ func New(cfg Config) *Scheduler {
 		cfg:         cfg,
 		rand:        base.NewRand(cfg.Seed),
 		snap:        allocator.NewSnapshot(),
-		seq:         cfg.Life << seqBits,
+		seq:         cfg.Instance << seqBits,
 		nodes:       make(map[base.NodeID]*node),
 		ranges:      make(map[base.RangeID]*rangeInfo),
 		ledger:      make(map[base.RangeID]*entry),

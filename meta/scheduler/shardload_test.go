@@ -14,7 +14,7 @@ import (
 // Clients start on all shards at once, and one of three nodes reports each second.
 func TestShardsMoveOnlyForLastingImbalance(t *testing.T) {
 	for _, skew := range []float64{0, 2} {
-		s := scheduler.New(scheduler.Config{Node: 1, Life: 1 << 16, Index: base.KeyspaceMeta, First: true})
+		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
 		var nodes []*metapb.NodeRecord
 		var replicas []*metapb.Replica
 		for n := range uint64(3) {

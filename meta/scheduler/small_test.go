@@ -41,7 +41,7 @@ func TestSmallReplicasShareASlot(t *testing.T) {
 // TestSlowTimeCountsFromSchedulerStart: a new scheduler counts the time for which a node is slow from its own start,
 // not from that of its process. So its replicas stay for as long as the policy requires.
 func TestSlowTimeCountsFromSchedulerStart(t *testing.T) {
-	d := scheduler.New(scheduler.Config{Node: 1, Life: 1 << 16, Index: base.KeyspaceMeta, First: true})
+	d := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
 	active, voter := metapb.NodeState_NODE_STATE_ACTIVE, metapb.ReplicaRole_REPLICA_ROLE_VOTER
 	r := &metapb.RangeDescriptor{
 		RangeId:       4,
@@ -129,7 +129,7 @@ func TestNewLeaderIsNotTreatedAsIdle(t *testing.T) {
 // nodes. A later one also waits until the assignments of its predecessor have expired.
 func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
 	for _, first := range []bool{true, false} {
-		d := scheduler.New(scheduler.Config{Node: 1, Life: 1 << 16, Index: base.KeyspaceMeta, First: first})
+		d := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: first})
 		r := &metapb.RangeDescriptor{RangeId: 4, KeyspaceId: 4, Generation: 1, NextReplicaId: 2,
 			Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}}
 		d.Update(r)

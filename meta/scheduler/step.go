@@ -108,11 +108,11 @@ func (s *Scheduler) abandonOnMassFailure() {
 type blockedGoal struct {
 	since    base.Instant
 	why      string
-	reported bool // a Held event was emitted
+	reported bool // a Blocked event was emitted
 }
 
-// reportBlocked emits a Held event when a goal has been blocked for reportBlockedAfter, or at once if the cause is a
-// mass failure. It emits a Freed event when such a goal is no longer blocked.
+// reportBlocked emits a Blocked event when a goal has been blocked for reportBlockedAfter, or at once if the cause is a
+// mass failure. It emits an Unblocked event when such a goal is no longer blocked.
 func (s *Scheduler) reportBlocked() {
 	blocked := make(map[allocator.Goal]blockedGoal)
 	for _, w := range s.lastBlockedGoals {
@@ -125,13 +125,13 @@ func (s *Scheduler) reportBlocked() {
 		}
 		if h.why = w.Reason; !h.reported && (w.Guard || s.now.Sub(h.since) >= reportBlockedAfter) {
 			h.reported = true
-			s.events = append(s.events, Event{Kind: Held, Goal: w.Goal, Range: w.Range, What: w.Reason})
+			s.events = append(s.events, Event{Kind: Blocked, Goal: w.Goal, Range: w.Range, What: w.Reason})
 		}
 		blocked[w.Goal] = h
 	}
 	for _, g := range slices.Sorted(maps.Keys(s.blocked)) {
 		if _, still := blocked[g]; !still && s.blocked[g].reported {
-			s.events = append(s.events, Event{Kind: Freed, Goal: g, What: s.blocked[g].why})
+			s.events = append(s.events, Event{Kind: Unblocked, Goal: g, What: s.blocked[g].why})
 		}
 	}
 	s.blocked = blocked

@@ -132,10 +132,10 @@ func (w *world) scheduler(at int) {
 	}
 	w.life++
 	w.schedulers[at] = scheduler.New(scheduler.Config{
-		Node:  base.NodeID(100 + at),
-		Life:  w.life,
-		Seed:  w.rand.Uint64(),
-		Index: base.KeyspaceMeta,
+		Node:     base.NodeID(100 + at),
+		Instance: w.life,
+		Seed:     w.rand.Uint64(),
+		Index:    base.KeyspaceMeta,
 	})
 }
 

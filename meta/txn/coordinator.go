@@ -97,7 +97,7 @@ type coordinator struct {
 
 // run attempts a transaction until it has an outcome, and returns its revision.
 func run(x Executor, w work, maxRanges int) (revision int64, err error) {
-	c := &coordinator{Executor: x, work: w, maxRanges: maxRanges, intentTimeout: Patience}
+	c := &coordinator{Executor: x, work: w, maxRanges: maxRanges, intentTimeout: IntentTimeout}
 	for try := range maxAttempts {
 		pause := time.Duration(0)
 		if try > 1 {

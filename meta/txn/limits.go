@@ -15,17 +15,17 @@ const (
 	maxPartsBytes = 64 << 20
 	// maxAttempts limits the attempts of a transaction. With the pauses between them, they outlast RequestTimeout.
 	maxAttempts = 20
-	// Patience is the age of an intent at which its range suspects that the coordinator has failed: many times the
+	// IntentTimeout is the age of an intent at which its range suspects that the coordinator has failed: many times the
 	// duration of a transaction, and short enough to free the keys within a second. It doubles, up to maxIntentTimeout,
 	// for a transaction that was aborted for taking longer.
-	Patience         = 500 * time.Millisecond
+	IntentTimeout    = 500 * time.Millisecond
 	maxIntentTimeout = 4 * time.Second
-	// AnswerTimeout is the time that a suspected coordinator has to confirm that it is active. Patience +
+	// AnswerTimeout is the time that a suspected coordinator has to confirm that it is active. IntentTimeout +
 	// RecoveryInterval + AnswerTimeout is less than a second.
 	AnswerTimeout = 200 * time.Millisecond
-	// RecordPatience is the age of a commit record at which the anchor range completes the transaction without the
+	// RecordTimeout is the age of a commit record at which the anchor range completes the transaction without the
 	// coordinator. It can be long, because a record blocks no requests.
-	RecordPatience = 2 * time.Second
+	RecordTimeout = 2 * time.Second
 	// RecoveryInterval is the interval at which a node checks the age of its intents and commit records, while it has
 	// any.
 	RecoveryInterval = 100 * time.Millisecond

@@ -12,11 +12,11 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// Supports reports whether a command is a transaction or a deletion: those may have keys in several ranges.
-func Supports(cmd *kvpb.Command) bool { return cmd.GetTxn() != nil || cmd.GetDeleteRange() != nil }
+// MaySpanRanges reports whether a command is a transaction or a deletion: those may have keys in several ranges.
+func MaySpanRanges(cmd *kvpb.Command) bool { return cmd.GetTxn() != nil || cmd.GetDeleteRange() != nil }
 
-// Exceeds reports whether a command is a transaction or a deletion with keys outside of a range.
-func Exceeds(cmd *kvpb.Command, d *metapb.RangeDescriptor) bool {
+// HasKeysOutside reports whether a command is a transaction or a deletion with keys outside of a range.
+func HasKeysOutside(cmd *kvpb.Command, d *metapb.RangeDescriptor) bool {
 	if len(d.Start) == 0 && len(d.End) == 0 {
 		return false
 	}

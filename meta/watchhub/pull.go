@@ -93,15 +93,15 @@ func (h *Hub) issuePulls() {
 		if p := next.part; p != nil && p.queued {
 			p.queued = false
 			a := Request{
-				Kind:     Pull,
-				Keyspace: p.cursor.keyspace,
-				Start:    []byte(p.start),
-				End:      []byte(p.end),
-				From:     p.next,
-				Prev:     p.cursor.prev,
-				Wait:     p.lastPullEmpty,
-				Known:    p.next - 1,
-				Cut:      p.cursor.wantsFragments(),
+				Kind:         Pull,
+				Keyspace:     p.cursor.keyspace,
+				Start:        []byte(p.start),
+				End:          []byte(p.end),
+				From:         p.next,
+				Prev:         p.cursor.prev,
+				Wait:         p.lastPullEmpty,
+				WakeAbove:    p.next - 1,
+				AllowPartial: p.cursor.wantsFragments(),
 			}
 			if p.rest != nil {
 				a.Rest = *p.rest
@@ -144,16 +144,16 @@ func (h *Hub) poll(s *source) {
 func (h *Hub) pull(s *source, wait bool) {
 	s.requestHasPrev = s.partsWantingPrev > 0
 	s.requestID = h.sendRequest(Request{
-		Kind:     Pull,
-		Keyspace: s.keyspace,
-		Start:    []byte(s.start),
-		End:      []byte(s.end),
-		From:     s.next,
-		Prev:     s.requestHasPrev,
-		Wait:     wait,
-		Known:    s.next - 1,
-		Mark:     s.compacted + 1,
-		Cut:      true,
+		Kind:             Pull,
+		Keyspace:         s.keyspace,
+		Start:            []byte(s.start),
+		End:              []byte(s.end),
+		From:             s.next,
+		Prev:             s.requestHasPrev,
+		Wait:             wait,
+		WakeAbove:        s.next - 1,
+		WakeAtCompaction: s.compacted + 1,
+		AllowPartial:     true,
 	}, pendingRequest{purpose: forSource, source: s})
 }
 

@@ -83,12 +83,13 @@ type Request struct {
 	Prev bool
 	// Wait makes a Pull long-poll if there are no changes. It then returns after WatchPollTime at the latest, or when
 	// the range no longer holds all of [Start, End).
-	Wait  bool
-	Known base.Revision // with Wait: answer also once the range is above this revision
-	Mark  base.Revision // with Wait, unless 0: answer also once the range is compacted at this revision or above
-	Idle  []IdleSpan    // the ranges of a Close
-	Cut   bool          // the page may end within a revision that is larger than a page
-	Rest  Rest          // where in the revision From the wanted changes start
+	Wait      bool
+	WakeAbove base.Revision // with Wait: answer also once the range is above this revision
+	// With Wait, unless 0: answer also once the range is compacted at this revision or above.
+	WakeAtCompaction base.Revision
+	Idle             []IdleSpan // the ranges of a Close
+	AllowPartial     bool       // the page may end within a revision that is larger than a page
+	Rest             Rest       // where in the revision From the wanted changes start
 }
 
 // IdleSpan names a range to close. The revision of the range that holds Key is raised to the current time, or to Above

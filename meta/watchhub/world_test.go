@@ -380,8 +380,8 @@ func (w *world) page(a Request, s server, most int) *Page {
 	case a.From < st.compacted:
 		p.Next = a.From
 		return p
-	case a.Wait && whole && st.rev < a.From && (a.Known == 0 || st.rev <= a.Known) &&
-		(a.Mark == 0 || st.compacted < a.Mark):
+	case a.Wait && whole && st.rev < a.From && (a.WakeAbove == 0 || st.rev <= a.WakeAbove) &&
+		(a.WakeAtCompaction == 0 || st.compacted < a.WakeAtCompaction):
 		return nil
 	}
 	history := w.history(string(p.Start), string(p.End), a.From, st.rev)
@@ -404,7 +404,8 @@ func (w *world) page(a Request, s server, most int) *Page {
 // revision.
 func (w *world) part(a Request, p *Page, history []*version) bool {
 	done := int(a.Rest.Sub)
-	if done >= len(history) || history[done].Revision != history[0].Revision || !w.large(history[0].Revision, a.Cut) {
+	if done >= len(history) || history[done].Revision != history[0].Revision ||
+		!w.large(history[0].Revision, a.AllowPartial) {
 		return false
 	}
 	at, n := history[0].Revision, 0
@@ -438,7 +439,7 @@ func (w *world) answer(i int, a Response) {
 	ask := w.asks[i]
 	w.log("response %d: %+v", ask.ID, a)
 	w.asks = slices.Delete(w.asks, i, i+1)
-	if a.Page != nil && ask.Mark != 0 {
+	if a.Page != nil && ask.WakeAtCompaction != 0 {
 		w.mark(a.Page.Range, a.Page.Compacted)
 	}
 	w.both(func(h *Hub) { h.OnResponse(ask.ID, a) })

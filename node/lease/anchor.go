@@ -265,7 +265,7 @@ func (l *Lessor) finishRevocation(h *leadership, r lessor.Revoke, ending *kvpb.L
 	}
 	l.spawn(func() {
 		// The revocation is retried after this time.
-		ctx, cancel := context.WithTimeout(l.ctx, lessor.LeaseRevokePatience)
+		ctx, cancel := context.WithTimeout(l.ctx, lessor.RevokeTimeout)
 		defer cancel()
 		select {
 		case l.revokeSlots <- struct{}{}:

@@ -122,7 +122,7 @@ func (s routerExecutor) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
 func (l *Leases) WriteAttached(
 	ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
 ) (proto.Message, error) {
-	if splits, err := l.router.Splits(ctx, ks); err != nil {
+	if splits, err := l.router.CanSplit(ctx, ks); err != nil {
 		return nil, err
 	} else if !splits {
 		return nil, rpctypes.ErrGRPCLeaseNotFound // all leases of the keyspace are in the range

@@ -369,7 +369,7 @@ func TestKeepAliveIsAnsweredWhenTheKeysAreGone(t *testing.T) {
 func TestRevocationIsCompletedAfterCrash(t *testing.T) {
 	for step := range 5 {
 		t.Run(fmt.Sprint(step), func(t *testing.T) {
-			t.Parallel() // each waits for lessor.LeaseEndingPatience
+			t.Parallel() // each waits for lessor.RemoteRevokeTimeout
 			c := newCluster(t, 3, 3)
 			id := anchoredIn(1, 9)
 			if got := string(eval.LeaseAnchor(id)[:1]); got != "1" {

@@ -40,7 +40,7 @@ func (l *Leases) OnReplicaChanged(c raftgroup.StateChange) {
 		return
 	}
 	ks := base.KeyspaceID(d.KeyspaceId)
-	if ks < base.KeyspaceDefault || ks.Managed() || !desc.Splits(d) {
+	if ks < base.KeyspaceDefault || ks.Managed() || !desc.CanSplit(d) {
 		return
 	}
 	if _, started := l.repairs.LoadOrStore(recovery{ks, d.Recovery}, true); !started {

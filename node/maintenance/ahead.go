@@ -24,7 +24,7 @@ func (m *Maintenance) KeyspacesAheadOfClock() (out []*clusterpb.KeyspaceAhead) {
 			continue
 		}
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
-		if !isClientKeyspace(ks) || ks.Managed() || !desc.Splits(v.Descriptor) {
+		if !isClientKeyspace(ks) || ks.Managed() || !desc.CanSplit(v.Descriptor) {
 			continue
 		}
 		a := byKeyspace[ks]

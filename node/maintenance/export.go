@@ -24,7 +24,7 @@ import (
 // StableRevision returns the newest revision of a keyspace. All writes up to it are complete, and every later write
 // gets a higher revision.
 func (r *Replicas) StableRevision(ctx context.Context, ks base.KeyspaceID) (int64, error) {
-	if splits, err := r.Splits(ctx, ks); err != nil {
+	if splits, err := r.CanSplit(ctx, ks); err != nil {
 		return 0, err
 	} else if splits {
 		return r.FixKeyspace(ctx, ks)
@@ -67,7 +67,7 @@ func (r *Replicas) ExportPage(
 
 // knownToSplit is like Splits, but returns false if the answer is unknown. The caller then returns its original error.
 func (r *Replicas) knownToSplit(ctx context.Context, ks base.KeyspaceID) bool {
-	splits, _ := r.Splits(ctx, ks)
+	splits, _ := r.CanSplit(ctx, ks)
 	return splits
 }
 

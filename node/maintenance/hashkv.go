@@ -22,7 +22,7 @@ import (
 // So the hash does not depend on the replicas that were read, on the bounds of ranges, or on compactions up to the
 // revision. etcd's hash, too, is the same before and after a compaction at its revision.
 func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error) {
-	splits, err := r.Splits(ctx, ks)
+	splits, err := r.CanSplit(ctx, ks)
 	if err != nil {
 		return nil, err
 	}

@@ -147,7 +147,7 @@ func (r *Retention) ranges(includes func(base.KeyspaceID) bool, micros int64) (o
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
 		if includes(ks) && !ks.Managed() && (!follower || ks.Single() || retention.Ahead(v.Counters.Revision, micros)) {
 			out = append(out, retention.Range{
-				ID: id, Follower: follower, Timed: !ks.Single(), Converted: desc.Converted(v.Descriptor),
+				ID: id, Follower: follower, TimestampRevisions: !ks.Single(), Converted: desc.Converted(v.Descriptor),
 				Revision: v.Counters.Revision, Compacted: v.Counters.Compacted,
 			})
 		}

@@ -312,7 +312,7 @@ func (m *Manager) CheckTransfer(ctx context.Context, id base.RangeID, to base.No
 		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to),
 			fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
 	}
-	if m.leaderships(ctx, []uint64{uint64(to)}, false /* withExamples */)[uint64(to)].Silent != "" {
+	if m.leaderships(ctx, []uint64{uint64(to)}, false /* withExamples */)[uint64(to)].NoAnswer != "" {
 		return nil, refuse(fmt.Sprintf("%s does not respond", to), "check it with cairn status, or choose another node")
 	}
 	return d, checkShardTargets(d, r.nodes, uint64(to))

@@ -121,7 +121,7 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 	m.observe(op, state, pace)
 	state.Now, state.NowMicros = m.cfg.Store.Now(), m.cfg.UnixMicros()
 	c, err := operation.Next(op, state, pace)
-	if err != nil || c.Nothing() {
+	if err != nil || c.IsEmpty() {
 		return err
 	}
 	var t sysrecords.Txn
@@ -180,7 +180,7 @@ func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, p
 		}
 	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
 		if err := m.scanIndex(); err != nil {
-			state.Unknown = err.Error()
+			state.UnknownReason = err.Error()
 			return
 		}
 		state.Replicas, state.Bytes = m.driver.replicas, make(map[uint64]uint64)
@@ -194,13 +194,13 @@ func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, p
 		}
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		if err := m.locate(ctx, op, state); err != nil {
-			state.Unknown = err.Error()
+			state.UnknownReason = err.Error()
 			return
 		}
 		examples = []uint64{op.RangeId}
 	}
 	if stalled && len(examples) > 0 {
-		state.Why = m.delayReason(ctx, slices.Min(examples))
+		state.StallReason = m.delayReason(ctx, slices.Min(examples))
 	}
 }
 
@@ -236,7 +236,7 @@ func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples 
 			defer cancel()
 			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), withExamples)
 			if err != nil {
-				answers[i].Silent = err.Error()
+				answers[i].NoAnswer = err.Error()
 				return nil
 			}
 			answers[i] = leadsFromStatus(st)

@@ -65,7 +65,7 @@ func (m *Manager) checkStopOnce(
 			Nodes:           nodes,
 			UntilUnixMicros: now + (hold + m.cfg.Settle).Microseconds(),
 		}
-		c, err := operation.Start(request, r.lastOpID+1, &operation.Known{
+		c, err := operation.Start(request, r.lastOpID+1, &operation.StartState{
 			NowMicros:  now,
 			Operations: r.ops,
 			Nodes:      r.nodes,

@@ -25,7 +25,7 @@ func TestHoldIsJudgedAfterEarlierMoves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 5, three...)
 		m := w.manager(false)
-		m.cfg.Settle = operation.OperationSettle
+		m.cfg.Settle = operation.SettleTime
 		time.AfterFunc(5*time.Second, func() { w.put(t, "r100 ks100 [-∞, m) gen 8: 1@n3 2@n1 4@n5 next 5") })
 		resp, err := m.SafeToStop(t.Context(), []uint64{3, 5}, time.Hour)
 		if err != nil || resp.Safe || resp.HoldOpId != 0 || resp.Findings[0].RangeId != 100 {
@@ -40,7 +40,7 @@ func TestHoldIsJudgedAfterEarlierMoves(t *testing.T) {
 func TestHoldIsReleasedIfCallerLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newWorld(t, 5, three...).manager(false)
-		m.cfg.Settle = operation.OperationSettle
+		m.cfg.Settle = operation.SettleTime
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if resp, err := m.SafeToStop(ctx, []uint64{3}, time.Hour); err == nil || len(activeOperations(t, m)) > 0 {

@@ -134,7 +134,7 @@ func (m *Manager) checkQuorum(ctx context.Context, d *metapb.RangeDescriptor) er
 		nodes = append(nodes, r.NodeId)
 	}
 	answers := m.leaderships(ctx, nodes, false /* withExamples */)
-	silent := slices.DeleteFunc(nodes, func(n uint64) bool { return answers[n].Silent == "" })
+	silent := slices.DeleteFunc(nodes, func(n uint64) bool { return answers[n].NoAnswer == "" })
 	if ctx.Err() != nil || desc.HasQuorum(d, func(n base.NodeID) bool { return !slices.Contains(silent, uint64(n)) }) {
 		return ctx.Err()
 	}

@@ -64,7 +64,7 @@ func (m *Manager) Begin(
 		}
 	}
 	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
-		k := &operation.Known{NowMicros: m.cfg.UnixMicros(), Operations: r.ops, Nodes: r.nodes, Range: found}
+		k := &operation.StartState{NowMicros: m.cfg.UnixMicros(), Operations: r.ops, Nodes: r.nodes, Range: found}
 		c, err := operation.Start(request, r.lastOpID+1, k)
 		if err != nil {
 			return false, err
@@ -125,7 +125,7 @@ func (m *Manager) Change(
 		} else {
 			c, err = f(op, r.nodes, m.cfg.UnixMicros())
 		}
-		if err != nil || c.Nothing() {
+		if err != nil || c.IsEmpty() {
 			return false, err
 		}
 		op, changed = c.Op, !dryRun
@@ -175,8 +175,8 @@ func (m *Manager) ChangeNode(
 		r.addChange(t, c)
 		ended := false
 		for _, op := range r.ops {
-			if operation.IsUndone(op, rec) {
-				r.addChange(t, operation.Change{Op: operation.Released(op, req.NodeId, now)})
+			if operation.LostMark(op, rec) {
+				r.addChange(t, operation.Change{Op: operation.WithoutNode(op, req.NodeId, now)})
 				ended = true
 			}
 		}

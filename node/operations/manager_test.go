@@ -90,9 +90,9 @@ func TestNextLeaderContinuesOperation(t *testing.T) {
 	second := w.manager(true)
 	second.stepAll() // no replica is left, but earlier decisions may still add some
 	if n := w.node(t, follower, 3); n.State != metapb.NodeState_NODE_STATE_LEAVING {
-		t.Errorf("node record before OperationSettle has passed: got %v, want LEAVING", n)
+		t.Errorf("node record before SettleTime has passed: got %v, want LEAVING", n)
 	}
-	w.advance(operation.OperationSettle)
+	w.advance(operation.SettleTime)
 	second.Start()
 	defer second.Stop()
 	all := watchUntilEnd(t, follower, 1)
@@ -115,7 +115,7 @@ func (s flappingStore) State(id base.RangeID) (raftgroup.StateChange, bool) {
 	return localStore{leads: s.leader.Load()}.State(id)
 }
 
-// Balancing may move the leadership of sys so often that no term lasts for OperationSettle.
+// Balancing may move the leadership of sys so often that no term lasts for SettleTime.
 func TestDecommissionEndsWithShortTerms(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 5, three...)
@@ -143,7 +143,7 @@ func TestDecommissionEndsWithShortTerms(t *testing.T) {
 			if got := w.node(t, m, 5).State; got != want {
 				t.Fatalf("after term %d: got %s, want %s", term, got, want)
 			}
-			w.advance(operation.OperationSettle / 2)
+			w.advance(operation.SettleTime / 2)
 		}
 	})
 }
@@ -196,7 +196,7 @@ func TestStalledDrainReportsReason(t *testing.T) {
 	if c := m.Counts(); c != (Counts{Running: 1}) {
 		t.Errorf("counts: got %+v, want 1 running", c)
 	}
-	w.advance(operation.OperationStalled)
+	w.advance(operation.StalledAfter)
 	if got, want := step().Waiting, "waiting because 1 leader is left, first r100: n4 is full"; got != want {
 		t.Errorf("stalled drain: got reason %q, want %q", got, want)
 	}

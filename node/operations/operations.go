@@ -38,7 +38,7 @@ type Config struct {
 	// Targets returns the last answer to this node's heartbeats, or nil.
 	Targets func() *metapb.Targets
 	// Settle is the wait between reserving nodes for a hold and checking that they are safe to stop. It defaults to
-	// operation.OperationSettle.
+	// operation.SettleTime.
 	Settle     time.Duration
 	Events     *events.Log     // nil: events are discarded
 	Tracer     *tracing.Tracer // nil: operations are not traced
@@ -75,7 +75,7 @@ func New(cfg Config) *Manager {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	cfg.Settle = cmp.Or(cfg.Settle, operation.OperationSettle)
+	cfg.Settle = cmp.Or(cfg.Settle, operation.SettleTime)
 	ctx, cancel := context.WithCancel(context.Background())
 	return &Manager{
 		cfg:         cfg,

@@ -60,7 +60,7 @@ func (m *Manager) beginRollout(
 func changeRollout(op *metapb.Operation, change clusterpb.OperationChange, nowMicros int64) (operation.Change, error) {
 	switch {
 	case !operation.Active(op):
-		return operation.Change{}, operation.Ended(op)
+		return operation.Change{}, operation.EndedError(op)
 	case change == clusterpb.OperationChange_OPERATION_CHANGE_CANCEL:
 		return operation.Change{Op: rollout.Cancel(op, nowMicros)}, nil
 	case change == clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:

@@ -29,9 +29,9 @@ func (r *runner) log(e *scheduler.Event) {
 		log.Info("placement abandoned", "change", e.What, "reason", e.Reason, "took", e.Took)
 	case scheduler.Withdrawn:
 		log.Debug("placement withdrawn", "change", e.What, "took", e.Took)
-	case scheduler.Held:
+	case scheduler.Blocked:
 		log.Warn("placement blocked", "change", e.What, "reason", e.Reason)
-	case scheduler.Freed:
+	case scheduler.Unblocked:
 		log.Info("placement no longer blocked", "change", e.What, "reason", e.Reason)
 	}
 }
@@ -50,9 +50,9 @@ func (r *runner) recordEvent(e *scheduler.Event) {
 		out.Message += " (" + e.Reason + ")"
 	case scheduler.Done, scheduler.Abandoned:
 		out.Message += fmt.Sprintf(" (after %s)", e.Took.Round(time.Millisecond))
-	case scheduler.Held:
+	case scheduler.Blocked:
 		out.Message += " (" + scheduler.GoalName(e.Goal) + ")"
-	case scheduler.Freed: // omit the reason, which would read as if it still applied
+	case scheduler.Unblocked: // omit the reason, which would read as if it still applied
 		out.Message = "no longer blocked (" + scheduler.GoalName(e.Goal) + ")"
 	}
 	if shard := e.Descriptor.GetShard(); shard != nil {
@@ -75,7 +75,7 @@ func (p *Placement) Counts() Counts {
 		Decided: count(scheduler.Decided),
 		Done:    count(scheduler.Done),
 		GivenUp: count(scheduler.Abandoned),
-		Held:    count(scheduler.Held),
+		Held:    count(scheduler.Blocked),
 	}
 	for _, r := range p.allRunners() {
 		c.UnderWay += int(r.pending.Load())

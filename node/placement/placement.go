@@ -65,7 +65,7 @@ type Placement struct {
 	members   Members
 	shards    Shards
 	admission *admission
-	events    [scheduler.Freed + 1]atomic.Uint64 // by event kind
+	events    [scheduler.Unblocked + 1]atomic.Uint64 // by event kind
 
 	wake    chan struct{} // capacity 1; signals a leader change of an index range
 	sysWake chan struct{} // capacity 1; signals a change of the records in sys
@@ -218,7 +218,7 @@ func (p *Placement) syncRunner(id base.RangeID) {
 		}
 		r = newRunner(p, view.Descriptor, scheduler.Config{
 			Node:       p.cfg.Node,
-			Life:       uint64(p.store.Incarnation())<<16 | p.started&0xffff,
+			Instance:   uint64(p.store.Incarnation())<<16 | p.started&0xffff,
 			Index:      base.KeyspaceID(view.Descriptor.KeyspaceId),
 			Seed:       uint64(p.store.Incarnation())<<32 ^ uint64(p.cfg.Node)<<16 ^ p.started,
 			First:      created && !hadScheduler,

@@ -22,7 +22,7 @@ func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun b
 	if err != nil {
 		return nil, err
 	}
-	if splits, err := m.cfg.Cluster.Splits(ctx, ks); err != nil {
+	if splits, err := m.cfg.Cluster.CanSplit(ctx, ks); err != nil {
 		return nil, err
 	} else if !splits {
 		return nil, status.Errorf(codes.FailedPrecondition,

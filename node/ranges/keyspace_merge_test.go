@@ -22,7 +22,7 @@ type movingNeighbors struct {
 	aligned []string // the arguments of Align
 }
 
-func (m *movingNeighbors) Splits(context.Context, base.KeyspaceID) (bool, error) { return true, nil }
+func (m *movingNeighbors) CanSplit(context.Context, base.KeyspaceID) (bool, error) { return true, nil }
 
 func (m *movingNeighbors) Descriptor(
 	_ context.Context, _ base.KeyspaceID, key []byte,

@@ -28,7 +28,7 @@ func (m *Keyspaces) Split(
 	if err != nil {
 		return nil, nil, err
 	}
-	if splits, err := m.cfg.Cluster.Splits(ctx, ks); err != nil {
+	if splits, err := m.cfg.Cluster.CanSplit(ctx, ks); err != nil {
 		return nil, nil, err
 	} else if !splits {
 		return nil, nil, status.Errorf(codes.FailedPrecondition,

@@ -31,8 +31,8 @@ type Cluster interface {
 	RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error
 	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
-	// Splits reports whether the ranges of a keyspace may split.
-	Splits(ctx context.Context, ks base.KeyspaceID) (bool, error)
+	// CanSplit reports whether the ranges of a keyspace may split.
+	CanSplit(ctx context.Context, ks base.KeyspaceID) (bool, error)
 	// AwaitGeneration returns once a node's replica has durably applied a generation of a range.
 	AwaitGeneration(ctx context.Context, node base.NodeID, id base.RangeID, generation base.Generation) error
 	// Align returns once range d has voters on the same nodes as range neighbor, and no other replicas. It also returns

@@ -91,7 +91,7 @@ type alignment struct {
 // for a further merge.
 func (c *Controller) merge(ctx context.Context, id base.RangeID) {
 	view := c.store.View(id)
-	if view == nil || !desc.Splits(view.Descriptor) {
+	if view == nil || !desc.CanSplit(view.Descriptor) {
 		return
 	}
 	own := view.Descriptor

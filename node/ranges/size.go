@@ -69,7 +69,7 @@ func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 		return err
 	}
 	c.reports.SetSize(id, bytes)
-	if !desc.Splits(view.Descriptor) || bytes < c.cfg.SplitBytes {
+	if !desc.CanSplit(view.Descriptor) || bytes < c.cfg.SplitBytes {
 		return nil
 	}
 	key, err := c.store.FindSplitKey(ctx, view.Descriptor)

@@ -22,7 +22,7 @@ import (
 // This file serves the three kinds of requests that a node's watches make (RFC 5):
 //
 //   - Changes reads the changes in a span. Any replica can serve them, up to its applied revision.
-//   - Close advances the revision of idle ranges, so that they do not hold back the events of other ranges.
+//   - CloseRevisions advances the revision of idle ranges, so that they do not hold back the events of other ranges.
 //   - Now returns the current revision of a span.
 
 // Changes returns a page of the changes in that part of the request's span which lies in one range. It reads from the
@@ -142,15 +142,16 @@ func (s *servedStream) serveChanges(
 	})
 }
 
-// Close advances the revision of idle ranges, so that all later writes there have higher revisions. The new revision is
-// the current time, or IdleSpan.Above if a node with a faster clock has already written at that revision. Each range
-// gets one log entry. Ranges that fail are skipped, and Close returns an error only if all of them failed.
+// CloseRevisions advances the revision of idle ranges, so that all later writes there have higher revisions. The new
+// revision is the current time, or IdleSpan.Above if a node with a faster clock has already written at that revision.
+// Each range gets one log entry. Ranges that fail are skipped, and CloseRevisions returns an error only if all of them
+// failed.
 //
-// Close closes revisions for watches (meta/watchhub/closing.go). To shut down the Router, call Stop.
-func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, idle []watchhub.IdleSpan) error {
+// meta/watchhub/closing.go explains why watches need this.
+func (r *Router) CloseRevisions(ctx context.Context, ks base.KeyspaceID, idle []watchhub.IdleSpan) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	if splits, err := r.Splits(ctx, ks); !splits {
+	if splits, err := r.CanSplit(ctx, ks); !splits {
 		return err // the only range of a keyspace is never behind another
 	}
 	var (

@@ -271,7 +271,7 @@ func TestClose(t *testing.T) {
 		before[i] = applied(i)
 	}
 	began := n.SinceCreation()
-	must(t, n.Close(c.Context(), sharded, idle("0", "0a", "1", "2", "2")))
+	must(t, n.CloseRevisions(c.Context(), sharded, idle("0", "0a", "1", "2", "2")))
 	for i := range before {
 		resp, _ := readChanges(t, c, n, &rangepb.ChangesRequest{
 			KeyspaceId: uint64(sharded),
@@ -289,7 +289,7 @@ func TestClose(t *testing.T) {
 	}
 	// A range may have to advance to a revision of another one, whose clock is ahead.
 	ahead := base.Revision(n.SinceCreation()) + 1<<40
-	must(t, n.Close(c.Context(), sharded, []watchhub.IdleSpan{
+	must(t, n.CloseRevisions(c.Context(), sharded, []watchhub.IdleSpan{
 		{Key: []byte("0")},
 		{Key: []byte("0a"), Above: ahead},
 		{Key: []byte("1"), Above: 1},
@@ -302,7 +302,7 @@ func TestClose(t *testing.T) {
 	}
 	// The hub cannot tell a single keyspace from a converted one, so it closes both.
 	last := put(t, c, n, base.KeyspaceDefault, "a", "x")
-	must(t, n.Close(c.Context(), base.KeyspaceDefault, idle("a")))
+	must(t, n.CloseRevisions(c.Context(), base.KeyspaceDefault, idle("a")))
 	if got := put(t, c, n, base.KeyspaceDefault, "a", "x"); got != last+1 {
 		t.Errorf("revision in a single keyspace after Close = %d, want %d", got, last+1)
 	}

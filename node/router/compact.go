@@ -24,7 +24,7 @@ func (r *Router) Compact(
 	if err != nil {
 		return nil, err
 	}
-	if splits, err := r.Splits(ctx, ks); err != nil {
+	if splits, err := r.CanSplit(ctx, ks); err != nil {
 		return nil, err
 	} else if !splits {
 		return r.compactRange(ctx, ks, nil, req.Revision, raw)
@@ -85,7 +85,7 @@ func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal er
 	if !multirange.IsFutureRevision(refusal) {
 		return false
 	}
-	splits, _ := r.Splits(ctx, ks) // after an error splits is false, and the refusal stands
+	splits, _ := r.CanSplit(ctx, ks) // after an error splits is false, and the refusal stands
 	return splits
 }
 

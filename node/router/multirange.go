@@ -29,7 +29,7 @@ func (r *Router) readSeveral(ctx context.Context, ks base.KeyspaceID, req *pb.Ra
 // FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes
 // all writes completed before the request.
 func (r *Router) FixRevision(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (int64, error) {
-	resp, err := r.runMultiRange(ctx, ks, multirange.NewFix(ks, req, r.newBarrier()))
+	resp, err := r.runMultiRange(ctx, ks, multirange.NewRevisionOnly(ks, req, r.newBarrier()))
 	return resp.GetHeader().GetRevision(), err
 }
 

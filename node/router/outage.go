@@ -81,7 +81,7 @@ func (r *Router) leaderOverdue(err error) bool {
 	failoverAfter := r.store.FailoverAfter(base.KeyspaceID(r.routes.byID(id).GetKeyspaceId()))
 	if r.isolated(id) {
 		local := r.localReplica(id)
-		gaveUp := local.Has && local.Leader == 0
+		gaveUp := local.Initialized && local.Leader == 0
 		if gaveUp { // the replica has already waited for failover_after
 			failoverAfter = 0
 		}

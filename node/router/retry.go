@@ -59,7 +59,7 @@ func (r *Router) choose(q *request, d *metapb.RangeDescriptor) (target, error) {
 	id := base.RangeID(d.RangeId)
 	local := r.localReplica(id)
 	node := q.Node(d, local)
-	if node == local.Node && !local.Has {
+	if node == local.Node && !local.Initialized {
 		return target{}, r.Absent(id)
 	}
 	return target{d, id, node}, nil
@@ -163,8 +163,8 @@ func (r *Router) isDropped(ctx context.Context, ks base.KeyspaceID) bool {
 
 // localReplica returns this node's view of a range.
 func (r *Router) localReplica(id base.RangeID) route.LocalReplica {
-	local := route.LocalReplica{Node: r.cfg.Node, Has: r.store.Has(id)}
-	if local.Has {
+	local := route.LocalReplica{Node: r.cfg.Node, Initialized: r.store.Has(id)}
+	if local.Initialized {
 		st, _ := r.store.State(id)
 		local.Leader = st.LeaderNode
 	}

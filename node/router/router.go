@@ -188,7 +188,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 	for q := newRequest(ks, key); ; {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		// Do not return err yet: it may only mean that the command needs several ranges.
-		if r.spansRanges(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
+		if r.spansRanges(cmd, to.desc) || txn.MaySpanRanges(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
 			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) {
 				return txn.Write(x, cmd)
 			})
@@ -238,7 +238,7 @@ func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeReq
 			var moved *base.RangeMoved
 			err := r.store.Read(id, req, out)
 			// Unlike mayBeBehind, this asks no leader: a serializable read of a single keyspace must work without one.
-			behind := multirange.IsFutureRevision(err) && desc.Splits(r.routes.find(ks, req.Key))
+			behind := multirange.IsFutureRevision(err) && desc.CanSplit(r.routes.find(ks, req.Key))
 			if !behind && !errors.As(err, &moved) {
 				return out, err
 			}

@@ -255,7 +255,7 @@ func (r *Router) readIndex(ctx context.Context, q *route.IndexRead) ([]*metapb.R
 	var last error
 	local := r.localReplica(base.RangeID(q.Range.RangeId))
 	for _, node := range route.Order(q.Range, local) {
-		if node == local.Node && !local.Has {
+		if node == local.Node && !local.Initialized {
 			return nil, r.Absent(base.RangeID(q.Range.RangeId))
 		}
 		resp := &pb.RangeResponse{}
@@ -312,17 +312,17 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 	return out, err
 }
 
-// Splits reports whether the ranges of a keyspace may split. A keyspace that was created with a single range may have
-// been converted to a sharded keyspace since. So Splits asks its first range, unless the cache shows the conversion.
-func (r *Router) Splits(ctx context.Context, ks base.KeyspaceID) (bool, error) {
+// CanSplit reports whether the ranges of a keyspace may split. A keyspace that was created with a single range may have
+// been converted to a sharded keyspace since. So CanSplit asks its first range, unless the cache shows the conversion.
+func (r *Router) CanSplit(ctx context.Context, ks base.KeyspaceID) (bool, error) {
 	if !ks.Single() {
 		return ks.CanSplit(), nil
 	}
-	if desc.Splits(r.routes.find(ks, nil)) {
+	if desc.CanSplit(r.routes.find(ks, nil)) {
 		return true, nil
 	}
 	d, err := r.Descriptor(ctx, ks, nil)
-	return err == nil && desc.Splits(d), err
+	return err == nil && desc.CanSplit(d), err
 }
 
 func (r *Router) descriptorHere(ctx context.Context, id base.RangeID) (proto.Message, error) {

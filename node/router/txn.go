@@ -29,8 +29,8 @@ func (r *Router) Detach(ctx context.Context, ks base.KeyspaceID, lease *kvpb.Lea
 // spansRanges reports whether a command must run as a transaction over several ranges. first is the range of the
 // command's first key, or nil if that is unknown.
 func (r *Router) spansRanges(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool {
-	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault &&
-		txn.Exceeds(cmd, first)
+	return txn.MaySpanRanges(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault &&
+		txn.HasKeysOutside(cmd, first)
 }
 
 // needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several.
@@ -163,7 +163,7 @@ func (r *Router) txnActive(id *kvpb.TxnID) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	// Allow one round trip to the leader, and one for the leader's replication.
-	progresses := r.store.Now().Sub(x.roundBegan) < txn.Patience+2*r.roundTripAllowance()
+	progresses := r.store.Now().Sub(x.roundBegan) < txn.IntentTimeout+2*r.roundTripAllowance()
 	return progresses || x.queuesAt != 0 && x.clientCtx.Err() == nil && r.responsive(x.queuesAt)
 }
 

@@ -99,8 +99,8 @@ func TestReadOfSeveralRangesOverSlowLink(t *testing.T) {
 	})
 }
 
-// Under contention a transaction holds its first ranges for longer than txn.Patience. Recovery must not abort it for
-// that, and it must keep its place in each queue.
+// Under contention a transaction holds its first ranges for longer than txn.IntentTimeout. Recovery must not abort it
+// for that, and it must keep its place in each queue.
 func TestSlowContendedTxnsSucceed(t *testing.T) {
 	const clients, each = 16, 3
 	for _, test := range []struct {
@@ -155,7 +155,7 @@ func TestQueueOfFailedCoordinator(t *testing.T) {
 		synctest.Wait()
 		began := time.Now()
 		_, err := transact(ctx, c.Nodes[4], putAll("y", keys...))
-		if took := time.Since(began); err != nil || took < txn.Patience || took >= time.Second {
+		if took := time.Since(began); err != nil || took < txn.IntentTimeout || took >= time.Second {
 			t.Errorf("got %v after %s, want success after one recovery, within a second", err, took)
 		}
 	})
@@ -181,8 +181,8 @@ func TestTxnWithSilentRange(t *testing.T) {
 		synctest.Wait()
 		began := time.Now()
 		put(t, c, c.Nodes[1], sharded, "0a", "y")
-		if took := time.Since(began); took < txn.Patience || took > 2*router.PingTimeout {
-			t.Errorf("a put of a locked key took %s, want %s to %s", took, txn.Patience, 2*router.PingTimeout)
+		if took := time.Since(began); took < txn.IntentTimeout || took > 2*router.PingTimeout {
+			t.Errorf("a put of a locked key took %s, want %s to %s", took, txn.IntentTimeout, 2*router.PingTimeout)
 		}
 		c.Intercept(nil)
 		must(t, <-ended)

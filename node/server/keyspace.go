@@ -50,7 +50,7 @@ func (c *services) findKeyspace(ctx context.Context, name string) (base.Keyspace
 // isSharded reports whether the ranges of a keyspace may split, as far as this node knows.
 func (c *services) isSharded(ks base.KeyspaceID) bool {
 	n := c.node()
-	return ks.CanSplit() || n != nil && desc.Splits(n.Router.Where(ks, nil).Range)
+	return ks.CanSplit() || n != nil && desc.CanSplit(n.Router.Where(ks, nil).Range)
 }
 
 // hideSecrets truncates a span of `sys` so that it ends before the records that hold secrets. It refuses a span that

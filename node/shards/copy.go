@@ -190,7 +190,7 @@ func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.Rep
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
 		Elected: leadership.Elected{Replica: base.ReplicaID(c.status.Leader), Term: uint64(c.status.Term)},
 
-		WeighsDelays: s.store.AllowsLeadDelays(),
+		UseLeadDelay: s.store.AllowsLeadDelays(),
 	}
 	for _, other := range d.Replicas {
 		if r.leads && !s.store.SupportedBy(base.NodeID(other.NodeId)) {

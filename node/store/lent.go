@@ -131,7 +131,7 @@ func (p *supports) LentUntil(id base.RangeID) (until base.Instant) {
 	p.lenders.mu.Lock()
 	defer p.lenders.mu.Unlock()
 	for _, l := range p.lenders.byGroup {
-		until = max(until, l.core.Lent(id))
+		until = max(until, l.core.LentUntil(id))
 	}
 	return max(until, p.lenders.oldLoansEnd)
 }

@@ -19,7 +19,7 @@ import (
 
 // This file measures the load of each range: local reads, and applied commands that were proposed on this node. A
 // request costs one atomic addition. Keys are sampled only for hot ranges that this node leads, at most
-// load.LoadTouchesPerSecond times a second. Only active ranges have loadStats, which are dropped when the range becomes
+// load.SamplesPerSecond times a second. Only active ranges have loadStats, which are dropped when the range becomes
 // idle.
 
 // loadStats measures the load of one range.
@@ -229,7 +229,7 @@ func (t *loadStats) measure(
 		t.restart(s, id)
 	}
 	t.descriptor, t.wasLeader = d, isLeader
-	if !isLeader || !desc.Splits(d) {
+	if !isLeader || !desc.CanSplit(d) {
 		threshold = 0
 	}
 	wasHot := t.meter.Hot()

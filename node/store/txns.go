@@ -86,7 +86,7 @@ func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 		add(txn.Unfinished{Keyspace: ks, Intent: c}, time.Duration(c.PatienceMicros)*time.Microsecond)
 	}
 	for _, r := range v.Records.GetRecords() {
-		add(txn.Unfinished{Keyspace: ks, Record: r}, txn.RecordPatience)
+		add(txn.Unfinished{Keyspace: ks, Record: r}, txn.RecordTimeout)
 	}
 	if t.byRange[id] = list; list == nil {
 		delete(t.byRange, id)

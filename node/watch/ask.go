@@ -36,7 +36,7 @@ func (w *Watches) execute(ctx context.Context, a *watchhub.Request) (out watchhu
 		out.Page, out.Err = w.pull(ctx, a)
 	case watchhub.Close:
 		w.counts.closes.Add(uint64(len(a.Idle)))
-		out.Err = w.cfg.Ranges.Close(ctx, a.Keyspace, a.Idle)
+		out.Err = w.cfg.Ranges.CloseRevisions(ctx, a.Keyspace, a.Idle)
 	case watchhub.Now:
 		out.Revision, out.Err = w.cfg.Ranges.Now(ctx, a.Keyspace, a.Start, a.End)
 	}
@@ -56,9 +56,9 @@ func (w *Watches) pull(ctx context.Context, a *watchhub.Request) (*watchhub.Page
 		End:        a.End,
 		From:       int64(a.From),
 		PrevKv:     a.Prev,
-		Known:      int64(a.Known),
-		Mark:       int64(a.Mark),
-		Cut:        a.Cut,
+		Known:      int64(a.WakeAbove),
+		Mark:       int64(a.WakeAtCompaction),
+		Cut:        a.AllowPartial,
 		FromSub:    a.Rest.Sub,
 		FromKey:    []byte(a.Rest.Key),
 	}

@@ -21,8 +21,8 @@ import (
 type Ranges interface {
 	// Changes returns a page of a span's events.
 	Changes(context.Context, *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error)
-	// Close raises the revisions of idle ranges, so that they hold back no events (meta/watchhub/closing.go).
-	Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub.IdleSpan) error
+	// CloseRevisions raises the revisions of idle ranges, so that they hold back no events (meta/watchhub/closing.go).
+	CloseRevisions(ctx context.Context, ks base.KeyspaceID, quiet []watchhub.IdleSpan) error
 	// Now returns the current revision of a span: all later writes there get higher ones.
 	Now(ctx context.Context, ks base.KeyspaceID, start, end []byte) (base.Revision, error)
 }

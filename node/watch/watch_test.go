@@ -84,7 +84,9 @@ func (r *fakeRange) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*
 	}
 }
 
-func (r *fakeRange) Close(context.Context, base.KeyspaceID, []watchhub.IdleSpan) error { return r.err }
+func (r *fakeRange) CloseRevisions(context.Context, base.KeyspaceID, []watchhub.IdleSpan) error {
+	return r.err
+}
 
 func (r *fakeRange) Now(context.Context, base.KeyspaceID, []byte, []byte) (base.Revision, error) {
 	r.mu.Lock()

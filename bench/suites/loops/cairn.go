@@ -121,7 +121,7 @@ func (n *cairnNodes) propose(_ context.Context, group int, entry []byte) error {
 	data = protowire.AppendBytes(protowire.AppendTag(data, unusedField, protowire.BytesType), entry)
 	proposal, deadline := raftgroup.Proposal{Range: rangeOf(group), Data: data}, store.Now().Add(load.Timeout)
 	result := make(chan error, 1)
-	for range route.RetryHints {
+	for range route.MaxImmediateRetries {
 		leader := n.stores[n.leaders[group].Load()]
 		leader.Enqueue(proposal, deadline, func(_ proto.Message, err error) { result <- err })
 		err = <-result
