@@ -120,7 +120,7 @@ func (c *Config) Validate() error {
 	if c.StoreDir == "" {
 		errs = append(errs, base.Settings{"store"}.Errorf("missing store directory: set {store} DIR"))
 	}
-	if _, _, err := net.SplitHostPort(c.Listen); err != nil {
+	if err := membership.CheckListenAddress(c.Listen); err != nil {
 		errs = append(errs, base.Settings{"listen"}.Errorf(
 			"invalid listen address %q: %w: set {listen} HOST:PORT", c.Listen, err))
 	}
@@ -143,7 +143,7 @@ func (c *Config) Validate() error {
 		}
 	}
 	for name, a := range c.ListenKeyspace {
-		if _, _, err := net.SplitHostPort(a); err != nil || name == "" {
+		if membership.CheckListenAddress(a) != nil || name == "" {
 			errs = append(errs, base.Settings{"listen-keyspace"}.Errorf(
 				"{listen-keyspace} %s=%s: want NAME=HOST:PORT", name, a))
 		}

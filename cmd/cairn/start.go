@@ -166,6 +166,11 @@ func (f *startFlags) checkRestart(e env, release string) error {
 	if next.store != f.store || next.binaries != f.binaries {
 		return fmt.Errorf("%s: a rolling restart cannot change the keys store and binaries", f.settingsFile)
 	}
+	if next.postgres != "" && next.postgres != f.postgres {
+		if _, err := findPostgresAgent(next.postgres); err != nil {
+			return next.invalid(base.Settings{"postgres"}.Wrap(err))
+		}
+	}
 	return next.sources.checkReadBy(release)
 }
 
@@ -265,7 +270,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	problems = append(problems, flatten(cfg.Validate())...)
 	problems = append(problems, flatten(cfg.Security.CheckFiles())...)
 	if f.pprof != "" {
-		if _, _, err := net.SplitHostPort(f.pprof); err != nil {
+		if err := membership.CheckListenAddress(f.pprof); err != nil {
 			problems = append(problems, base.Settings{"pprof"}.Errorf("{pprof}: %q is not HOST:PORT: %w", f.pprof, err))
 		}
 	}

@@ -74,13 +74,25 @@ func readVariables(flags *pflag.FlagSet, getenv func(string) string) (found []as
 		if value == "" || !isSetting(f) {
 			return
 		}
-		values := []string{value}
-		if isList(f) {
-			values = strings.FieldsFunc(value, func(r rune) bool { return r == '\n' })
-		}
+		values := splitValue(f, value)
 		found = append(found, assignment{flag: f, values: values, source: "variable " + name, variable: name})
 	})
 	return found
+}
+
+// splitValue converts the text of a variable or key to arguments of a flag. The elements of a list are separated by
+// line breaks or commas. The flag cannot split them itself, because it keeps spaces and reads only the first line.
+func splitValue(f *pflag.Flag, text string) (arguments []string) {
+	if !isList(f) {
+		return []string{text}
+	}
+	isSeparator := func(r rune) bool { return r == '\n' || r == ',' && !elementsHaveCommas(f) }
+	for element := range strings.FieldsFuncSeq(text, isSeparator) {
+		if element = strings.TrimSpace(element); element != "" {
+			arguments = append(arguments, element)
+		}
+	}
+	return arguments
 }
 
 func (s *settingSources) apply(flags *pflag.FlagSet, assignments []assignment) (problems []error) {
@@ -177,6 +189,8 @@ func isList(f *pflag.Flag) bool {
 	_, isSlice := f.Value.(pflag.SliceValue)
 	return isSlice || f.Value.Type() == "stringToString"
 }
+
+func elementsHaveCommas(f *pflag.Flag) bool { return f.Value.Type() == "stringArray" }
 
 // wantedValue describes the valid values of a flag.
 func wantedValue(f *pflag.Flag) string {

@@ -2,12 +2,15 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
 	"slices"
+	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -25,7 +28,7 @@ type settingsFile struct {
 }
 
 func readSettingsFile(path string) (*settingsFile, error) {
-	file, err := os.Open(path)
+	file, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0) // a named pipe would wait for a writer
 	if err != nil {
 		return nil, err
 	}
@@ -110,18 +113,21 @@ func (f *settingsFile) decodeValue(flag *pflag.Flag, value *yaml.Node) (argument
 		return nil, fmt.Errorf("all users can read this secret (the file has mode %04o): run chmod o-r %s, or use %s",
 			f.mode, f.path, tokenEnv)
 	}
+	value = cmp.Or(value.Alias, value)
 	elements := []*yaml.Node{value}
 	if value.Kind == yaml.SequenceNode && isList(flag) {
 		elements = value.Content
 	}
 	for _, element := range elements {
-		if element.Kind == yaml.AliasNode {
-			element = element.Alias
-		}
+		element = cmp.Or(element.Alias, element)
 		if !hasTypeOf(flag, element) {
 			return nil, fmt.Errorf("got %s, want %s", describeYAML(element), wantedValue(flag))
 		}
-		arguments = append(arguments, element.Value)
+		if value.Kind == yaml.SequenceNode && elementsHaveCommas(flag) {
+			arguments = append(arguments, strings.TrimSpace(element.Value)) // a reload command may have several lines
+		} else {
+			arguments = append(arguments, splitValue(flag, element.Value)...)
+		}
 	}
 	return arguments, nil
 }

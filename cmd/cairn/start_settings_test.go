@@ -3,6 +3,7 @@ package main
 import (
 	"log/slog"
 	"os"
+	"os/exec"
 	"regexp"
 	"slices"
 	"strings"
@@ -56,6 +57,61 @@ func TestFlagsOverrideVariablesAndVariablesOverrideFile(t *testing.T) {
 	} {
 		if got := f.flags.Lookup(name).Value.String(); got != want {
 			t.Errorf("%s: got %s, want %s", name, got, want)
+		}
+	}
+}
+
+func TestListsKeepAllElements(t *testing.T) {
+	want := []string{"a", "b"}
+	for _, text := range []string{
+		"san: a, b",
+		"san: |\n  a\n  b\n",
+		"san:\n- |\n  a,\n  b\n",
+		"attribute: &both [a, b]\nsan: *both",
+	} {
+		writeSettings(t, text)
+		if got := mustLoad(t, nil, "--store", "d").security.Hosts; !slices.Equal(got, want) {
+			t.Errorf("%q: got %q, want %q", text, got, want)
+		}
+	}
+	writeSettings(t, "agent: |\n  group=a,socket=a,endpoint=db1:1\n  group=b,socket=b,endpoint=db1:2\n")
+	f := mustLoad(t, map[string]string{"CAIRN_SAN": "a, b\r\n"}, "--store", "d")
+	if len(f.agents) != 2 || !slices.Equal(f.security.Hosts, want) {
+		t.Errorf("got agents %q and hosts %q, want two agents and %q", f.agents, f.security.Hosts, want)
+	}
+}
+
+func TestInlinePrivateKeyIsNotPrinted(t *testing.T) {
+	writeSettings(t, "store: d\ncert: node.yaml\nkey: |\n  -----BEGIN PRIVATE KEY-----\n  hunter2\n")
+	_, stderr, _ := cairn(t, nil, "start", "--settings", "node.yaml")
+	if !strings.Contains(stderr, "node.yaml:3: key key: ") || strings.Contains(stderr, "hunter2") {
+		t.Errorf("got %q, want an error about line 3 without its value", stderr)
+	}
+}
+
+func TestNamedPipeIsRefused(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := exec.Command("mkfifo", "pipe").Run(); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := readSettingsFile("pipe"); err == nil {
+		t.Error("got no error, want a refusal")
+	}
+}
+
+func TestRestartIsRefusedIfEditedFileIsInvalid(t *testing.T) {
+	for _, edit := range []string{
+		"postgres: missing.yaml",
+		"listen: ':74000'\nadvertise: db1:7400",
+		"listen-keyspace: app=:74000",
+		"pprof: ':74000'",
+	} {
+		writeSettings(t, "store: d")
+		running := mustLoad(t, nil)
+		writeSettings(t, "store: d\n"+edit)
+		err := running.checkRestart(envWith(map[string]string{"CAIRN_SETTINGS": "node.yaml"}), "")
+		if err == nil || !strings.Contains(err.Error(), "node.yaml:2: key ") {
+			t.Errorf("%q: got %v, want an error about line 2", edit, err)
 		}
 	}
 }

@@ -336,6 +336,21 @@ func TestProofIsBoundToSession(t *testing.T) {
 	}
 }
 
+func TestWarnsOfKeyThatAllUsersCanRead(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "key")
+	must(0, os.WriteFile(path, nil, 0o600))
+	for mode, want := range map[os.FileMode]bool{0o640: false, 0o644: true} {
+		must(0, os.Chmod(path, mode))
+		var log strings.Builder
+		logger := slog.New(slog.NewTextHandler(&log, nil))
+		c := &Credentials{cfg: Config{Options: Options{KeyFile: path}, Logger: logger, Now: time.Now}}
+		c.warnIfCertificateInvalid(files{certificate: &tls.Certificate{Leaf: newCA(1).Certificate}})
+		if got := strings.Contains(log.String(), "all users can read"); got != want {
+			t.Errorf("mode %04o: got log %q, want a warning: %v", mode, log.String(), want)
+		}
+	}
+}
+
 func TestOwnCertificatesAreReloaded(t *testing.T) {
 	dir := t.TempDir()
 	o := Options{

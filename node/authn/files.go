@@ -7,6 +7,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -30,6 +31,10 @@ func readContents(o *Options) (contents [3]string, err error) {
 	for i, path := range []string{o.CertFile, o.KeyFile, o.ClientCAFile} {
 		if path == "" {
 			continue
+		}
+		if strings.Contains(path, "-----BEGIN ") { // the error of ReadFile would put a private key into the log
+			return contents, base.Settings{names[i]}.Errorf(
+				"got a key or certificate in PEM, want the path of its file")
 		}
 		raw, err := os.ReadFile(path)
 		if err != nil {
@@ -117,9 +122,13 @@ func (c *Credentials) reloadFiles() {
 
 // warnIfCertificateInvalid warns of a certificate that clients will reject. The node still uses the certificate,
 // because clients may reach it under another name, and the other nodes never see that certificate.
+// It also warns of a key that all users can read, which is not an error because release 0.2 accepted it.
 func (c *Credentials) warnIfCertificateInvalid(f files) {
 	if f.certificate == nil {
 		return
+	}
+	if info, err := os.Stat(c.cfg.KeyFile); err == nil && info.Mode()&0o004 != 0 {
+		c.cfg.Logger.Warn("all users can read the private key in --key", "remedy", "chmod o-r "+c.cfg.KeyFile)
 	}
 	if err := f.certificate.Leaf.VerifyHostname(c.cfg.Host); err != nil {
 		c.cfg.Logger.Warn("the certificate in --cert is not valid for the advertised address", "error", err)

@@ -63,6 +63,16 @@ func CheckAddress(address string) error {
 	return nil
 }
 
+// CheckListenAddress returns an error unless net.Listen can parse address. It does not resolve the host.
+func CheckListenAddress(address string) error {
+	_, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return err
+	}
+	_, err = net.LookupPort("tcp", port)
+	return err
+}
+
 // identify requests the identity of the node that conn leads to.
 func identify(
 	ctx context.Context, conn *grpc.ClientConn, opts ...grpc.CallOption,
