@@ -67,9 +67,9 @@ func (n *nodeDirectory) list(ids []uint64) string {
 	return strings.Join(names, ",")
 }
 
-// nodeIDs matches node IDs such as n3. It also matches whole paths, so that withNames can leave a path such as /data/n3
-// unchanged.
-var nodeIDs = regexp.MustCompile(`\bn[1-9][0-9]*\b|\B/\S+`)
+// nodeIDs matches node IDs such as n3. It also matches whole paths and names with a dot, so that withNames can leave
+// /data/n3, n3.yaml and n3.example.org unchanged.
+var nodeIDs = regexp.MustCompile(`[\w/-]+\.[a-z][\w./-]*|\bn[1-9][0-9]*\b|\B/\S+`)
 
 // withNames rewrites a message from the cluster, so that it refers to nodes and shards by name instead of by ID.
 func (n *nodeDirectory) withNames(text string) string {
