@@ -87,7 +87,7 @@ func TestSetRejectsInvalidValues(t *testing.T) {
 		"snapshot_rate=1":                 "from 1MiB",
 		"failed_share=0.3":                "not a percentage",
 		"failed_share=101%":               "from 1% to 100%",
-		"failed_share=33.33%":             "one place",
+		"failed_share=33.33%":             "one decimal place",
 		"balance=maybe":                   "invalid value",
 		"failed_tier=a=b":                 "not the key",
 		"constraints=eu":                  "must begin with",
