@@ -65,10 +65,9 @@ func (o Options) Validate() error {
 	}
 	var errs []error
 	if u, err := url.Parse(o.Endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
-		errs = append(errs, base.Settings{"otlp-endpoint"}.Errorf(
-			"invalid OTLP endpoint %q: "+
-				"set {otlp-endpoint} or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318",
-			o.Endpoint))
+		// Omit the value: it may hold a password, and url.URL.Redacted does not find that in a malformed URL.
+		errs = append(errs, base.Settings{"otlp-endpoint"}.Errorf("invalid OTLP endpoint: "+
+			"set {otlp-endpoint} or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318"))
 	}
 	if o.Protocol != "" && o.Protocol != protocolHTTP && o.Protocol != protocolGRPC {
 		errs = append(errs, fmt.Errorf("unsupported OTLP protocol %q: set OTEL_EXPORTER_OTLP_PROTOCOL to %s or %s",
