@@ -6,8 +6,10 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net"
+	"os"
 	"strings"
 	"time"
 
@@ -168,6 +170,19 @@ func (c *Config) Validate() error {
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
+}
+
+// CheckFirstStart returns an error if the store directory is missing or empty, and a new node cannot join with this
+// configuration. It creates nothing. A started node finds the same problems, but only after it has created its store.
+func (c *Config) CheckFirstStart() error {
+	entries, err := os.ReadDir(c.StoreDir)
+	if isNew := err == nil && len(entries) == 0 || errors.Is(err, fs.ErrNotExist); !isNew {
+		return nil
+	}
+	if len(c.Join) > 0 && c.numJoinPeers() == 0 && c.BootstrapExpect != 1 {
+		return membership.RefuseSelfJoin(c.Advertise)
+	}
+	return c.checkJoinToken()
 }
 
 func (c *Config) checkLimits() (errs []error) {

@@ -40,15 +40,22 @@ func (c *Config) numJoinPeers() int {
 	return len(slices.DeleteFunc(slices.Clone(c.Join), func(a string) bool { return a == c.Advertise }))
 }
 
+// checkJoinToken returns an error if a node that is not a member yet lacks the token that it needs to join.
+func (c *Config) checkJoinToken() error {
+	if c.Security.WantsTLS(c.exposed()) && c.Security.Token == "" && c.numJoinPeers() > 0 {
+		return base.Settings{"join"}.Wrap(membership.Refusef(
+			"{join} needs a join token: set {token} to the output of cairn token create (for a new cluster, of " +
+				"cairn token create --bootstrap), or use {insecure} for a cluster without TLS"))
+	}
+	return nil
+}
+
 // openCredentials opens the node's credentials, and its admin socket if it is secure.
 func (n *Node) openCredentials() (err error) {
 	cfg, ownRecord := &n.cfg, n.registry.Record(n.disk.Node()) // a restored store has an identity, but no record
 	isNew := n.disk.Node() == 0 || len(n.registry.Nodes()) == 0
-	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) &&
-		cfg.Security.Token == "" && cfg.numJoinPeers() > 0 {
-		return membership.Refusef(
-			"{join} needs a join token: set {token} to the output of cairn token create (for a new cluster, of " +
-				"cairn token create --bootstrap), or use {insecure} for a cluster without TLS")
+	if err := cfg.checkJoinToken(); err != nil && n.disk.Node() == 0 {
+		return err
 	}
 	host, _, _ := net.SplitHostPort(cfg.Advertise) // validated
 	n.creds, err = authn.Open(authn.Config{
@@ -78,8 +85,8 @@ func (n *Node) openCredentials() (err error) {
 		wasPrivate := ownRecord != nil && membership.IsLoopback(ownRecord.Address) &&
 			!membership.IsLoopback(cfg.Advertise)
 		if !cfg.Security.Insecure && (wasPrivate || cfg.Security.Secure) {
-			return membership.Refusef(
-				"this store belongs to an insecure cluster: start the node with {insecure}; then %s", remedy)
+			return base.Settings{"secure", "advertise", "listen"}.Wrap(membership.Refusef(
+				"this store belongs to an insecure cluster: start the node with {insecure}; then %s", remedy))
 		}
 		cfg.Logger.Warn("insecure: anyone who can reach this node can read and change everything", "remedy", remedy)
 	} else if cfg.Security.Secure && !n.creds.Secure() {

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
+	"path/filepath"
 	"runtime/debug"
 	"strings"
 	"time"
@@ -106,6 +107,9 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	if err != nil {
 		return err
 	}
+	if err := cfg.CheckFirstStart(); err != nil {
+		return f.failed(err)
+	}
 	log, stopLog := daemon.Start(cfg.Logger.Handler())
 	defer stopLog() // after a fatal error the node's goroutines still log, but the error must be the last line
 	cfg.Logger = log
@@ -141,7 +145,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	}
 	p.checkSettings = func(release string) error { return f.checkRestart(e, release) }
 	cfg.Process = p
-	return withExitCode(runNode(ctx, e, cfg, p, f.pprof))
+	return f.failed(runNode(ctx, e, cfg, p, f.pprof))
 }
 
 // launch runs the launcher, unless the version that it would start cannot read the settings.
@@ -152,6 +156,13 @@ func (f *startFlags) launch(ctx context.Context, log *slog.Logger) error {
 	}
 	if err := f.sources.checkReadBy(l.Binary); err != nil {
 		return f.invalid(err)
+	}
+	// On its first start, the launcher writes to the store before the node can check this setting.
+	binary, err := filepath.EvalSymlinks(binaryPath(f.binaries, version))
+	if err == nil && l.Binary == "" && f.postgres != "" {
+		if _, err := findPostgresAgentOf(binary, f.postgres); err != nil {
+			return f.invalid(base.Settings{"postgres"}.Wrap(err))
+		}
 	}
 	return runLauncher(ctx, f.store, f.binaries, log)
 }
@@ -206,6 +217,14 @@ func (f *startFlags) invalid(problems ...error) error {
 		usage.problems = append(usage.problems, f.sources.locate(problem))
 	}
 	return usage
+}
+
+// failed is like withExitCode, but a refusal also names the sources of its settings.
+func (f *startFlags) failed(err error) error {
+	if _, refused := errors.AsType[*membership.Refused](err); refused {
+		return &exitError{exitPermanent, f.sources.locate(err).Error()}
+	}
+	return withExitCode(err)
 }
 
 // withExitCode adds exitPermanent to errors that a restart cannot fix. If the store is missing or corrupt, it also adds

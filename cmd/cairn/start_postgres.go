@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"fmt"
 	"log/slog"
 	"net"
 	"os"
@@ -13,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/shards"
 )
@@ -28,13 +28,19 @@ type postgresAgent struct {
 }
 
 // findPostgresAgent finds the program, and lets it check its configuration file.
-func findPostgresAgent(file string) (a *postgresAgent, err error) {
-	a = &postgresAgent{}
+func findPostgresAgent(file string) (*postgresAgent, error) {
 	self, _ := os.Executable() // after an error, the search falls back to PATH
-	if a.program, err = exec.LookPath(filepath.Join(filepath.Dir(self), "cairn-postgres")); err != nil {
+	return findPostgresAgentOf(self, file)
+}
+
+// findPostgresAgentOf is like findPostgresAgent, for a node that runs the given binary.
+func findPostgresAgentOf(binary, file string) (a *postgresAgent, err error) {
+	a = &postgresAgent{}
+	if a.program, err = exec.LookPath(filepath.Join(filepath.Dir(binary), "cairn-postgres")); err != nil {
 		if a.program, err = exec.LookPath("cairn-postgres"); err != nil {
-			return nil, fmt.Errorf("--postgres: cairn-postgres is neither in %s nor in PATH: build it with make build",
-				filepath.Dir(self))
+			return nil, base.SettingErrorf(
+				"{postgres}: cairn-postgres is neither in %s nor in PATH: build it with make build",
+				filepath.Dir(binary))
 		}
 	}
 	if a.file, err = filepath.Abs(file); err != nil {
@@ -46,9 +52,9 @@ func findPostgresAgent(file string) (a *postgresAgent, err error) {
 	out, err := cmd.Output()
 	if err != nil {
 		if message := strings.TrimSpace(strings.TrimPrefix(stderr.String(), "cairn-postgres: ")); message != "" {
-			return nil, fmt.Errorf("--postgres: %s", message)
+			return nil, base.SettingErrorf("{postgres}: %s", message)
 		}
-		return nil, fmt.Errorf("--postgres: %s: %w", cmd, err)
+		return nil, base.SettingErrorf("{postgres}: %s: %w", cmd, err)
 	}
 	return a, json.Unmarshal(out, &a.group)
 }

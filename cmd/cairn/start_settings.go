@@ -115,21 +115,37 @@ func (s *settingSources) apply(flags *pflag.FlagSet, assignments []assignment) (
 // locate prefixes an error with the sources of the settings that it is about. The message already names the flags, so
 // an error that is only about the command line stays as it is.
 func (s *settingSources) locate(err error) error {
-	invalid, ok := errors.AsType[*base.SettingError](err)
-	if !ok {
-		return err
-	}
-	isInvalid := func(a assignment) bool { return slices.Contains(invalid.Settings, a.flag.Name) }
+	settings := settingsOf(err)
+	isInvalid := func(a assignment) bool { return slices.Contains(settings, a.flag.Name) }
 	if !slices.ContainsFunc(s.applied, isInvalid) {
 		return err
 	}
 	var sources []string
-	for _, name := range invalid.Settings {
+	for _, name := range settings {
 		if source := s.byFlag[name]; source != "" {
 			sources = append(sources, source)
 		}
 	}
-	return fmt.Errorf("%s: %s", strings.Join(sources, " and "), base.DescribeError(err, s.name))
+	message := base.DescribeError(err, s.name)
+	first, rest, _ := strings.Cut(message, " ")
+	if len(settings) == 1 && strings.TrimSuffix(first, ":") == s.name(settings[0]) {
+		message = rest // the source already ends with this name
+	}
+	return fmt.Errorf("%s: %s", strings.Join(sources, " and "), message)
+}
+
+// settingsOf returns the settings that an error marks as invalid, or else those that its message mentions.
+func settingsOf(err error) (settings base.Settings) {
+	if invalid, ok := errors.AsType[*base.SettingError](err); ok && len(invalid.Settings) > 0 {
+		return invalid.Settings
+	}
+	base.DescribeError(err, func(setting string) string {
+		if !slices.Contains(settings, setting) {
+			settings = append(settings, setting)
+		}
+		return setting
+	})
+	return settings
 }
 
 // name is the base.SettingNamer that names each setting as the user wrote it.

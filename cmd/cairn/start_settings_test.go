@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"log/slog"
 	"os"
 	"os/exec"
@@ -86,6 +87,41 @@ func TestInlinePrivateKeyIsNotPrinted(t *testing.T) {
 	_, stderr, _ := cairn(t, nil, "start", "--settings", "node.yaml")
 	if !strings.Contains(stderr, "node.yaml:3: key key: ") || strings.Contains(stderr, "hunter2") {
 		t.Errorf("got %q, want an error about line 3 without its value", stderr)
+	}
+}
+
+func TestPasswordInInvalidURLIsNotPrinted(t *testing.T) {
+	for _, url := range []string{"htp://me:hunter2@host", "me:hunter2@host:4318", "http://me:hunter2%@host"} {
+		_, stderr, _ := cairn(t, nil, "start", "--store", t.TempDir(), "--otlp-endpoint", url)
+		if !strings.Contains(stderr, "invalid OTLP endpoint") || strings.Contains(stderr, "hunter2") {
+			t.Errorf("got %q, want an error without the password", stderr)
+		}
+	}
+}
+
+func TestRefusedFirstStartCreatesNothing(t *testing.T) {
+	for _, c := range []struct {
+		text, want string
+		code       int
+	}{
+		{"join: db2:7400\nadvertise: db1:7400", "key join: needs a join token", exitPermanent},
+		{"join: db1:7400\nadvertise: db1:7400", "key join: all addresses in join lead to this node", exitPermanent},
+		{"postgres: missing.yaml", "key postgres: ", exitUsage},
+	} {
+		writeSettings(t, c.text)
+		if err := errors.Join(os.Mkdir("empty", 0o700), os.MkdirAll("bin/"+version, 0o700),
+			os.WriteFile("bin/"+version+"/cairn", nil, 0o700)); err != nil {
+			t.Fatal(err)
+		}
+		for _, store := range []string{"empty", "empty/missing"} {
+			_, stderr, code := cairn(t, nil, "start", "--settings", "node.yaml", "--store", store, "--binaries", "bin")
+			if code != c.code || !strings.Contains(stderr, "node.yaml:1: "+c.want) {
+				t.Errorf("%q: got exit code %d and %q, want %d and %q", c.text, code, stderr, c.code, c.want)
+			}
+			if created, _ := os.ReadDir("empty"); len(created) > 0 {
+				t.Errorf("%q: got %v, want no files", c.text, created)
+			}
+		}
 	}
 }
 
@@ -185,6 +221,10 @@ func TestInvalidSettingsNameTheirSource(t *testing.T) {
 		_, stderr, code := cairn(t, nil, "start", "--settings", "node.yaml", "--store", "store")
 		if code != exitUsage || !strings.Contains(stderr, want) {
 			t.Errorf("%q: got exit code %d and %q, want %d and %q", text, code, stderr, exitUsage, want)
+		}
+		key, _, _ := strings.Cut(text, ":")
+		if strings.Contains(strings.ReplaceAll(stderr, "--", ""), key+": "+key+":") {
+			t.Errorf("%q: got %q, want the key only once", text, stderr)
 		}
 		if _, err := os.Stat("store"); err == nil {
 			t.Errorf("%q: the store was created", text)

@@ -92,6 +92,18 @@ func TestJoinOnlyItself(t *testing.T) {
 	wantStartFails(t, newProc(t, "alone", addr, "--join", addr), "lead to this node", "cairn init")
 }
 
+func TestRefusalOfExistingStoreNamesSource(t *testing.T) {
+	member := startCluster(t, 1).procs[0]
+	member.kill()
+	file := filepath.Join(t.TempDir(), "node.yaml")
+	if err := os.WriteFile(file, []byte("secure: true"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	p := newProc(t, "secure", member.addr, "--settings", file)
+	p.args[2] = member.store
+	wantStartFails(t, p, "node.yaml:1: key secure", "belongs to an insecure cluster")
+}
+
 func TestTwoNodesOneAdvertisedAddress(t *testing.T) {
 	c := startCluster(t, 1)
 	free := freeAddrs(t, 2)

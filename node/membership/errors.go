@@ -83,6 +83,12 @@ func Refusef(format string, args ...any) error {
 	return &Refused{Reason: message.Error(), message: message}
 }
 
+// RefuseSelfJoin returns the *Refused for a new node at address that has only itself to join.
+func RefuseSelfJoin(address string) error {
+	return Refusef("all addresses in {join} lead to this node: use the addresses of other nodes, "+
+		"or omit {join} and run cairn init --host %s to create a new cluster", address)
+}
+
 func joiningf(format string, args ...any) *Joining {
 	message := base.SettingErrorf(format, args...)
 	return &Joining{Reason: message.Error(), message: message}

@@ -158,8 +158,7 @@ func (j *Joiner) round(ctx context.Context) (waiting *Joining, err error) {
 	case len(seen.members) > 0:
 		return j.joinVia(ctx, seen.members)
 	case j.cfg.Expect != 1 && len(j.sources) > 0 && seen.self == len(j.sources) && !j.hasNames():
-		return nil, Refusef("all addresses in {join} lead to this node: use the addresses of other nodes, "+
-			"or omit {join} and run cairn init --host %s to create a new cluster", j.cfg.Self.Address)
+		return nil, RefuseSelfJoin(j.cfg.Self.Address)
 	case j.cfg.Expect > 0:
 		return j.bootstrapExpected(ctx, seen)
 	case len(seen.waiting) == 0 && len(seen.rejected)+len(seen.unreachable) > 0:
