@@ -25,8 +25,7 @@ are two kinds:
 
   single   one range, with revisions 1, 2, 3, … as in etcd
   sharded  split into more ranges as it grows, so that it can use the whole cluster. Revisions increase, but with
-           gaps: they are microseconds
-           since the cluster was created.
+           gaps: they are microseconds since the cluster was created.
 
 An etcd client selects a keyspace with the gRPC metadata cairn-keyspace, or by connecting to an address for that
 keyspace (cairn start --listen-keyspace). Otherwise it uses "default", which is a single keyspace until you convert
