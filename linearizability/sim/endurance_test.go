@@ -209,7 +209,7 @@ func (s *sizeWalk) walkStruct(v reflect.Value, field string) {
 	case t == reflect.TypeFor[world](), t == reflect.TypeFor[node](),
 		t == reflect.TypeFor[faultyEngine](), t == reflect.TypeFor[engine.Mem]():
 		return // the surroundings of the process
-	case strings.HasSuffix(path, "/versioncache"), t.String() == "raftgroup.recent":
+	case strings.HasSuffix(path, "/versioncache"), t.String() == "raftgroup.recentEntries":
 		return // caches with a limit in bytes, which these workloads do not reach
 	case strings.Contains(path, "/cairn/api/"), strings.Contains(path, "etcd/api"), strings.Contains(path, "protobuf"):
 		return // a message counts as one element
