@@ -113,7 +113,7 @@ func (p *pass) whyNotBalanced(v *view) string {
 	switch {
 	case p.snap.policy.NoBalance:
 		return "well placed; the policy turns balancing off"
-	case v.extra.hasRequest:
+	case v.extra.hasRequestedVoters:
 		return "placed as requested"
 	case p.guard.stop:
 		return "well placed; balancing is off while many nodes fail: " + p.guard.text

@@ -26,7 +26,7 @@ func (s *Snapshot) targetVoters(v *view) int {
 }
 
 func hasWrongVoterCount(s *Snapshot, v *view) bool {
-	return !v.extra.hasRequest &&
+	return !v.extra.hasRequestedVoters &&
 		(v.voters.size > v.rules.Replicas || v.voters.size < v.rules.Replicas && v.voters.size < s.targetVoters(v))
 }
 

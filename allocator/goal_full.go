@@ -21,7 +21,7 @@ func (n *node) isShedding() bool {
 }
 
 func hasVoterOnFullDisk(s *Snapshot, v *view) bool {
-	if v.entry.bytes == 0 || v.extra.hasRequest || s.policy.NoBalance {
+	if v.entry.bytes == 0 || v.extra.hasRequestedVoters || s.policy.NoBalance {
 		return false
 	}
 	for _, n := range v.voters.slice() {

@@ -101,7 +101,7 @@ func (p *pass) promoteLearner(v *view, learner slot) *proposal {
 // voterToReplace returns the voter that the learner should replace, or none. If an operation has requested the
 // learner's node, this is a voter that the request omits. Without a request, it is a lost or leaving voter.
 func (p *pass) voterToReplace(v *view, learner slot) slot {
-	if v.extra.hasRequest {
+	if v.extra.hasRequestedVoters {
 		for _, n := range v.voters.slice() {
 			if !v.isRequested(n) && v.isRequested(learner) {
 				return n

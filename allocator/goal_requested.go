@@ -25,12 +25,12 @@ func (v *view) meetsRequest() bool {
 }
 
 func hasUnmetRequest(_ *Snapshot, v *view) bool {
-	return v.extra.hasRequest && !v.meetsRequest() ||
+	return v.extra.hasRequestedVoters && !v.meetsRequest() ||
 		v.extra.requestedLeader != none && v.entry.leader != none && v.extra.requestedLeader != v.entry.leader
 }
 
 func planRequested(p *pass, v *view) (*proposal, reason) {
-	if !v.extra.hasRequest || v.meetsRequest() {
+	if !v.extra.hasRequestedVoters || v.meetsRequest() {
 		return p.planRequestedLeader(v)
 	}
 	change := &proposal{

@@ -68,7 +68,7 @@ func (s *Snapshot) hasSpareNode(v *view, c int32) bool {
 }
 
 func missesConstraint(s *Snapshot, v *view) bool {
-	if len(v.rules.Constraints) == 0 || v.extra.hasRequest {
+	if len(v.rules.Constraints) == 0 || v.extra.hasRequestedVoters {
 		return false
 	}
 	current := s.costOf(v, v.voters)
@@ -90,7 +90,7 @@ func planConstraint(p *pass, v *view) (*proposal, reason) {
 }
 
 func couldBeMoreDiverse(s *Snapshot, v *view) bool {
-	if v.voters.size < 2 || v.extra.hasRequest {
+	if v.voters.size < 2 || v.extra.hasRequestedVoters {
 		return false
 	}
 	var proximity int64

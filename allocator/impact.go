@@ -49,8 +49,8 @@ type findings struct {
 	last  int             // index in list of the finding that add has last touched
 }
 
-func (f *findings) add(id base.RangeID, what, next string) {
-	f.addAbout(0 /* keyspace */, id, what, next)
+func (f *findings) add(rangeID base.RangeID, what, next string) {
+	f.addAbout(0 /* keyspace */, rangeID, what, next)
 }
 
 // addAbout adds a finding that describes a keyspace.
@@ -80,7 +80,7 @@ func (s *Snapshot) impactOf(nodes []base.NodeID) *impact {
 	for _, id := range nodes {
 		at, ok := s.byID[id]
 		if !ok || !s.nodes[at].hasRecord {
-			a.findings.add(0 /* range */, fmt.Sprintf("unknown node %s", id), "list the nodes with: cairn node ls")
+			a.findings.add(0 /* rangeID */, fmt.Sprintf("unknown node %s", id), "list the nodes with: cairn node ls")
 			continue
 		}
 		a.nodes[at] = true
@@ -278,7 +278,7 @@ func (a *impact) checkSpace(next string) {
 		free += max(0, int64(DiskFull*float64(n.DiskBytes))-n.DiskUsed-n.incoming)
 	}
 	if a.bytes > free {
-		a.findings.add(0, /* range */
+		a.findings.add(0, /* rangeID */
 			fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free),
 			next)
 	}

@@ -74,7 +74,7 @@ func (s *Snapshot) putExtra(at row, r *Range) {
 		}
 		return
 	}
-	x := extra{busy: r.Busy, refused: maps.Clone(r.Refused), hasRequest: r.Wanted != nil, requestedLeader: none}
+	x := extra{busy: r.Busy, refused: maps.Clone(r.Refused), hasRequestedVoters: r.Wanted != nil, requestedLeader: none}
 	for _, id := range r.Wanted {
 		x.requested = append(x.requested, s.slotOf(id))
 	}
@@ -186,7 +186,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 	if e.flags&hasExtra != 0 {
 		x := s.extra[at]
 		r.Busy, r.Refused, r.WantedLeader = x.busy, maps.Clone(x.refused), s.idOf(x.requestedLeader)
-		if x.hasRequest {
+		if x.hasRequestedVoters {
 			r.Wanted = s.ids(x.requested)
 		}
 		if len(x.unfit) > 0 {

@@ -137,12 +137,12 @@ type entry struct {
 
 // extra holds the fields of Range that few ranges set, so that entry stays small.
 type extra struct {
-	busy            string
-	refused         map[base.NodeID]string
-	requested       []slot
-	unfit           []slot
-	hasRequest      bool
-	requestedLeader slot
+	busy               string
+	refused            map[base.NodeID]string
+	requested          []slot
+	unfit              []slot
+	hasRequestedVoters bool // an operation has chosen the voters
+	requestedLeader    slot
 }
 
 // effort limits the work of one pass.

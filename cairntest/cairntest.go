@@ -281,7 +281,7 @@ func await(ctx context.Context, f func(context.Context) error) error {
 	}
 }
 
-// running returns the addresses of the running nodes.
+// runningAddresses returns the addresses of the running nodes.
 func (c *Cluster) runningAddresses() (out []string) {
 	for _, m := range c.nodes {
 		if m.node != nil {

@@ -429,7 +429,7 @@ func (w *world) propose(n *testNode, id base.RangeID, cmd string, change *raftpb
 	return w.seq
 }
 
-// ids returns sorted ids.
+// sorted returns the nodes in the order of their IDs.
 func (w *world) sorted() []*testNode {
 	var out []*testNode
 	for _, id := range slices.Sorted(maps.Keys(w.nodes)) {

@@ -53,7 +53,7 @@ func (s *stepStore) fail(err error) {
 	panic(err)
 }
 
-// rescue, when deferred, recovers the panic of fail and stores the error in *err. Other panics continue.
+// recoverFailure, when deferred, recovers the panic of fail and stores the error in *err. Other panics continue.
 func (s *stepStore) recoverFailure(err *error) {
 	if s.err != nil {
 		_ = recover()

@@ -46,9 +46,9 @@ var ErrBusy = errors.New("the database cannot be configured now")
 // time.
 type Configurable interface {
 	// Configure applies all settings or none. If it applies none, it returns the reason, which fails the rollout. It
-	// must also fail for a feature that it does not know. Cairn calls it after each start, so the database need not
-	// store the settings, unless its agent may start a server or lead before that call (docs/how-to/agents.md). It may
-	// take up to 30 seconds.
+	// must also fail for a feature that it does not know. Cairn calls Configure after each start. The database has to
+	// store the settings only if its agent can start a server or become the leader before that call
+	// (docs/how-to/agents.md). Configure may take up to 30 seconds.
 	Configure(ctx context.Context, c Config) error
 	// Verify compares the running database with c, and changes nothing. Cairn calls it every 10 seconds, and every
 	// second during a rollout. A version is in force only when there are no differences.

@@ -164,8 +164,8 @@ func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint6
 	return lsn, nil
 }
 
-// confirm switches the primary to the members of c. It returns when a majority of these members has all acknowledged
-// commits.
+// confirm switches the primary to the members of c. It returns when a majority of these members has every commit that
+// was acknowledged to a client.
 func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	if c.Generation < p.members.Load().Generation {
 		return fmt.Errorf("generation %d is outdated", c.Generation)

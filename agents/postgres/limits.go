@@ -90,12 +90,12 @@ const (
 	// logTailBytes is how much of the end of a server's log is searched for the cause of an exit. It leaves room for a
 	// line from each session after that cause.
 	logTailBytes = 16 << 10
-	// Replication slots may retain WAL up to (size of the file system) / slotDiskShare.
-	slotDiskShare = 4
-	// A disk is almost full if free < min(lowDiskBytes, size/lowDiskShare). lowDiskBytes is the default of
+	// Replication slots may retain WAL up to (size of the file system) / slotDiskDivisor.
+	slotDiskDivisor = 4
+	// A disk is almost full if free < min(lowDiskBytes, size/lowDiskDivisor). lowDiskBytes is the default of
 	// max_wal_size.
-	lowDiskBytes = 1 << 30
-	lowDiskShare = 10
+	lowDiskBytes   = 1 << 30
+	lowDiskDivisor = 10
 	// fullDiskBytes is the free space below which a copy cannot take over. It holds four segments of WAL, and a
 	// promotion needs two at once.
 	fullDiskBytes = 64 << 20

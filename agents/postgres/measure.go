@@ -72,7 +72,7 @@ func checkDisk(dir string) string {
 
 // diskWarning returns "" if enough bytes are free. The text has no changing numbers, because each new text is logged.
 func diskWarning(dir string, free, size uint64) string {
-	if limit := min(lowDiskBytes, size/lowDiskShare); free < limit {
+	if limit := min(lowDiskBytes, size/lowDiskDivisor); free < limit {
 		return fmt.Sprintf("the disk of %s is almost full (less than %d MiB free): "+
 			"make room, but delete nothing in pg_wal", dir, limit>>20)
 	}

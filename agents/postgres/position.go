@@ -74,8 +74,8 @@ func (in *instance) withTimeoutOrLockWait(
 //
 // The server reports only the WAL that it has replayed, and the WAL of its current timeline that it has received since
 // it started. Local files may contain more. However, the server asks for a stream only after it has replayed all local
-// files. So the answer is final if it covers the received WAL, or if the server has received nothing and is idle,
-// waiting for WAL.
+// files. So the result of in.position is final once it has reached pg_last_wal_receive_lsn(), or if the server has
+// received nothing and is idle, waiting for WAL.
 func (in *instance) queryEnd(ctx context.Context) (end walEnd, err error) {
 	conn, err := in.awaitSession(ctx)
 	if err != nil {

@@ -222,9 +222,9 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	a := in.agent
 	p := map[string]string{ // defaults
 		"hot_standby_feedback":   "on", // keeps the catalog rows that copies of logical slots need
-		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", a.diskBytes/slotDiskShare>>20),
+		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", a.diskBytes/slotDiskDivisor>>20),
 		// A standby has no slots for the other copies until it is promoted, so this setting retains WAL for them.
-		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, a.diskBytes/slotDiskShare/2>>20)),
+		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, a.diskBytes/slotDiskDivisor/2>>20)),
 		"wal_receiver_timeout": "10s",
 		"wal_sender_timeout":   "10s",
 	}

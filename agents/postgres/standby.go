@@ -30,7 +30,7 @@ type standby struct {
 
 	checker       fileChecker
 	afterFailover bool      // the copy was fenced for this epoch, which a hand-over does not do
-	neededSince   time.Time // since when the leader lacks a majority while the replay is paused
+	neededSince   time.Time // when the leader began to lack a majority during a pause of the replay
 }
 
 // source is the leader's server, once it is ready for this copy.

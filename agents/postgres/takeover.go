@@ -99,7 +99,7 @@ func (in *instance) setObstacle(obstacle string) {
 	case obstacle == "":
 		in.clearWarning(topicObstacle)
 	case in.state.Load().Primary:
-		in.warn(topicObstacle, "could not return as a standby: %s", obstacle)
+		in.warn(topicObstacle, "would be unable to rejoin as a standby after a failover: %s", obstacle)
 	default:
 		in.warn(topicObstacle, "cannot take over: %s", obstacle)
 	}

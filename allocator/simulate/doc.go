@@ -28,13 +28,14 @@
 // (Each statement is on one line.) Comma-separated values of nodes are assigned round-robin; a..c stands for a,b,c and
 // z1..z3 for z1,z2,z3. All keys except disk, weight and attributes are tiers of the locality, in the order in which
 // they are written. The attributes of one node are joined with +; - means none. Sizes and loads of ranges are a number,
-// uniform(LOW,HIGH), lognormal(MEDIAN,SIGMA), or zipf(TOTAL,EXPONENT). Ranges start where the planner would leave them,
-// or on all nodes of on=, with the first as leader.
+// uniform(LOW,HIGH), lognormal(MEDIAN,SIGMA), or zipf(TOTAL,EXPONENT). Initially, replicas are placed so that the
+// planner would move none. With on=, they are on the listed nodes, and the first node leads.
 //
 // Events, where nodes are given as n4, a list, or zone=b:
 //
 //	at 10m add 3 nodes zone=d
-//	at 20m fail n4              and: recover, drain, undrain, cordon, uncordon, decommission, recommission, slow, well
+//	at 20m fail n4              and: recover, drain, undrain, cordon, uncordon, decommission, recommission, slow,
+//	                            well (ends slow)
 //	at 30m restart rolling down=10s [zone=b]
 //	at 30m hot spot wanders every 1m over keyspace k share=0.3 for 20m
 //	at 40m load k doubles       and: halves, x 1.5
@@ -49,9 +50,11 @@
 //	expect unavailable = 0                     ranges without a quorum
 //	expect under-replicated = 0                ranges with too few replicas on live nodes
 //	expect undiverse zone = 0                  ranges whose replicas could be spread over more zones
-//	expect moves <= 1.05 x bound               since the last event; also: transfers, bytes, rest (a duration), twice
+//	expect moves <= 1.05 x bound               since the last event; also: transfers, bytes
+//	expect rest <= 10m                         time from the last event to the last activity
+//	expect twice = 0                           replicas that were added to a node and removed again
 //	expect total moves <= 1.05 x bound         in the whole run
 //	expect pingpong = 0                        also: refused (reservations), fullness (of the fullest disk, 0 to 1)
 //	expect replicas n4 = 0                     also: leaders n4
-//	expect withheld constraint > 0             ranges for which the planner reports that it cannot reach the goal
+//	expect withheld constraint > 0             ranges for which the planner cannot reach the goal named "constraint"
 package simulate

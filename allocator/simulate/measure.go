@@ -111,7 +111,7 @@ func (c *cluster) fullness() (most float64) {
 	return most
 }
 
-// sample appends a sample. At the maximum number of samples, it drops every other one and doubles the interval.
+// sample appends a sample. At the maximum number of samples, it drops every second sample and doubles the interval.
 func (c *cluster) sample() {
 	s := c.currentSample()
 	if n := len(c.samples); n > 0 && c.samples[n-1].Seconds == s.Seconds {

@@ -233,5 +233,5 @@ func (c *cluster) completeMove(m *move) {
 	}
 }
 
-// idleTime returns how long no work has been in progress.
+// idleTime returns the time since work was last in progress.
 func (c *cluster) idleTime() time.Duration { return c.now - c.lastActive }

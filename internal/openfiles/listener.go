@@ -20,7 +20,7 @@ type conn struct {
 // Listener limits the connections of an auxiliary listener, such as one for health checks, to a small share of the open
 // files. A connection counts as used when it has sent something.
 func Listener(l net.Listener, logger *slog.Logger) net.Listener {
-	share := min(platform.MaxOpenFiles()/auxiliaryShare, auxiliaryMax)
+	share := min(platform.MaxOpenFiles()/auxiliaryDivisor, auxiliaryMax)
 	return listener{l, NewTable(share, share, logger)}
 }
 

@@ -33,7 +33,7 @@ const (
 type appClient struct {
 	dialer
 	client *goclient.Client
-	group  *shardGroup   // if set, every other worker writes to its shards
+	group  *shardGroup   // if set, odd-numbered workers write to this group's shards
 	pause  time.Duration // how long each worker waits between calls
 	stop   context.CancelFunc
 	wg     sync.WaitGroup

@@ -45,7 +45,7 @@ type clientPool struct {
 	endpoints func() []string // addresses of the nodes, read again for each new connection
 	recorder  *recorder
 	meter     *meter        // counts all operations of the run
-	calls     *meter        // counts this stage's operations, except watches, whose duration is no latency
+	calls     *meter        // counts this stage's operations, except watches, which would distort the latencies
 	pause     time.Duration // how long each client waits after a request
 	lastID    *atomic.Int64 // last client number; numbers are unique in the run
 	workloads []*stageWorkload
@@ -70,16 +70,16 @@ const (
 // run runs clients until stop is closed, and waits for their current requests. If ctx ends, it cancels these requests.
 func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients int, r *base.Rand) {
 	var wg sync.WaitGroup
-	for slot := range clients {
-		w := pool.workloads[slot%len(pool.workloads)]
+	for stageIndex := range clients {
+		w := pool.workloads[stageIndex%len(pool.workloads)]
 		c := &client{
-			pool:     pool,
-			slot:     slot,
-			workload: w,
-			caller:   pool.newCaller(slot, w.keyspace),
-			rand:     base.NewRand(r.Uint64()),
+			pool:       pool,
+			stageIndex: stageIndex,
+			workload:   w,
+			caller:     pool.newCaller(stageIndex /* node */, w.keyspace),
+			rand:       base.NewRand(r.Uint64()),
 		}
-		c.caller.slot = slot / len(pool.workloads)
+		c.caller.workloadIndex = stageIndex / len(pool.workloads)
 		c.caller.newNumber()
 		wg.Go(func() { c.run(ctx, stop) })
 	}
@@ -87,13 +87,13 @@ func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients i
 }
 
 // recordSuccess records that a client has succeeded in an operation which started at start.
-func (pool *clientPool) recordSuccess(slot int, start time.Time) {
+func (pool *clientPool) recordSuccess(stageIndex int, start time.Time) {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	if pool.done == nil || start.Before(pool.since) {
 		return
 	}
-	if delete(pool.waiting, slot); len(pool.waiting) == 0 {
+	if delete(pool.waiting, stageIndex); len(pool.waiting) == 0 {
 		close(pool.done)
 		pool.done = nil
 	}
@@ -105,8 +105,8 @@ func (pool *clientPool) recovered(clients int) <-chan struct{} {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	pool.since, pool.waiting, pool.done = time.Now(), make(map[int]struct{}), make(chan struct{})
-	for slot := range clients {
-		pool.waiting[slot] = struct{}{}
+	for stageIndex := range clients {
+		pool.waiting[stageIndex] = struct{}{}
 	}
 	return pool.done
 }
@@ -120,11 +120,11 @@ func (pool *clientPool) notRecovered() int {
 
 // client is a goroutine that executes the requests of a workload one at a time.
 type client struct {
-	pool     *clientPool
-	slot     int // index among the clients of the stage
-	workload *stageWorkload
-	caller   *caller
-	rand     *base.Rand
+	pool       *clientPool
+	stageIndex int // index among the clients of the stage
+	workload   *stageWorkload
+	caller     *caller
+	rand       *base.Rand
 }
 
 func (c *client) run(ctx context.Context, stop <-chan struct{}) {
@@ -156,7 +156,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 		case op.Outcome == linearizability.OK && streamBroke(op.Response):
 			c.caller.nextNode()
 		case op.Outcome == linearizability.OK:
-			c.pool.recordSuccess(c.slot, start)
+			c.pool.recordSuccess(c.stageIndex, start)
 		case op.Outcome == linearizability.Unknown:
 			c.caller.newNumber() // after an unknown outcome, a client must continue as a new process
 			c.caller.nextNode()
@@ -172,12 +172,12 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 
 // caller is a connection to a node, with the client number for the history. It is not safe for concurrent use.
 type caller struct {
-	pool     *clientPool
-	keyspace keyspace
-	id       int // number in the history
-	slot     int // constant index among the clients of the workload
-	node     int
-	conn     *nodeConn // nil if not connected
+	pool          *clientPool
+	keyspace      keyspace
+	id            int // number in the history
+	workloadIndex int // constant index among the clients of the workload
+	node          int
+	conn          *nodeConn // nil if not connected
 }
 
 // newCaller returns a caller for a keyspace. It first connects to the node with the given index.
@@ -234,9 +234,9 @@ func (c *caller) nextNode() {
 	c.node++
 }
 
-// newNumber gives the caller a new client number for the history. Invariant: id % clientSlots == slot, which lets the
-// workload recognize the client.
-func (c *caller) newNumber() { c.id = int(c.pool.lastID.Add(1))*clientSlots + c.slot }
+// newNumber gives the caller a new client number for the history. Invariant: id % clientSlots == workloadIndex, which
+// lets the workload recognize the client.
+func (c *caller) newNumber() { c.id = int(c.pool.lastID.Add(1))*clientSlots + c.workloadIndex }
 
 // clientSlots is larger than the number of clients of a workload.
 const clientSlots = 1 << 10

@@ -83,7 +83,7 @@ type Cluster struct {
 
 	mu         sync.Mutex
 	operations operationCounts
-	violations []Failure // violated guarantees, see violated
+	violations []Failure // violated guarantees, see recordViolation
 }
 
 const (
@@ -285,8 +285,8 @@ func checkReplicated(st *clusterpb.StatusResponse, want int) error {
 }
 
 // status returns the state of the cluster as seen by a node.
-func (c *Cluster) status(ctx context.Context, i int) (st *clusterpb.StatusResponse, err error) {
-	err = c.callNode(ctx, i, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+func (c *Cluster) status(ctx context.Context, node int) (st *clusterpb.StatusResponse, err error) {
+	err = c.callNode(ctx, node, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
 		st, err = cl.Status(ctx, &clusterpb.StatusRequest{Ranges: true})
 		return err
 	})

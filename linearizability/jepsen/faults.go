@@ -74,7 +74,7 @@ func clockNemeses() []Nemesis {
 		row("clock-step-far", "a node's wall clock jumps by up to ten minutes",
 			anyNode, step(time.Minute, 10*time.Minute)),
 		hours,
-		row("clock-drift", "every clock runs up to 5 % fast or slow, as far as leases allow", everyNode, drift),
+		row("clock-drift", "every clock runs up to 5 % fast or slow, the most that leases tolerate", everyNode, drift),
 		row("clock-freeze", "the leader's wall clock stops", leader, func(*base.Rand) *faultpb.Clock {
 			return &faultpb.Clock{Frozen: true}
 		}),

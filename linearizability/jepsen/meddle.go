@@ -239,12 +239,12 @@ func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc
 	earlierChores := c.choresEnded.Load()
 	err := c.runCLIJSON(ctx, r, &op, "restart --all %s", quickRollout)
 	if err != nil {
-		what, err := c.countOperation("restart-all", &refusal{err.Error()})
-		return what, func(ctx context.Context) error {
+		whyRefused, err := c.recordOutcome("restart-all", &refusal{err.Error()})
+		return whyRefused, func(ctx context.Context) error {
 			return eventually(ctx, func(ctx context.Context) error { return c.endOperations(ctx, changeCancel) })
 		}, err
 	}
-	_, _ = c.countOperation("restart-all", nil) // counting a success cannot fail
+	_, _ = c.recordOutcome("restart-all", nil) // counting a success cannot fail
 	return "started a rolling restart", func(ctx context.Context) error {
 		// The timeout is long, because the restart may have to wait for the rollouts of a chore.
 		ctx, cancel := c.withTimeout(context.WithoutCancel(ctx), choreTimeout)

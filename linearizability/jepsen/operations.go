@@ -304,9 +304,9 @@ type OperationCounts struct {
 	Last    string `json:"last"`    // reason of the last refusal
 }
 
-// countOperation counts an operation as done or refused, according to err. A refusal does not fail the run, so it is
-// returned as text for the timeline, with a nil error. what is empty unless the operation was refused.
-func (c *Cluster) countOperation(nemesis string, err error) (what string, failed error) {
+// recordOutcome counts an operation as done or refused, according to err. A refusal does not fail the run, so it is
+// returned as text for the timeline, with a nil error. whyRefused is empty unless the operation was refused.
+func (c *Cluster) recordOutcome(nemesis string, err error) (whyRefused string, failed error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.operations == nil {

@@ -171,9 +171,9 @@ func TestRunOperation(t *testing.T) {
 				errors.As(err, &no) != c.refused {
 				t.Fatalf("got error %v, want %q", err, c.want)
 			}
-			what, failed := cl.countOperation("drain-one", err)
-			if (what != "") != c.refused || (failed != nil) != (err != nil && !c.refused) {
-				t.Errorf("countOperation: got %q, %v", what, failed)
+			whyRefused, failed := cl.recordOutcome("drain-one", err)
+			if (whyRefused != "") != c.refused || (failed != nil) != (err != nil && !c.refused) {
+				t.Errorf("recordOutcome: got %q, %v", whyRefused, failed)
 			}
 			r := &run{cluster: cl, report: &Report{}}
 			if r.checkOperations(); (len(r.report.Failures) > 0) != c.refused {

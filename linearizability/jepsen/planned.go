@@ -21,16 +21,16 @@ func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, e
 		return "", nil, err
 	}
 	heal := func(ctx context.Context) error {
-		what, err := c.decommissionNode(ctx, "join-one", n)
-		for err == nil && what != "" {
+		whyRefused, err := c.decommissionNode(ctx, "join-one", n)
+		for err == nil && whyRefused != "" {
 			// The cluster has refused. A relocation to this node blocks the decommission. Cancel it, as the refusal
 			// suggests.
 			if !sleep(ctx, pollInterval) {
-				err = fmt.Errorf("%s cannot be decommissioned: %s", n.Name, what)
+				err = fmt.Errorf("%s cannot be decommissioned: %s", n.Name, whyRefused)
 				break
 			}
 			if err = c.cancelMoves(ctx); err == nil {
-				what, err = c.decommissionNode(ctx, "join-one", n)
+				whyRefused, err = c.decommissionNode(ctx, "join-one", n)
 			}
 		}
 		return errors.Join(err, c.removeStore(n))
@@ -66,9 +66,9 @@ func decommission(name string, choose chooseNodes) beginFunc {
 			return "", nil, err
 		}
 		n := c.Nodes[chosen[0]]
-		what, err := c.decommissionNode(ctx, name, n)
-		if err != nil || what != "" {
-			return what, nil, err
+		whyRefused, err := c.decommissionNode(ctx, name, n)
+		if err != nil || whyRefused != "" {
+			return whyRefused, nil, err
 		}
 		return "decommissioned " + n.Name, func(ctx context.Context) error { return c.rejoin(ctx, n) }, nil
 	}
@@ -76,7 +76,7 @@ func decommission(name string, choose chooseNodes) beginFunc {
 
 // decommissionNode decommissions a node and ends its process. If the cluster refuses, it returns a description of the
 // refusal and no error.
-func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node) (what string, err error) {
+func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node) (whyRefused string, err error) {
 	ctx, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
 	r, err := c.nodeRecord(ctx, n)
@@ -89,11 +89,11 @@ func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node)
 		Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
 		Nodes: []uint64{r.NodeId},
 	})
-	if what, err = c.countOperation(nemesis, err); err != nil || what != "" {
-		if what != "" {
+	if whyRefused, err = c.recordOutcome(nemesis, err); err != nil || whyRefused != "" {
+		if whyRefused != "" {
 			n.revokeExpectedExit() // the node remains a member
 		}
-		return what, err
+		return whyRefused, err
 	}
 	n.retire()
 	holding, err := c.rangesOn(ctx, r.NodeId, len(c.Nodes)+1)
@@ -153,8 +153,8 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, healFu
 		Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
 		Nodes: []uint64{rec.NodeId},
 	})
-	if what, err := c.countOperation("recommission", err); err != nil || what != "" {
-		return what, nil, err
+	if whyRefused, err := c.recordOutcome("recommission", err); err != nil || whyRefused != "" {
+		return whyRefused, nil, err
 	}
 	n.expectExit()
 	moved := func(op *metapb.Operation) bool { return op.Total > 0 && op.Left < op.Total }
@@ -191,9 +191,9 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, healFu
 // drainOne drains a node and stops it. The heal starts and uncordons it.
 func drainOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[drawNodes(c, r, 1)[0]]
-	rec, what, err := c.drain(ctx, "drain-one", n)
-	if err != nil || what != "" {
-		return what, nil, err
+	rec, whyRefused, err := c.drain(ctx, "drain-one", n)
+	if err != nil || whyRefused != "" {
+		return whyRefused, nil, err
 	}
 	heal := func(ctx context.Context) error { return c.restartDrained(ctx, n, rec) }
 	return "drained and stopped " + n.Name, heal, n.stop()
@@ -201,7 +201,9 @@ func drainOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 
 // drain transfers all leaderships away from a node. If the cluster refuses, it returns a description of the refusal and
 // no error.
-func (c *Cluster) drain(ctx context.Context, nemesis string, n *Node) (rec *metapb.NodeRecord, what string, err error) {
+func (c *Cluster) drain(
+	ctx context.Context, nemesis string, n *Node,
+) (rec *metapb.NodeRecord, whyRefused string, err error) {
 	if rec, err = c.nodeRecord(ctx, n); err != nil {
 		return nil, "", err
 	}
@@ -209,8 +211,8 @@ func (c *Cluster) drain(ctx context.Context, nemesis string, n *Node) (rec *meta
 		Kind:  metapb.OperationKind_OPERATION_KIND_DRAIN,
 		Nodes: []uint64{rec.NodeId},
 	})
-	if what, err = c.countOperation(nemesis, err); err != nil || what != "" {
-		return nil, what, err
+	if whyRefused, err = c.recordOutcome(nemesis, err); err != nil || whyRefused != "" {
+		return nil, whyRefused, err
 	}
 	for _, i := range nodesExcept(len(c.Nodes), []int{n.Index}) { // ask another node
 		st, err := c.status(ctx, i)
@@ -250,9 +252,9 @@ func rollingRestart(ctx context.Context, c *Cluster, _ *base.Rand) (string, heal
 		if err != nil {
 			return "", nil, fmt.Errorf("%s: %w", n.Name, err)
 		}
-		rec, what, err := c.drain(ctx, "rolling", n)
-		if err != nil || what != "" {
-			return what, nil, err
+		rec, whyRefused, err := c.drain(ctx, "rolling", n)
+		if err != nil || whyRefused != "" {
+			return whyRefused, nil, err
 		}
 		if err := errors.Join(n.stop(), c.restartDrained(ctx, n, rec)); err != nil {
 			return "", nil, fmt.Errorf("%s: %w", n.Name, err)

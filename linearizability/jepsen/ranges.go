@@ -119,11 +119,11 @@ func findKeyspace(ctx context.Context, cl clusterpb.ClusterClient, name string) 
 
 // callNode sends a request to the Cluster service of a node, with a timeout.
 func (c *Cluster) callNode(
-	ctx context.Context, i int, limit time.Duration, call func(context.Context, clusterpb.ClusterClient) error,
+	ctx context.Context, node int, limit time.Duration, call func(context.Context, clusterpb.ClusterClient) error,
 ) error {
 	ctx, cancel := c.withTimeout(ctx, limit)
 	defer cancel()
-	conn, err := membership.DialerWith(c.transport())(c.Nodes[i].ClientAddr)
+	conn, err := membership.DialerWith(c.transport())(c.Nodes[node].ClientAddr)
 	if err != nil {
 		return err
 	}

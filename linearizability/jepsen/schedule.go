@@ -35,8 +35,8 @@ const (
 	maxStage = time.Minute
 	minHold  = 500 * time.Millisecond
 	maxHold  = 12 * time.Second
-	// The first 1/quietShare of each round and the last 1/quietShare of each stage have no faults.
-	quietShare = 5
+	// The first 1/quietDivisor of each round and the last 1/quietDivisor of each stage have no faults.
+	quietDivisor = 5
 	// maxRound is the longest round. Longer stages have several.
 	maxRound = 12 * time.Second
 )
@@ -81,11 +81,11 @@ func planStages(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) 
 // drawStage returns a stage in which the given nemeses are active together.
 func drawStage(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
 	s := stage{Name: names(nemeses), Class: classes(nemeses), Length: length}
-	rest := length / quietShare
+	rest := length / quietDivisor
 	count := max(1, int((length-rest)/maxRound))
 	roundLength := (length - rest) / time.Duration(count)
 	for range count {
-		quiet := roundLength / quietShare
+		quiet := roundLength / quietDivisor
 		// At least half of the time is for the recovery.
 		longestHold := min(maxHold, max(minHold, (roundLength-quiet)/2))
 		hold := minHold + time.Duration(r.Int63n(int64(longestHold-minHold)+1))

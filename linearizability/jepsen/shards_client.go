@@ -43,9 +43,9 @@ type databaseClient interface {
 }
 
 const (
-	// One request in staleShare is first sent to a random copy. If all clients followed the current shard map, none
+	// One request in staleOneIn is first sent to a random copy. If all clients followed the current shard map, none
 	// would notice a former leader that still serves.
-	staleShare = 8
+	staleOneIn = 8
 	// staleTimeout limits such an attempt at a random copy of shardkv, because the copy may be unreachable.
 	staleTimeout = 50 * time.Millisecond
 )
@@ -96,7 +96,7 @@ func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (p
 	translate(txn, req)
 	var result *kvpb.Result
 	err := errNoConnection
-	if rand.IntN(staleShare) == 0 {
+	if rand.IntN(staleOneIn) == 0 {
 		result, err = g.kv.doStale(ctx, id, txn)
 	}
 	if err != nil && (isReadOnly(req) || !errors.Is(err, shardkv.ErrUnknown)) {

@@ -198,8 +198,8 @@ func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 		deleteBallast.Deletes = append(deleteBallast.Deletes, item.Key)
 	}
 	move, source, target, err := c.planMove(ctx)
-	if what, err := c.countOperation("break-copy", err); err != nil || what != "" {
-		return what, nil, err
+	if whyRefused, err := c.recordOutcome("break-copy", err); err != nil || whyRefused != "" {
+		return whyRefused, nil, err
 	}
 	logged := func(message string) int {
 		raw, _ := os.ReadFile(target.database().Log) // the wait below reports a missing log

@@ -57,8 +57,8 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 	if err == nil && len(serving) == 0 {
 		err = &refusal{"no shard has a majority without the nodes of the index: use five nodes or more"}
 	}
-	if what, err := c.countOperation("lose-index", err); err != nil || what != "" {
-		return what, heal, err
+	if whyRefused, err := c.recordOutcome("lose-index", err); err != nil || whyRefused != "" {
+		return whyRefused, heal, err
 	}
 	c.checkServing(ctx, "killed the index", serving)
 	extra := spared[len(spared)-1]

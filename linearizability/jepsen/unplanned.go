@@ -45,8 +45,8 @@ func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, e
 	if err != nil && !c.isOnlyNemesis() {
 		return fmt.Sprintf("killed %s; other nemeses prevented its replacement: %v", n.Name, err), heal, nil
 	}
-	what, err := c.countOperation("fail-one", err)
-	return "killed " + n.Name + " until it was replaced" + what, heal, err
+	whyRefused, err := c.recordOutcome("fail-one", err)
+	return "killed " + n.Name + " until it was replaced" + whyRefused, heal, err
 }
 
 // failoverTimeout limits the outage for clients when a zone or a shard's leader is lost. Support from the lost nodes
@@ -73,9 +73,9 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 	wait, cancel := c.withTimeout(ctx, operationTimeout)
 	err = c.waitMajorityOutside(wait, lost)
 	cancel()
-	if what, err := c.countOperation("lose-zone", err); err != nil || what != "" {
+	if whyRefused, err := c.recordOutcome("lose-zone", err); err != nil || whyRefused != "" {
 		app.end()
-		return what, nil, err
+		return whyRefused, nil, err
 	}
 	heal := func(ctx context.Context) (err error) {
 		app.end()

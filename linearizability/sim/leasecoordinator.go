@@ -23,9 +23,9 @@ type leaseExecutor struct {
 
 // coordinateLease is like startCoroutine, but passes a lease coordinator to do.
 func (g *gateway) coordinateLease(
-	ks base.KeyspaceID, c *call, write *kvpb.Command, do func(lease.Coordinator) (then func()),
+	ks base.KeyspaceID, caller *call, write *kvpb.Command, do func(lease.Coordinator) (then func()),
 ) {
-	g.startCoroutine(ks, c, "lease operations", func(co *coroutine) func() {
+	g.startCoroutine(ks, caller, "lease operations", func(co *coroutine) func() {
 		return do(lease.Coordinator{Keyspace: ks, Executor: &leaseExecutor{co, write}})
 	})
 }

@@ -40,7 +40,7 @@ func (r *rules) checkLeases(p *process) {
 // timeout of a leadership transfer.
 const noLeaseGrace = 5 * time.Second
 
-// leaselessLeader records since when a leader has had no lease, and when that was last checked.
+// leaselessLeader records the start of a leader's time without a lease, and when that was last checked.
 type leaselessLeader struct{ since, last time.Duration }
 
 // checkLeaderLease checks that a leader without the support of a quorum steps down.
@@ -75,7 +75,7 @@ func (r *rules) checkLeaderLease(p *process, id base.RangeID, leased bool) {
 const stalledDiskGrace = 2*support.SupportIdleDuration + support.SupportIdleInterval + 100*time.Millisecond
 
 // For slowSyncMemory after a slow sync, the grace period grows by twice the duration of that sync, which counts as at
-// most maxSlowSync. See support.Requester.SyncTook.
+// most maxSlowSync. See support.Requester.RecordSyncDuration.
 const (
 	slowSyncMemory = 5 * time.Second
 	maxSlowSync    = 2 * time.Second

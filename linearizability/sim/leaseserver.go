@@ -35,7 +35,7 @@ func newLeaseServer(p *process) *leaseServer {
 		HibernateAfter: p.node.world.plan.HibernateAfter,
 		End: func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error)) {
 			p.callbacks = append(p.callbacks, func() {
-				p.gateway.coordinateLease(ks, nil /* call */, nil /* write */, func(lc lease.Coordinator) func() {
+				p.gateway.coordinateLease(ks, nil /* caller */, nil /* write */, func(lc lease.Coordinator) func() {
 					_, err := lc.End(ending)
 					return func() { done(err) }
 				})

@@ -105,7 +105,7 @@ func (s *shardInfo) onAccepted(c *shardCopy, epoch uint64) {
 }
 
 // checkHeld checks a copy's answer to Fence. A copy that reports a position at or after the last acknowledged write
-// must have all acknowledged writes.
+// must have every acknowledged write.
 func (s *shardInfo) checkHeld(c *shardCopy, h leadership.Held) {
 	if h.Whole && h.Position.Compare(s.acked.position()) >= 0 && !c.log.hasPrefix(s.acked) {
 		s.world.violate(ruleNoLoss, "%s: %s reports %v, but lacks the writes up to %v",

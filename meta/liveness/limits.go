@@ -6,7 +6,7 @@ import "time"
 const (
 	// HeartbeatInterval is the interval of a node's heartbeats to the leader of `sys`.
 	HeartbeatInterval = time.Second
-	// HeartbeatWindow is how long evidence must last before a node is suspect, and the maximum age of a heartbeat. It
+	// HeartbeatWindow is how long a node must seem down before it is suspect, and the maximum age of a heartbeat. It
 	// tolerates three lost heartbeats, so a process that pauses for a second or restarts causes no moves.
 	HeartbeatWindow = 4 * time.Second
 	// failedAfter is how long a node is suspect before it counts as failed and its replicas are replaced: longer than a
@@ -30,8 +30,9 @@ const (
 	// frequentFailovers is the number of remembered failovers that is reported as a problem. One failover can happen by
 	// chance, and its repair may cause a second.
 	frequentFailovers = 3
-	// steadyAfter is how long no leadership is moved back to a node after a failover. It is longer than a restart. It
-	// doubles with each further failover, at most steadyDoublings times, to about half of FailoverMemory.
+	// steadyAfter is how long Cairn waits, after a failover away from a node, before it moves leaders back. It is
+	// longer than a restart. It doubles with each further failover, at most steadyDoublings times, to about half of
+	// FailoverMemory.
 	steadyAfter     = 10 * time.Second
 	steadyDoublings = 5
 

@@ -35,7 +35,7 @@ type measurement struct {
 	// overSince is when the value reached the threshold, and underSince when it fell below half of the threshold. Each
 	// is Never while its condition does not hold.
 	overSince, underSince base.Instant
-	slowSince             base.Instant // since when the node is slow; 0 if it is not
+	slowSince             base.Instant // when the node became slow; 0 if it is not slow
 	value, median         int64        // the last values, in microseconds
 }
 

@@ -14,7 +14,7 @@ import (
 
 // Config configures a Table. Zero fields get defaults.
 type Config struct {
-	Window time.Duration // how long evidence must last, and the maximum age of a heartbeat
+	Window time.Duration // see HeartbeatWindow
 }
 
 // EnsureDefaults sets fields that are zero.
@@ -78,8 +78,8 @@ type node struct {
 	heardAt      base.Instant // when heartbeat arrived
 
 	reports        reports
-	unhealthySince base.Instant // since when the reports justify suspicion; Never if they do not
-	healthySince   base.Instant // since when the reports do not justify suspicion
+	unhealthySince base.Instant // when the reports began to justify suspicion; Never if they do not
+	healthySince   base.Instant // when the reports ceased to justify suspicion
 	suspectSince   base.Instant // Never if the node is not suspect
 	slow           slowness
 }
@@ -252,8 +252,8 @@ func (t *Table) hasRecentHeartbeat(now base.Instant, n *node) bool {
 		now.Sub(n.heardAt) < t.cfg.Window
 }
 
-// update stores the reports about the node, and tracks since when they justify suspicion. For a node without reporters,
-// that time is its last heartbeat.
+// update stores the reports about the node, and tracks for how long they have justified suspicion. For a node without
+// reporters, that time is its last heartbeat.
 func (n *node) update(now base.Instant, v *reports) {
 	n.reports = *v
 	if !isMember(n.record) || !v.justifySuspicion() {

@@ -96,17 +96,17 @@ func (k Key) violation(p *metapb.PolicyRecord) string {
 func placementKeys() []Key {
 	return []Key{
 		numberKey("replicas", "the number of voting replicas of each range", 1, base.MaxVoters, perKeyspace,
-			func(p *metapb.PolicyRecord) *uint32 { return &placementOf(p).Replicas },
+			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).Replicas },
 		).withDetails("Three replicas survive the loss of one node, and five the loss of two. Cairn's own keyspaces " +
 			"(root, meta and sys) have five replicas by default, or three in a cluster of fewer than " +
 			"five nodes."),
 		constraintsKey("constraints", "which nodes must, must not, or should hold replicas",
-			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Constraints },
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).Constraints },
 		).withDetails("Each constraint starts with + (required), - (forbidden) or ~ (preferred), and names a " +
 			"locality tier or an attribute. It applies to all replicas unless it ends with a count. For " +
 			"example, +region=eu:2 requires two replicas in the region eu."),
 		constraintsKey("leaders", "which nodes should hold the leaders, in order of preference",
-			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Leaders },
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).Leaders },
 		).withDetails("The first entry that matches the node of a voting replica applies. By default, Cairn prefers " +
 			"nodes that are near a majority of the replicas."),
 	}
@@ -116,19 +116,19 @@ func failureKeys() []Key {
 	return []Key{
 		failoverAfterKey(),
 		durationKey("failed_after", "how long a node stays suspect before its replicas are replaced",
-			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterMillis },
+			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).FailedAfterMillis },
 		).withDetails("Choose a time longer than a reboot takes, so that a reboot copies no data. This key does not " +
 			"delay the failover of leaders."),
 		durationKey("failed_after_own", "the value of failed_after for Cairn's own keyspaces",
-			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterOwnMillis },
+			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).FailedAfterOwnMillis },
 		).withDetails("These keyspaces (root, meta and sys) are small and the cluster depends on them, so their " +
 			"replicas are replaced sooner."),
 		percentKey("failed_share", "the share of failed nodes above which Cairn stops replacing replicas", 10, 1000,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).FailedSharePermille },
+			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).FailedSharePermille },
 		).withDetails("A failure of many nodes is often temporary, and copying all their data could overload the " +
 			"others. Above half of this share, Cairn replaces replicas slowly."),
 		tierKey("failed_tier", "the locality tier within which failed_share also applies",
-			func(p *metapb.PolicyRecord) *string { return &clusterOf(p).FailedTier },
+			func(p *metapb.PolicyRecord) *string { return &ensureCluster(p).FailedTier },
 		).withDetails("With the value zone, Cairn also counts the failed nodes of each zone separately. With the " +
 			"value none, it counts them only in the whole cluster."),
 	}
@@ -137,28 +137,28 @@ func failureKeys() []Key {
 func movementKeys() []Key {
 	return []Key{
 		numberKey("moves_per_node", "how many replicas may move to or from one node at a time", 1, 64, clusterWide,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).MovesPerNode },
+			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).MovesPerNode },
 		).withDetails("A higher value speeds up repairs and decommissioning, but puts more load on the node."),
 		numberKey("moves", "how many replicas one scheduler may move at a time", 1, 4096, clusterWide,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).Moves },
+			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).Moves },
 		).withDetails("This limit applies in addition to moves_per_node."),
 		sizeKey("snapshot_rate", "how many bytes per second a node may send to create replicas elsewhere",
-			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).SnapshotBytesPerSecond },
+			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).SnapshotBytesPerSecond },
 		).withDetails("While the transfers slow down its writes, a node lowers the rate, down to 8MiB."),
 		percentKey("pause_latency", "the write latency, relative to normal, above which a node's moves pause",
 			1000, 100_000,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille },
+			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).PauseLatencyPermille },
 		).withDetails("With 200%, moves wait while writes on the node take more than twice as long as usual."),
 		percentKey("imbalance", "how far a node may deviate from the mean before Cairn rebalances", 5, 1000,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille },
+			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).ImbalancePermille },
 		).withDetails("A lower value spreads the replicas more evenly, but moves them more often."),
 		numberKey("scatter_width", "with how many other nodes a node should share ranges at most",
 			8, 10_000, clusterWide,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ScatterWidth },
+			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).ScatterWidth },
 		).withDetails("A lower value means less traffic between nodes, and a lower risk that two failures cost a " +
 			"range its quorum. Run cairn what-if to see the current risk."),
 		onOffKey("balance", "whether Cairn moves replicas to balance the nodes",
-			func(p *metapb.PolicyRecord) *bool { return &clusterOf(p).NoBalance },
+			func(p *metapb.PolicyRecord) *bool { return &ensureCluster(p).NoBalance },
 		).withDetails("Cairn replaces the replicas of failed nodes even if this is off."),
 	}
 }
@@ -166,7 +166,7 @@ func movementKeys() []Key {
 func upgradeKeys() []Key {
 	return []Key{
 		durationKey("finalize_after", "how long all nodes must run a new version before Cairn finalizes the upgrade",
-			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis },
+			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).FinalizeAfterMillis },
 		).withDetails("By default, an upgrade can be undone until you run cairn upgrade finalize."),
 	}
 }
@@ -176,15 +176,15 @@ func (k Key) withDetails(details string) Key {
 	return k
 }
 
-// placementOf and clusterOf return a part of a record, and create it if it is missing.
-func placementOf(p *metapb.PolicyRecord) *metapb.PlacementPolicy {
+// ensurePlacement and ensureCluster return a part of a record, and create it if it is missing.
+func ensurePlacement(p *metapb.PolicyRecord) *metapb.PlacementPolicy {
 	if p.Placement == nil {
 		p.Placement = &metapb.PlacementPolicy{}
 	}
 	return p.Placement
 }
 
-func clusterOf(p *metapb.PolicyRecord) *metapb.ClusterPolicy {
+func ensureCluster(p *metapb.PolicyRecord) *metapb.ClusterPolicy {
 	if p.Cluster == nil {
 		p.Cluster = &metapb.ClusterPolicy{}
 	}
@@ -197,8 +197,8 @@ func nonNilView(p *metapb.PolicyRecord) *metapb.PolicyRecord {
 		return p
 	}
 	out := &metapb.PolicyRecord{Placement: p.GetPlacement(), Cluster: p.GetCluster()}
-	placementOf(out)
-	clusterOf(out)
+	ensurePlacement(out)
+	ensureCluster(out)
 	return out
 }
 
@@ -296,7 +296,7 @@ func failoverAfterKey() Key {
 		set: func(p *metapb.PolicyRecord, value string) error {
 			switch d, err := time.ParseDuration(value); {
 			case value == unset:
-				placementOf(p).FailoverAfterMillis = nil
+				ensurePlacement(p).FailoverAfterMillis = nil
 			case err != nil:
 				return errors.New("it is not a time")
 			case d < 0:
@@ -304,7 +304,7 @@ func failoverAfterKey() Key {
 			case d > 0 && d < time.Millisecond:
 				return errors.New("it must be 0, or at least 1ms")
 			default:
-				placementOf(p).FailoverAfterMillis = new(millis(d))
+				ensurePlacement(p).FailoverAfterMillis = new(millis(d))
 			}
 			return nil
 		},

@@ -32,6 +32,7 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, false /* runsServers */)))
 	c.ScatterWidth = uint32(full.ScatterWidth)
 	c.FailedAfterMillis = millis(full.Default.FailedAfter)
+	// Cairn's own keyspaces (`root`, `meta` and `sys`) have a separate timeout.
 	c.FailedAfterOwnMillis = millis(full.Keyspaces[base.KeyspaceMeta].FailedAfter)
 	c.FailedSharePermille, c.FailedTier = uint32(math.Round(full.FailedShare*1000)), full.FailedTier
 	c.MovesPerNode, c.Moves = uint32(full.MovesPerNode), uint32(full.Moves)
@@ -78,9 +79,9 @@ func cloneNonNil(stored *metapb.PolicyRecord, ks base.KeyspaceID) *metapb.Policy
 		p = proto.CloneOf(stored)
 	}
 	p.KeyspaceId = uint64(ks)
-	placementOf(p)
+	ensurePlacement(p)
 	if ks == wholeCluster {
-		clusterOf(p)
+		ensureCluster(p)
 	}
 	return p
 }

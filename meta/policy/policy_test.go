@@ -188,12 +188,12 @@ func TestDisplayedValuesCanBeSet(t *testing.T) {
 			n := rapid.Uint64Range(k.numericValue(&lo), k.numericValue(&hi)).Draw(t, "n")
 			switch k.Name {
 			case "snapshot_rate":
-				p2 := clusterOf(p)
+				p2 := ensureCluster(p)
 				p2.SnapshotBytesPerSecond = n
 			case "failed_after":
-				clusterOf(p).FailedAfterMillis = n
+				ensureCluster(p).FailedAfterMillis = n
 			case "imbalance":
-				clusterOf(p).ImbalancePermille = uint32(n)
+				ensureCluster(p).ImbalancePermille = uint32(n)
 			}
 		}
 		back := &metapb.PolicyRecord{}
@@ -202,8 +202,8 @@ func TestDisplayedValuesCanBeSet(t *testing.T) {
 				t.Fatalf("Set(%s): got error %v", k.Name, err)
 			}
 		}
-		placementOf(p) // Set creates missing parts, too
-		clusterOf(p)
+		ensurePlacement(p) // Set creates missing parts, too
+		ensureCluster(p)
 		if !proto.Equal(p, back) {
 			t.Fatalf("%v was displayed and set as %v", p, back)
 		}

@@ -15,11 +15,11 @@ import (
 type Driver struct {
 	state          *State // nil before the first SetState
 	heartbeats     map[uint64]heartbeat
-	listeningSince base.Instant // since when heartbeats have arrived without a gap
+	listeningSince base.Instant // when heartbeats began to arrive without a gap
 	lastHeartbeat  base.Instant // when the last heartbeat of any node arrived
 	rollouts       map[uint64]*volatileState
 	timers         map[string]timer // times to live, by document
-	finalizable    timer            // since when Finalize would succeed
+	finalizable    timer            // how long Finalize has been possible
 }
 
 type heartbeat struct {

@@ -49,8 +49,8 @@ type node struct {
 	health *metapb.NodeHealth
 	view   allocator.Node // as the planner knows it
 
-	slowSince       base.Instant // since when it has been slow; Never if it is not
-	overloadedSince base.Instant // since when its load has been too high; 0 if it is not
+	slowSince       base.Instant // when it became slow; Never if it is not slow
+	overloadedSince base.Instant // when its load became too high; 0 if it is not
 	nextReport      base.Instant // when to ask it for a report again
 	reportVersion   uint64       // the version of its last report; 0 requests a full report
 	incarnation     uint64

@@ -212,7 +212,7 @@ func (s *Scheduler) Wake() base.Instant {
 // setDue records that Step has something to do.
 func (s *Scheduler) setDue(now base.Instant) { s.now, s.due = max(s.now, now), true }
 
-// IdleSince returns since when nothing has been in flight or to decide, or 0 while there is work.
+// IdleSince returns when the scheduler ran out of moves in flight and of decisions to make, or 0 while there is work.
 func (s *Scheduler) IdleSince() base.Instant { return s.idleSince }
 
 // Size returns the number of decisions in flight.

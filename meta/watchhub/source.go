@@ -42,7 +42,7 @@ type source struct {
 	waiters             []*cursor
 	inBlockingSources   bool          // in Hub.blockingSources
 	restartsDelay       bool          // in Hub.delayRestarts
-	idleSince           base.Instant  // since when the source has blocked cursors without advancing
+	idleSince           base.Instant  // when the source began to block cursors without advancing
 	closing             bool          // a Close request is unanswered
 	closedAt            base.Revision // next at the last Close
 	futileCloses        uint8         // number of consecutive Closes without a change of next

@@ -38,14 +38,14 @@ type account struct {
 
 // accounts returns the accounts against which a connection counts. files is the process's limit of open files.
 func (id identity) accounts(raw net.Conn, files int) []account {
-	own := account{id.String(), min(maxConnections, files/accountShare)}
+	own := account{id.String(), min(maxConnections, files/accountDivisor)}
 	clients := account{"all clients", files / openfiles.ClientsShare}
 	switch id.Kind {
 	case caller.Node:
 		return []account{{own.name, math.MaxInt}}
 	case caller.Anonymous:
 		own.name = "host " + caller.Network(raw.RemoteAddr().String()).String()
-		return []account{own, {"clients without a certificate", files / anonymousShare}, clients}
+		return []account{own, {"clients without a certificate", files / anonymousDivisor}, clients}
 	}
 	return []account{own, clients}
 }

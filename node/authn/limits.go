@@ -37,11 +37,11 @@ const (
 	// maxConnections limits the connections of one certificate name, or of one host without a certificate: room for a
 	// large fleet that shares a name.
 	maxConnections = 8192
-	// One certificate name, or one host without a certificate, may also use at most 1/accountShare of the process's
-	// limit of open files. All clients without a certificate together may use 1/anonymousShare. Package openfiles
+	// One certificate name, or one host without a certificate, may also use at most 1/accountDivisor of the process's
+	// limit of open files. All clients without a certificate together may use 1/anonymousDivisor. Package openfiles
 	// defines the other shares.
-	accountShare   = 8
-	anonymousShare = 4
+	accountDivisor   = 8
+	anonymousDivisor = 4
 	// logRepeatInterval is how often the same refusal of the same host is logged, and maxDistinctLogs limits the
 	// different refusals that are logged in that time.
 	logRepeatInterval = 10 * time.Minute

@@ -26,7 +26,7 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 		stored := policy.Of(r.policies, id)
 		// Leave out the name of the shard group, which would add an implicit constraint for the group's agent.
 		placementOnly := &metapb.PolicyRecord{Placement: stored.GetPlacement()}
-		p := policy.Keyspace(id, placementOnly, policy.Of(r.policies, 0 /* cluster */)).Placement
+		p := policy.Keyspace(id, placementOnly, policy.Of(r.policies, 0 /* ks: the whole cluster */)).Placement
 		k := keyspace{name: name, constraints: p.Constraints, shardConstraints: map[uint64][]*metapb.Constraint{}}
 		for _, own := range stored.GetShards() {
 			k.shardConstraints[own.RangeId] = own.Placement.GetConstraints()

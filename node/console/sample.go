@@ -118,7 +118,8 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 	}
 	cluster.Surveyed, cluster.Alarms = s.survey.nodes != nil, s.survey.nodes[x.self].GetAlarms()
 	if r := s.records; r != nil {
-		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0 /* cluster */)).Cluster.FailedAfterMillis
+		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0 /* ks: the whole cluster */)).
+			Cluster.FailedAfterMillis
 		x.addRanges(r, markIfDue(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
 		x.addOperations(r, s.cfg.Targets().GetRollouts())
 	}

@@ -154,8 +154,8 @@ func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 			t.Errorf("watch %d continues: %+v", i, r)
 		}
 	}
-	// The node checks for a leader once per election timeout, and ends the streams after WatchLeaderless failed checks.
-	// The first check may come at once.
+	// The node checks for a leader once per election timeout, and ends the streams after MaxLeaderlessChecks failed
+	// checks. The first check may come at once.
 	const election = raftgroup.ElectionTicks * raftgroup.TickInterval
 	if after := time.Since(began); after < (server.MaxLeaderlessChecks-1)*election {
 		t.Errorf("told after %s, before three elections can have failed", after)

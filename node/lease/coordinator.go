@@ -90,6 +90,7 @@ func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err 
 			return 0, err
 		}
 		revision = max(revision, r)
+		// GrantedRevision is the lease's grant number: a counter that distinguishes leases with the same ID.
 		resp, err := c.revoke(&kvpb.LeaseRevoke{Id: l.Id, GrantedRevision: l.GrantedRevision, Detached: l.Spans})
 		switch {
 		case IsNotFound(err):
@@ -183,7 +184,10 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 		if !refused {
 			tries++
 		} else if refusals++; refusals == leaseAttachRefusals {
-			return nil, &base.Throttled{What: "attachments of a lease while others end", RetryAfter: base.ThrottleRetry}
+			return nil, &base.Throttled{
+				What:       "attaching a lease while other leases are being revoked",
+				RetryAfter: base.ThrottleRetry,
+			}
 		}
 	}
 	return nil, rpctypes.ErrGRPCLeaseNotFound
@@ -243,8 +247,7 @@ func (c Coordinator) planAttachments(puts []*pb.PutRequest) (all []attachment, e
 }
 
 // attach attaches a lease to r, the range of key. observedRevision is a revision of that range from before the call.
-// (The lease's GrantedRevision is not comparable with it: that field is a counter that distinguishes leases with the
-// same ID.)
+// It is unrelated to GrantedRevision, the lease's grant number.
 func (c Coordinator) attach(
 	key []byte, id int64, r *metapb.RangeDescriptor, observedRevision int64,
 ) (attached bool, err error) {

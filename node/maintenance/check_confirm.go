@@ -80,7 +80,7 @@ func (c *checker) checkGenerations(ctx context.Context, first *snapshot) error {
 					What:     "the generation in the index has decreased during the check",
 					Here:     "before: " + desc.Format(old),
 					There:    "now: " + desc.Format(e),
-					Next:     adviceAhead,
+					Next:     adviceStaleDescriptor,
 				})
 			}
 		}

@@ -31,8 +31,8 @@ const (
 const (
 	adviceIndex = "the range's leader should have published its descriptor: look for \"cannot reconcile range\" " +
 		"in the log of its node, and restart the node. Requests still find the range"
-	adviceAhead  = "preserve all stores and report the problem: a range is older than its published descriptor"
-	adviceTiling = "preserve all stores and report the problem with the output of cairn range ls and " +
+	adviceStaleDescriptor = "preserve all stores and report the problem: a range is older than its published descriptor"
+	adviceTiling          = "preserve all stores and report the problem with the output of cairn range ls and " +
 		"cairn status --ranges. Reads and writes of these keys may be wrong"
 	adviceGone = "the entry only delays requests, and disappears when the range that contains its end key " +
 		"publishes its descriptor again: restart the node that leads this range, and report the problem"
@@ -172,12 +172,12 @@ func (snap *snapshot) compareWithRanges(s namedKeyspace) (out []problem) {
 					base.RangeID(holder.RangeId)), adviceGone)
 		case own == nil: // did not respond
 		case e.Generation > own.Generation:
-			report(e.RangeId, "ahead", e, own, "the index is ahead of the range", adviceAhead)
+			report(e.RangeId, "ahead", e, own, "the index is ahead of the range", adviceStaleDescriptor)
 		case e.Generation < own.Generation:
 			report(e.RangeId, "behind", e, own, "the index is behind the range", adviceIndex)
 		case !desc.Equal(e, own):
 			report(e.RangeId, "differs", e, own,
-				"the index and the range have different descriptors with the same generation", adviceAhead)
+				"the index and the range have different descriptors with the same generation", adviceStaleDescriptor)
 		}
 	}
 	for id, own := range snap.fromRanges {

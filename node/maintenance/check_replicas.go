@@ -143,11 +143,11 @@ func (r *comparison) checkDescriptor(node base.NodeID, own *metapb.RangeDescript
 		return errChanged
 	case own.Generation < r.descriptor.Generation:
 		r.reportFinding(node, "an up-to-date replica has an older generation than the range had before",
-			desc.Format(own), desc.Format(r.descriptor), adviceAhead)
+			desc.Format(own), desc.Format(r.descriptor), adviceStaleDescriptor)
 		return errReported
 	case !desc.Equal(own, r.descriptor):
 		r.reportFinding(node, "replicas have different descriptors with the same generation",
-			desc.Format(own), desc.Format(r.descriptor), adviceAhead)
+			desc.Format(own), desc.Format(r.descriptor), adviceStaleDescriptor)
 		return errReported
 	}
 	return nil
@@ -363,7 +363,9 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 				}
 			}
 			r.reportFinding(n,
-				fmt.Sprintf("the replica on %s differs from the others at revision %d, first %s", n, r.revision, where),
+				fmt.Sprintf(
+					"the replica on %s differs from the others (compared at revision %d); the first difference is %s",
+					n, r.revision, where),
 				describe(n), strings.Join(others, "; "),
 				adviceReplace(n))
 		}

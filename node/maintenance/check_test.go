@@ -117,19 +117,23 @@ func TestCheckFindsDamage(t *testing.T) {
 			[]string{`TILING root r1 n0: according to the ranges, no range contains the keys from "x" to the end`}},
 		"changed byte": {func(w *checkWorld) { w.write(101, 2, "gb", 7, "new valuf of b") },
 			[]string{
-				`REPLICAS shards r101 n2: the replica on n2 differs from the others at revision 10, first at key "gb", revision 7`,
+				`REPLICAS shards r101 n2: the replica on n2 differs from the others (compared at revision 10); ` +
+					`the first difference is at key "gb", revision 7`,
 			}},
 		"changed byte on the first replica": {func(w *checkWorld) { w.write(101, 1, "gb", 3, "valuf of b") },
 			[]string{
-				`REPLICAS shards r101 n1: the replica on n1 differs from the others at revision 10, first at key "gb", revision 3`,
+				`REPLICAS shards r101 n1: the replica on n1 differs from the others (compared at revision 10); ` +
+					`the first difference is at key "gb", revision 3`,
 			}},
 		"missing version": {func(w *checkWorld) { w.write(4, 3, "a", 2, "") },
 			[]string{
-				`REPLICAS default r4 n3: the replica on n3 differs from the others at revision 10, first at key "a", revision 2`,
+				`REPLICAS default r4 n3: the replica on n3 differs from the others (compared at revision 10); ` +
+					`the first difference is at key "a", revision 2`,
 			}},
 		"additional version at the end": {func(w *checkWorld) { w.write(102, 3, "pz", 4, "extra") },
 			[]string{
-				`REPLICAS shards r102 n3: the replica on n3 differs from the others at revision 10, first after `,
+				`REPLICAS shards r102 n3: the replica on n3 differs from the others (compared at revision 10); ` +
+					`the first difference is after `,
 			}},
 		"three different replicas": {func(w *checkWorld) { w.write(4, 1, "a", 2, "x"); w.write(4, 2, "a", 2, "y") },
 			[]string{

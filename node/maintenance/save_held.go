@@ -69,7 +69,7 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 	}, w)
 }
 
-// heldKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so
+// localKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so
 // that the file shows them as missing. Names are stored in `sys`. If the store has no replica of `sys`, only keyspaces
 // with a replica are known, and get a name derived from their id.
 func localKeyspaces(ctx context.Context, local *LocalReader) ([]*archivepb.Keyspace, error) {

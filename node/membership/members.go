@@ -62,7 +62,7 @@ type Reporter interface {
 }
 
 // Driver runs rollouts on the leader of `sys`: it reads the report in a heartbeat, and returns that node's targets.
-// ops.Manager implements it.
+// operations.Manager implements it.
 type Driver interface {
 	OnHeartbeat(*metapb.HeartbeatRequest) *metapb.Targets
 }

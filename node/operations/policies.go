@@ -103,7 +103,7 @@ func (m *Manager) Policy(
 	if stored = s.stored(all); s.keyspace == 0 {
 		return stored, policy.Cluster(stored), nil
 	}
-	if effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0 /* cluster */)); s.shard == nil {
+	if effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0 /* ks: the whole cluster */)); s.shard == nil {
 		return stored, effective, nil
 	}
 	return policy.Shard(stored, *s.shard, nil /* inherited */), policy.Shard(stored, *s.shard, effective.Placement), nil

@@ -80,7 +80,8 @@ func (m *Manager) readRecords(ctx context.Context) (*records, error) {
 		return nil, err
 	}
 	policies, err := sysrecords.Policies(ctx, c)
-	r.version, r.policy = base.ClusterVersion(string(version.Value)), policy.Of(policies, 0 /* cluster */).GetCluster()
+	r.version, r.policy = base.ClusterVersion(string(version.Value)),
+		policy.Of(policies, 0 /* ks: the whole cluster */).GetCluster()
 	return r, err
 }
 

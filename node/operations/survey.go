@@ -251,7 +251,7 @@ func (c *cluster) keyspaceName(ks base.KeyspaceID) string {
 	return ks.String()
 }
 
-// describeSteps describes what an operation will do. marked lists the node records that its start changes.
+// describeSteps describes what an operation will do. marked lists the node records that are updated when op starts.
 func (c *cluster) describeSteps(op *metapb.Operation, marked []*metapb.NodeRecord) (out []string) {
 	replicas, leaders, bytes := 0, 0, int64(0)
 	var currentNodes []uint64

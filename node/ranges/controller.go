@@ -93,7 +93,7 @@ type Controller struct {
 // that visits the range.
 type state struct {
 	publishedGeneration uint64    // generation that the index has acknowledged
-	leaderlessSince     time.Time // since when the local replica has had no leader
+	leaderlessSince     time.Time // start of the local replica's time without a leader
 	frozen              frozenSince
 	lastStep            time.Time
 	failures            int // consecutive visits that failed

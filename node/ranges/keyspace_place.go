@@ -36,7 +36,8 @@ func (m *Keyspaces) initialNodes(
 		return nil, 0, err
 	}
 	own := &metapb.PolicyRecord{Placement: req.Placement}
-	want := int(policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0 /* cluster */)).Placement.Replicas)
+	want := int(policy.Keyspace(base.FirstFreeID, own,
+		policy.Of(stored, 0 /* ks: the whole cluster */)).Placement.Replicas)
 	// Retry for a while, because this node may have just joined and not have heard of the other nodes yet.
 	for deadline := time.Now().Add(majorityWait); ; {
 		up, down := m.cfg.Nodes(ctx, req.Name, want)
@@ -70,7 +71,7 @@ func (m *Keyspaces) initialNodes(
 // through three zones.
 func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
 	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
-	width := policy.Cluster(policy.Of(stored, 0 /* cluster */)).Cluster.ScatterWidth
+	width := policy.Cluster(policy.Of(stored, 0 /* ks: the whole cluster */)).Cluster.ScatterWidth
 	if err != nil || nodes <= int(width)+1 {
 		return 0, err
 	}

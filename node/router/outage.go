@@ -10,9 +10,10 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// outages records since when this node has reached no leader of a range. During an election, requests wait for the next
-// leader. If none appears, this node may be partitioned, and clients are better served elsewhere. Such requests are
-// refused before anything is proposed, so clients can safely retry them at another node.
+// outages records, for each range, how long this node has been unable to reach its leader. During an election, requests
+// wait for the next leader. If none appears, this node may be partitioned, and clients are better served elsewhere.
+// After a timeout, the router therefore refuses the waiting requests. It does so before anything is proposed, so
+// clients can safely retry them at another node.
 type outages struct {
 	count  atomic.Int64 // number of ranges, so that the successful path takes no lock
 	mu     sync.Mutex

@@ -11,7 +11,7 @@ import (
 // startSpan starts the span of a request that another node has forwarded within a trace. endSpan must follow.
 func (s *servedStream) startSpan(q *rangepb.Request) {
 	name := "store." + strings.ToLower(strings.TrimPrefix(q.Kind.String(), "REQUEST_KIND_"))
-	_, span := s.router.cfg.Tracer.Serve(s.ctx, name, q.Traceparent, "" /* tracestate */)
+	_, span := s.router.cfg.Tracer.Serve(s.ctx, name, q.Traceparent, "" /* state */)
 	span.SetRange(base.RangeID(q.RangeId))
 	span.SetPeer(s.from)
 	s.spans.Store(q, span)

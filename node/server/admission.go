@@ -252,8 +252,8 @@ func mapServerTimeout(ctx context.Context, err error) error {
 	return err
 }
 
-// interceptStream is like unary, for streams, which have no time-out. A range stream is drained like a unary call;
-// other streams last until one side ends them.
+// interceptStream is like interceptUnary, for streams, which have no time-out. A range stream is drained like a unary
+// call; other streams last until one side ends them.
 func (s *Server) interceptStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {

@@ -213,9 +213,11 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 	req.FailoverAfter = uint64(failoverAfter)
 	ctx, cancel := context.WithTimeout(ctx, lending.Timeout+failoverAfter)
 	defer cancel()
-	// Convert the deadline from the store's clock (s.store.Now) to CLOCK_BOOTTIME (store.Now). A pause between the two
+	// Convert the deadline from the store's clock to the time since boot, which the agent uses. A pause between the two
 	// readings only shortens the loan.
-	req.Until = uint64(max(0, store.Now()+base.Instant(req.Until)-s.store.Now()))
+	sinceBoot := store.Now()
+	remaining := base.Instant(req.Until) - s.store.Now()
+	req.Until = uint64(max(0, sinceBoot+remaining))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {
 		return false, noAnswer(lending.Timeout + failoverAfter)

@@ -24,7 +24,7 @@ func (s *Shards) applyFailoverAfter() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	records := *s.policies.Load()
-	cluster := policy.Of(records, 0 /* cluster */)
+	cluster := policy.Of(records, 0 /* ks: the whole cluster */)
 	limits := map[base.KeyspaceID]time.Duration{0: policy.FailoverAfter(nil, cluster, false /* runsServers */)}
 	for _, r := range records {
 		limits[base.KeyspaceID(r.KeyspaceId)] = policy.FailoverAfter(r, cluster, s.isSupervised(r.ShardGroup))
@@ -50,5 +50,5 @@ func (s *Shards) failoverAfter(g *Group) time.Duration {
 			return s.store.FailoverAfter(base.KeyspaceID(r.KeyspaceId))
 		}
 	}
-	return s.store.FailoverAfter(0 /* cluster */)
+	return s.store.FailoverAfter(0 /* ks: the whole cluster */)
 }

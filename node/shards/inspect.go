@@ -82,26 +82,26 @@ func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*s
 	return out, err
 }
 
-// inspectCopy describes a copy. st is nil if the storage was not asked about the copy, or has not reported it.
-func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *clusterpb.CopyStatus {
+// inspectCopy describes a copy. status is nil if the storage was not asked about the copy, or has not reported it.
+func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
 	latest, waiting := c.status, c.waitReason
 	c.mu.Unlock()
 	out := &clusterpb.CopyStatus{NodeId: uint64(s.cfg.Node), Rate: s.store.Rate(c.id)}
-	if st != nil && !st.Held.Missing {
-		latest = *st
-		position := st.Held.Position
+	if status != nil && !status.Held.Missing {
+		latest = *status
+		position := status.Held.Position
 		out.Position = &metapb.ShardPosition{Epoch: uint64(position.Epoch), Offset: position.Offset}
-		out.Whole = st.Held.Whole
-		for _, f := range st.Followers {
+		out.Whole = status.Held.Whole
+		for _, f := range status.Followers {
 			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{
 				ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0)),
 				BytesUnapplied: uint64(max(f.BytesUnapplied, 0)),
 			})
 		}
 	}
-	if st != nil {
-		out.Warnings = st.Warnings
+	if status != nil {
+		out.Warnings = status.Warnings
 	}
 	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
 	if v := c.serving.Load(); v != nil {

@@ -136,7 +136,7 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	if inUse {
 		latency, _ = t.Latency(ctx) // after an error the latency is 0, and copying continues
 	}
-	policy := policy.Of(*m.shards.policies.Load(), 0 /* cluster */).GetCluster()
+	policy := policy.Of(*m.shards.policies.Load(), 0 /* ks: the whole cluster */).GetCluster()
 	reason := m.pacer.Observe(latency, copying, policy)
 	m.mu.Lock()
 	m.pauseReason, m.latency = reason, latency

@@ -119,9 +119,9 @@ func (c *compactor) compact(id base.RangeID) error {
 }
 
 // stepOne does one compaction step. It reports stale if the replica was removed or replaced by a snapshot, or if its
-// span or compaction mark has changed since the view start was taken. The compaction of the range then begins again.
+// span or compaction mark differs from that in startView. The compaction of the range then begins again.
 func (c *compactor) stepOne(
-	id base.RangeID, r *replica, start *apply.View, cursor []byte,
+	id base.RangeID, r *replica, startView *apply.View, cursor []byte,
 ) (p eval.Progress, stale bool, err error) {
 	c.stepMu.Lock()
 	defer c.stepMu.Unlock()
@@ -130,12 +130,12 @@ func (c *compactor) stepOne(
 	if err != nil && !errors.As(err, &moved) {
 		return p, false, err
 	}
-	if err != nil || c.store.replica(id) != r || !desc.SameSpan(current.Descriptor, start.Descriptor) ||
-		current.Counters.Compacted != start.Counters.Compacted {
+	if err != nil || c.store.replica(id) != r || !desc.SameSpan(current.Descriptor, startView.Descriptor) ||
+		current.Counters.Compacted != startView.Counters.Compacted {
 		c.signal()
 		return p, true, nil
 	}
-	span, mark := apply.Spans(start.Descriptor)[1], start.Counters.Compacted
+	span, mark := apply.Spans(startView.Descriptor)[1], startView.Counters.Compacted
 	b := c.store.eng.NewBatch()
 	defer b.Close()
 	p, err = eval.CompactStep(c.store.eng, b, span, mark, cursor, compactionStep)

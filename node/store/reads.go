@@ -97,7 +97,8 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
 		if req.RevisionOnly {
 			resp, err = eval.RevisionOf(env, page)
 		} else {
-			resp, err = eval.Page(s.eng, env, page, int(min(req.MostBytes, PageBytes)))
+			maxBytes := int(min(req.MostBytes, PageBytes))
+			resp, err = eval.Page(s.eng, env, page, maxBytes)
 		}
 		if err != nil {
 			return convertEvalError(view, err)

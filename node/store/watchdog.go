@@ -32,7 +32,7 @@ type watchedLoop struct {
 	progress *progress
 	limit    int // number of strikes at which the loop counts as stuck
 
-	transitions uint64 // progress.edges at the previous check
+	transitions uint64 // progress.transitions at the previous check
 	strikes     int
 }
 

@@ -86,8 +86,8 @@ func (n *network) run(stop <-chan struct{}) {
 	}
 }
 
-// decideFate counts a message and returns its fate. If the message is lost, the next call of Intercept calls end, which
-// must break the message's stream or call.
+// decideFate counts a message and returns its fate. If the message is lost, the next call of Intercept calls
+// breakStream, which must break the message's stream or call.
 func (n *network) decideFate(m Message, breakStream func()) Fate {
 	n.mu.Lock()
 	for _, q := range m.Requests {
