@@ -65,6 +65,9 @@ func NewRefresh(c *Cache, d *metapb.RangeDescriptor, key []byte) *Lookup {
 	return &Lookup{cache: c, keyspace: base.KeyspaceID(d.KeyspaceId), key: key, suspect: d}
 }
 
+// IsRefresh reports whether the lookup was created by NewRefresh.
+func (l *Lookup) IsRefresh() bool { return l.suspect != nil }
+
 // Next returns the next question, or the result.
 func (l *Lookup) Next() Question {
 	if d := l.cache.Find(l.keyspace, l.key); d != nil && d != l.suspect {
@@ -107,7 +110,7 @@ func (l *Lookup) Moved(known ...*metapb.RangeDescriptor) {
 // pause. The result is true if the index range itself should be looked up again: under the conditions of
 // Cache.MarkSuspect, or at once if this lookup is a refresh (NewRefresh), which has waited already.
 func (l *Lookup) NoLeader(now base.Instant) bool {
-	return l.pending.Index != nil && l.cache.markSuspect(l.pending.Index.Range, now, l.suspect != nil)
+	return l.pending.Index != nil && l.cache.markSuspect(l.pending.Index.Range, now, l.IsRefresh())
 }
 
 // same reports whether a and b read the same entry from the same range. If the answer to a did not help, b's will not

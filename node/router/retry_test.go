@@ -97,6 +97,22 @@ func TestRangeOfLostNodesIsLookedUp(t *testing.T) {
 	}
 }
 
+// A node that joined early knows only the first replica of `sys` and of the index. When the node of that replica stops,
+// requests must not wait for a second round of refreshes.
+func TestRefreshContinuesAfterIndexIsFound(t *testing.T) {
+	c := routertest.New(t, 2, nil)
+	n := c.Nodes[2]
+	for _, id := range []base.RangeID{base.RangeRoot, base.RangeMeta, base.RangeSys} {
+		n.Forget(routertest.FirstRange(id))
+		n.Learn(routertest.RangeOn(id, 1, 3)) // there is no node 3
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), route.RefreshAfter)
+	defer cancel()
+	if _, err := n.Get(ctx, base.KeyspaceSys, "a"); err != nil {
+		t.Errorf("Get() = %v, want success before the next refresh is due", err)
+	}
+}
+
 // Requests that wait for the same leader read the index together, and rarely. An older descriptor from there is
 // ignored.
 func TestElectionDoesNotOverloadIndex(t *testing.T) {

@@ -173,13 +173,18 @@ func (r *Router) findDescriptor(ctx context.Context, ks base.KeyspaceID, key []b
 // refreshRoute refreshes a route in the background, because no node that it names leads the range. A newer descriptor
 // wakes the waiting requests.
 func (r *Router) refreshRoute(d *metapb.RangeDescriptor, key []byte) {
-	r.spawn(func() {
-		ctx, cancel := context.WithTimeout(r.ctx, route.RefreshAfter)
-		defer cancel()
-		if _, err := r.runLookup(ctx, route.NewRefresh(r.routes.cache, d, key)); err == nil {
-			r.wake()
-		}
-	})
+	r.spawn(func() { r.findNewerRoute(d, key) })
+}
+
+// findNewerRoute asks the index for a newer descriptor than d, and reports whether it has found one.
+func (r *Router) findNewerRoute(d *metapb.RangeDescriptor, key []byte) bool {
+	ctx, cancel := context.WithTimeout(r.ctx, route.RefreshAfter)
+	defer cancel()
+	if _, err := r.runLookup(ctx, route.NewRefresh(r.routes.cache, d, key)); err != nil {
+		return false
+	}
+	r.wake()
+	return true
 }
 
 // runLookup executes the steps of a lookup.
@@ -216,7 +221,14 @@ func (r *Router) runLookup(ctx context.Context, lookup *route.Lookup) (*metapb.R
 			staleRoute = lookup.NoLeader(r.store.Now())
 		}
 		r.routes.mu.Unlock()
-		if staleRoute {
+		switch {
+		case staleRoute && lookup.IsRefresh():
+			// A request retries its own lookup, but a failed refresh is repeated only after route.RefreshAfter. So a
+			// refresh waits for the new route to the index.
+			if r.findNewerRoute(q.Index.Range, q.Index.Start) {
+				continue
+			}
+		case staleRoute:
 			r.refreshRoute(q.Index.Range, q.Index.Start)
 		}
 		if err != nil {
