@@ -38,6 +38,9 @@ type entry struct {
 	bytesSent      uint64                   // bytes of a snapshot in flight
 	bytesTotal     uint64
 	abandoned      *abandonment // nil while the decision stands
+
+	// choseUnsteady is set if the new leader was unsteady already when the planner chose it, as a last resort.
+	choseUnsteady bool
 }
 
 // request is a message that is renewed periodically.
@@ -72,6 +75,7 @@ func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 		progressAt:     s.now,
 		seenGeneration: r.desc.Generation,
 		reservations:   make(map[base.NodeID]*request),
+		choseUnsteady:  s.isUnsteady(dec.Leader),
 	}
 	for _, n := range dec.Adds {
 		// A shard needs a reservation even if its learner exists: the database may still be copying, and may yet refuse
@@ -294,7 +298,9 @@ func (s *Scheduler) whyObsolete(e *entry, r *rangeInfo) string {
 	// Abandoning a decision that also moves copies would waste the data copied so far, and its new copy may yet become
 	// able to lead.
 	onlyHandsOver := len(e.decision.Adds)+len(e.decision.Removes) == 0
-	if onlyHandsOver && e.decision.Goal != allocator.GoalRequested && slices.Contains(r.cannotLead, e.decision.Leader) {
+	becameUnsteady := s.isUnsteady(e.decision.Leader) && !e.choseUnsteady
+	mustNotLead := becameUnsteady || slices.Contains(r.cannotLead, e.decision.Leader)
+	if onlyHandsOver && e.decision.Goal != allocator.GoalRequested && mustNotLead {
 		return fmt.Sprintf("%s cannot take over now", e.decision.Leader)
 	}
 	for _, id := range e.decision.Voters {
@@ -468,4 +474,10 @@ func (s *Scheduler) OnAssigned(
 	default:
 		e.accepted, e.waitingFor = false, fmt.Sprintf("%s: %s", responder, m.Refused)
 	}
+}
+
+// isUnsteady reports whether a node has lost its leaders so recently that it should get none back yet.
+func (s *Scheduler) isUnsteady(id base.NodeID) bool {
+	n := s.nodes[id]
+	return n != nil && n.view.Unsteady
 }
