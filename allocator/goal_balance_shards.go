@@ -61,7 +61,7 @@ func (p *pass) balanceShardLeaders() bool {
 					p.accept(&v, &proposal{
 						goal:   GoalLeader,
 						leader: to,
-						reason: fmt.Sprintf("%s leads %d shards, but %s leads only %d",
+						reason: fmt.Sprintf("%s leads %d shards, and %s leads %d",
 							a.ID, a.shardsLed, b.ID, b.shardsLed),
 					})
 					return true
