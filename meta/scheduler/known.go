@@ -433,6 +433,9 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 	} else if r.bytes < ReserveSmallBytes {
 		r.bytes = 0 // reports omit changes this small, so the sizes are not comparable
 	}
+	if r.bytes < negligibleBytes {
+		r.bytes = 0
+	}
 	s.setLeader(id, r, reporter)
 	s.updatePlanner(id)
 }

@@ -93,3 +93,7 @@ const (
 	// that it grants.
 	maxRefusedUrgent = 1024
 )
+
+// negligibleBytes is the size below which a range counts as empty. Among empty ranges, a few records would otherwise
+// make a node look overloaded, and keep the numbers of replicas uneven.
+const negligibleBytes = 4 << 10
