@@ -26,10 +26,13 @@ type Member struct {
 	Replica  uint64 // identifies the copy; a shard never uses a number twice
 	Node     uint64
 	Endpoint string // where the database listens on that node
-	Voter    bool   // the copy's acknowledgements count towards a majority
+	Voter    bool   // the copy's acknowledgements count (see Copy.Committed)
 	// Joining and Leaving mark the voters that a membership change adds and removes. As in Raft's joint consensus, a
 	// write then needs a majority of the old voters (not Joining) and a majority of the new voters (not Leaving).
 	Joining, Leaving bool
+	// Observer marks a copy that is not meant to become a voter. Nothing waits for an observer, so bound the log that
+	// is kept for it.
+	Observer bool
 }
 
 // Copy tells the local copy of a shard what to do. The database may keep it until a later call passes a newer Copy.
@@ -70,6 +73,12 @@ type Copy struct {
 	// Confirm still wait for a majority. A follower sets aside the records that a new leader lacks, and reports them in
 	// Status.SetAside.
 	Async bool
+	// All is set if a write needs every voter instead of a majority, as in a group with witnesses. The voters are then
+	// the shard's in-sync set, which may consist of the leader alone. Members does not list witnesses.
+	All bool
+	// Upstream is the address of a primary that Cairn does not manage. If it is set, the shard has no leader, and
+	// Follow makes the copy replicate from that primary.
+	Upstream string
 	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
 	// changes, and when a follower catches up or falls behind. It does not block.
 	Notify func()
@@ -78,6 +87,9 @@ type Copy struct {
 // Committed returns the highest offset that enough members have acknowledged. synced returns the offset up to which a
 // voter, which may be the leader itself, has synced the leader's log.
 func (c *Copy) Committed(synced func(Member) uint64) uint64 {
+	if c.All {
+		return c.syncedByAll(synced)
+	}
 	var voters quorum.JointConfig
 	voters[0], voters[1] = quorum.MajorityConfig{}, quorum.MajorityConfig{}
 	offsets := ackedOffsets{}
@@ -99,6 +111,20 @@ func (c *Copy) Committed(synced func(Member) uint64) uint64 {
 		voters[1] = nil
 	}
 	return uint64(voters.CommittedIndex(offsets))
+}
+
+// syncedByAll returns the lowest offset of any voter, or 0 if there is no voter.
+func (c *Copy) syncedByAll(synced func(Member) uint64) (lowest uint64) {
+	first := true
+	for _, m := range c.Members {
+		if !m.Voter {
+			continue
+		}
+		if offset := synced(m); first || offset < lowest {
+			lowest, first = offset, false
+		}
+	}
+	return lowest
 }
 
 type ackedOffsets map[uint64]uint64
@@ -170,6 +196,9 @@ type Status struct {
 	// its own leaders sets them.
 	Leader uint64
 	Term   Epoch
+	// UpstreamRunning reports that the primary in Copy.Upstream answers. UpstreamShutDown reports that the copy's log
+	// ends with the record of that primary's orderly shutdown, so the copy lacks none of its writes.
+	UpstreamRunning, UpstreamShutDown bool
 }
 
 // Follower is a copy as its leader sees it.
@@ -179,7 +208,13 @@ type Follower struct {
 	BytesLeft int64
 	// BytesUnapplied is the data that the copy has synced, but has not applied yet. Optional.
 	BytesUnapplied int64
+	// Stalled reports that the copy has acknowledged nothing for StallTimeout while a write, Lead or Confirm waits for
+	// it. If Copy.All is set, Cairn then removes the copy from the voters. Call Copy.Notify when Stalled changes.
+	Stalled bool
 }
+
+// StallTimeout is the time after which a leader reports a follower as Stalled.
+const StallTimeout = 500 * time.Millisecond
 
 // Storage is implemented by the database, on every node that holds copies.
 //

@@ -410,6 +410,7 @@ type Member struct {
 	Voter         bool                   `protobuf:"varint,4,opt,name=voter,proto3" json:"voter,omitempty"`
 	Joining       bool                   `protobuf:"varint,5,opt,name=joining,proto3" json:"joining,omitempty"`
 	Leaving       bool                   `protobuf:"varint,6,opt,name=leaving,proto3" json:"leaving,omitempty"`
+	Observer      bool                   `protobuf:"varint,7,opt,name=observer,proto3" json:"observer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -486,6 +487,13 @@ func (x *Member) GetLeaving() bool {
 	return false
 }
 
+func (x *Member) GetObserver() bool {
+	if x != nil {
+		return x.Observer
+	}
+	return false
+}
+
 type Copy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -499,6 +507,8 @@ type Copy struct {
 	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`
 	Async         bool                   `protobuf:"varint,10,opt,name=async,proto3" json:"async,omitempty"`
 	GroupId       uint64                 `protobuf:"varint,11,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	All           bool                   `protobuf:"varint,12,opt,name=all,proto3" json:"all,omitempty"`          // feature "in-sync"
+	Upstream      string                 `protobuf:"bytes,13,opt,name=upstream,proto3" json:"upstream,omitempty"` // feature "upstream"
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -608,6 +618,20 @@ func (x *Copy) GetGroupId() uint64 {
 		return x.GroupId
 	}
 	return 0
+}
+
+func (x *Copy) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+func (x *Copy) GetUpstream() string {
+	if x != nil {
+		return x.Upstream
+	}
+	return ""
 }
 
 type Held struct {
@@ -1311,22 +1335,24 @@ func (x *StatusResponse) GetCopies() []*CopyStatus {
 }
 
 type CopyStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	Held          *Held                  `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
-	Bytes         int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Followers     []*Follower            `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
-	Requests      uint64                 `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
-	CopyMicros    int64                  `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
-	Failure       string                 `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
-	SetAside      string                 `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
-	Leader        uint64                 `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
-	Term          uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
-	Warnings      []string               `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Obstacle      string                 `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
-	AtRisk        bool                   `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Shard            uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Held             *Held                  `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
+	Bytes            int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Followers        []*Follower            `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
+	Requests         uint64                 `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
+	CopyMicros       int64                  `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
+	Failure          string                 `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
+	SetAside         string                 `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	Leader           uint64                 `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
+	Term             uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
+	Warnings         []string               `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Obstacle         string                 `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
+	AtRisk           bool                   `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
+	UpstreamRunning  bool                   `protobuf:"varint,14,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"`
+	UpstreamShutDown bool                   `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CopyStatus) Reset() {
@@ -1450,12 +1476,27 @@ func (x *CopyStatus) GetAtRisk() bool {
 	return false
 }
 
+func (x *CopyStatus) GetUpstreamRunning() bool {
+	if x != nil {
+		return x.UpstreamRunning
+	}
+	return false
+}
+
+func (x *CopyStatus) GetUpstreamShutDown() bool {
+	if x != nil {
+		return x.UpstreamShutDown
+	}
+	return false
+}
+
 type Follower struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Replica        uint64                 `protobuf:"varint,1,opt,name=replica,proto3" json:"replica,omitempty"`
 	CaughtUp       bool                   `protobuf:"varint,2,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
 	BytesLeft      int64                  `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
 	BytesUnapplied int64                  `protobuf:"varint,4,opt,name=bytes_unapplied,json=bytesUnapplied,proto3" json:"bytes_unapplied,omitempty"`
+	Stalled        bool                   `protobuf:"varint,5,opt,name=stalled,proto3" json:"stalled,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1516,6 +1557,13 @@ func (x *Follower) GetBytesUnapplied() int64 {
 		return x.BytesUnapplied
 	}
 	return 0
+}
+
+func (x *Follower) GetStalled() bool {
+	if x != nil {
+		return x.Stalled
+	}
+	return false
 }
 
 type WatchRequest struct {
@@ -2249,14 +2297,15 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\bstopping\x18\x02 \x01(\bR\bstopping\"8\n" +
 	"\x04Load\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
-	"\brequests\x18\x02 \x01(\x04R\brequests\"\x9c\x01\n" +
+	"\brequests\x18\x02 \x01(\x04R\brequests\"\xb8\x01\n" +
 	"\x06Member\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\x04R\x04node\x12\x1a\n" +
 	"\bendpoint\x18\x03 \x01(\tR\bendpoint\x12\x14\n" +
 	"\x05voter\x18\x04 \x01(\bR\x05voter\x12\x18\n" +
 	"\ajoining\x18\x05 \x01(\bR\ajoining\x12\x18\n" +
-	"\aleaving\x18\x06 \x01(\bR\aleaving\"\xc3\x02\n" +
+	"\aleaving\x18\x06 \x01(\bR\aleaving\x12\x1a\n" +
+	"\bobserver\x18\a \x01(\bR\bobserver\"\xf1\x02\n" +
 	"\x04Copy\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x18\n" +
@@ -2271,7 +2320,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x04lost\x18\t \x01(\bR\x04lost\x12\x14\n" +
 	"\x05async\x18\n" +
 	" \x01(\bR\x05async\x12\x19\n" +
-	"\bgroup_id\x18\v \x01(\x04R\agroupId\"\x8f\x02\n" +
+	"\bgroup_id\x18\v \x01(\x04R\agroupId\x12\x10\n" +
+	"\x03all\x18\f \x01(\bR\x03all\x12\x1a\n" +
+	"\bupstream\x18\r \x01(\tR\bupstream\"\x8f\x02\n" +
 	"\x04Held\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -2306,7 +2357,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8b\x03\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xe4\x03\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -2323,13 +2374,16 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	" \x01(\x04R\x04term\x12\x1a\n" +
 	"\bwarnings\x18\v \x03(\tR\bwarnings\x12\x1a\n" +
 	"\bobstacle\x18\f \x01(\tR\bobstacle\x12\x17\n" +
-	"\aat_risk\x18\r \x01(\bR\x06atRisk\"\x89\x01\n" +
+	"\aat_risk\x18\r \x01(\bR\x06atRisk\x12)\n" +
+	"\x10upstream_running\x18\x0e \x01(\bR\x0fupstreamRunning\x12,\n" +
+	"\x12upstream_shut_down\x18\x0f \x01(\bR\x10upstreamShutDown\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
 	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\x12'\n" +
-	"\x0fbytes_unapplied\x18\x04 \x01(\x03R\x0ebytesUnapplied\"\x0e\n" +
+	"\x0fbytes_unapplied\x18\x04 \x01(\x03R\x0ebytesUnapplied\x12\x18\n" +
+	"\astalled\x18\x05 \x01(\bR\astalled\"\x0e\n" +
 	"\fWatchRequest\"'\n" +
 	"\rWatchResponse\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"\x10\n" +

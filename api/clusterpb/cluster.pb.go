@@ -2206,6 +2206,8 @@ type ChangeShardRequest struct {
 	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
 	Paused        *bool                  `protobuf:"varint,3,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	AcceptLoss    *bool                  `protobuf:"varint,4,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
+	Promote       bool                   `protobuf:"varint,5,opt,name=promote,proto3" json:"promote,omitempty"`             // stop following the foreign primary, and elect a leader
+	DryRun        bool                   `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // only check the request
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2264,6 +2266,20 @@ func (x *ChangeShardRequest) GetPaused() bool {
 func (x *ChangeShardRequest) GetAcceptLoss() bool {
 	if x != nil && x.AcceptLoss != nil {
 		return *x.AcceptLoss
+	}
+	return false
+}
+
+func (x *ChangeShardRequest) GetPromote() bool {
+	if x != nil {
+		return x.Promote
+	}
+	return false
+}
+
+func (x *ChangeShardRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
 	}
 	return false
 }
@@ -5189,13 +5205,15 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\vshard_group\x18\x03 \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
 	"shardGroup\x12<\n" +
 	"\tplacement\x18\x04 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\x9e\x01\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xd1\x01\n" +
 	"\x12ChangeShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x1b\n" +
 	"\x06paused\x18\x03 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x04 \x01(\bH\x01R\n" +
-	"acceptLoss\x88\x01\x01B\t\n" +
+	"acceptLoss\x88\x01\x01\x12\x18\n" +
+	"\apromote\x18\x05 \x01(\bR\apromote\x12\x17\n" +
+	"\adry_run\x18\x06 \x01(\bR\x06dryRunB\t\n" +
 	"\a_pausedB\x0e\n" +
 	"\f_accept_loss\"U\n" +
 	"\x13ChangeShardResponse\x12>\n" +

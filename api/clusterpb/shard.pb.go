@@ -352,18 +352,20 @@ func (x *ShardStatus) GetCopies() []*CopyStatus {
 
 // CopyStatus is the state of a copy according to its node.
 type CopyStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Serves        bool                   `protobuf:"varint,2,opt,name=serves,proto3" json:"serves,omitempty"`
-	Position      *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"` // unset: the storage has no copy, or does not answer
-	Whole         bool                   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Rate          float64                `protobuf:"fixed64,6,opt,name=rate,proto3" json:"rate,omitempty"`
-	Waiting       string                 `protobuf:"bytes,7,opt,name=waiting,proto3" json:"waiting,omitempty"`     // why its next step is delayed
-	Followers     []*FollowerStatus      `protobuf:"bytes,8,rep,name=followers,proto3" json:"followers,omitempty"` // on the leader only
-	Warnings      []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`   // from the storage
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	NodeId           uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Serves           bool                   `protobuf:"varint,2,opt,name=serves,proto3" json:"serves,omitempty"`
+	Position         *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"` // unset: the storage has no copy, or does not answer
+	Whole            bool                   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
+	Bytes            uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Rate             float64                `protobuf:"fixed64,6,opt,name=rate,proto3" json:"rate,omitempty"`
+	Waiting          string                 `protobuf:"bytes,7,opt,name=waiting,proto3" json:"waiting,omitempty"`                                          // why its next step is delayed
+	Followers        []*FollowerStatus      `protobuf:"bytes,8,rep,name=followers,proto3" json:"followers,omitempty"`                                      // on the leader only
+	Warnings         []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`                                        // from the storage
+	UpstreamRunning  bool                   `protobuf:"varint,10,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // see shard.Status
+	UpstreamShutDown bool                   `protobuf:"varint,11,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CopyStatus) Reset() {
@@ -459,12 +461,27 @@ func (x *CopyStatus) GetWarnings() []string {
 	return nil
 }
 
+func (x *CopyStatus) GetUpstreamRunning() bool {
+	if x != nil {
+		return x.UpstreamRunning
+	}
+	return false
+}
+
+func (x *CopyStatus) GetUpstreamShutDown() bool {
+	if x != nil {
+		return x.UpstreamShutDown
+	}
+	return false
+}
+
 type FollowerStatus struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	ReplicaId      uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
 	CaughtUp       bool                   `protobuf:"varint,2,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
 	BytesLeft      uint64                 `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
 	BytesUnapplied uint64                 `protobuf:"varint,4,opt,name=bytes_unapplied,json=bytesUnapplied,proto3" json:"bytes_unapplied,omitempty"` // data that the copy has, but has not applied
+	Stalled        bool                   `protobuf:"varint,5,opt,name=stalled,proto3" json:"stalled,omitempty"`                                     // it acknowledges nothing, although a write waits
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -525,6 +542,13 @@ func (x *FollowerStatus) GetBytesUnapplied() uint64 {
 		return x.BytesUnapplied
 	}
 	return 0
+}
+
+func (x *FollowerStatus) GetStalled() bool {
+	if x != nil {
+		return x.Stalled
+	}
+	return false
 }
 
 // ShardCopying is the progress of a shard's new copies, according to its leader.
@@ -737,7 +761,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xad\x02\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\x86\x03\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -748,14 +772,18 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x04rate\x18\x06 \x01(\x01R\x04rate\x12\x18\n" +
 	"\awaiting\x18\a \x01(\tR\awaiting\x12>\n" +
 	"\tfollowers\x18\b \x03(\v2 .cairn.cluster.v1.FollowerStatusR\tfollowers\x12\x1a\n" +
-	"\bwarnings\x18\t \x03(\tR\bwarnings\"\x94\x01\n" +
+	"\bwarnings\x18\t \x03(\tR\bwarnings\x12)\n" +
+	"\x10upstream_running\x18\n" +
+	" \x01(\bR\x0fupstreamRunning\x12,\n" +
+	"\x12upstream_shut_down\x18\v \x01(\bR\x10upstreamShutDown\"\xae\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
 	"bytes_left\x18\x03 \x01(\x04R\tbytesLeft\x12'\n" +
-	"\x0fbytes_unapplied\x18\x04 \x01(\x04R\x0ebytesUnapplied\"m\n" +
+	"\x0fbytes_unapplied\x18\x04 \x01(\x04R\x0ebytesUnapplied\x12\x18\n" +
+	"\astalled\x18\x05 \x01(\bR\astalled\"m\n" +
 	"\fShardCopying\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +

@@ -26,23 +26,24 @@ const (
 type Kind int32
 
 const (
-	Kind_KIND_UNSPECIFIED    Kind = 0
-	Kind_KIND_LEADER_CHANGED Kind = 1 // the node's copy became the leader of the shard
-	Kind_KIND_POSSIBLE_LOSS  Kind = 2 // the new leader may lack acknowledged writes
-	Kind_KIND_REFUSED        Kind = 3 // the database refused a step, or Cairn refused an agent or its report
-	Kind_KIND_COPY_LOST      Kind = 4 // a copy that the node had has disappeared
-	Kind_KIND_COPY_UNKNOWN   Kind = 5 // the database has a copy that Cairn does not know; it is kept
-	Kind_KIND_COPY_DELETED   Kind = 6
-	Kind_KIND_AGENT_DETACHED Kind = 7
-	Kind_KIND_AGENT_ATTACHED Kind = 8
-	Kind_KIND_ROLLOUT        Kind = 20 // a rollout took a step, or the node applied or refused a target
-	Kind_KIND_CALLED         Kind = 30 // audit: a call that needs root, operator or admin, or a join, with its outcome
-	Kind_KIND_DENIED         Kind = 31 // audit: a call was refused for its caller's identity, permissions or limits
-	Kind_KIND_PLACEMENT      Kind = 40 // the scheduler decided, completed or abandoned a change, or a goal is blocked
-	Kind_KIND_ELECTION       Kind = 41 // the node's replica started or stopped leading a range that is not a shard
-	Kind_KIND_HEALTH         Kind = 42 // a node changed its state, lost or regained a peer, or started or stopped serving
-	Kind_KIND_OPERATION      Kind = 43 // an operation started, changed or ended, or an operator changed a node or a policy
-	Kind_KIND_SLOW_REQUEST   Kind = 44 // a client's request took long; the event has neither its keys nor its values
+	Kind_KIND_UNSPECIFIED     Kind = 0
+	Kind_KIND_LEADER_CHANGED  Kind = 1 // the node's copy became the leader of the shard
+	Kind_KIND_POSSIBLE_LOSS   Kind = 2 // the new leader may lack acknowledged writes
+	Kind_KIND_REFUSED         Kind = 3 // the database refused a step, or Cairn refused an agent or its report
+	Kind_KIND_COPY_LOST       Kind = 4 // a copy that the node had has disappeared
+	Kind_KIND_COPY_UNKNOWN    Kind = 5 // the database has a copy that Cairn does not know; it is kept
+	Kind_KIND_COPY_DELETED    Kind = 6
+	Kind_KIND_AGENT_DETACHED  Kind = 7
+	Kind_KIND_AGENT_ATTACHED  Kind = 8
+	Kind_KIND_IN_SYNC_CHANGED Kind = 9  // a copy has left or entered the in-sync set of the shard
+	Kind_KIND_ROLLOUT         Kind = 20 // a rollout took a step, or the node applied or refused a target
+	Kind_KIND_CALLED          Kind = 30 // audit: a call that needs root, operator or admin, or a join, with its outcome
+	Kind_KIND_DENIED          Kind = 31 // audit: a call was refused for its caller's identity, permissions or limits
+	Kind_KIND_PLACEMENT       Kind = 40 // the scheduler decided, completed or abandoned a change, or a goal is blocked
+	Kind_KIND_ELECTION        Kind = 41 // the node's replica started or stopped leading a range that is not a shard
+	Kind_KIND_HEALTH          Kind = 42 // a node changed its state, lost or regained a peer, or started or stopped serving
+	Kind_KIND_OPERATION       Kind = 43 // an operation started, changed or ended, or an operator changed a node or a policy
+	Kind_KIND_SLOW_REQUEST    Kind = 44 // a client's request took long; the event has neither its keys nor its values
 )
 
 // Enum value maps for Kind.
@@ -57,6 +58,7 @@ var (
 		6:  "KIND_COPY_DELETED",
 		7:  "KIND_AGENT_DETACHED",
 		8:  "KIND_AGENT_ATTACHED",
+		9:  "KIND_IN_SYNC_CHANGED",
 		20: "KIND_ROLLOUT",
 		30: "KIND_CALLED",
 		31: "KIND_DENIED",
@@ -67,23 +69,24 @@ var (
 		44: "KIND_SLOW_REQUEST",
 	}
 	Kind_value = map[string]int32{
-		"KIND_UNSPECIFIED":    0,
-		"KIND_LEADER_CHANGED": 1,
-		"KIND_POSSIBLE_LOSS":  2,
-		"KIND_REFUSED":        3,
-		"KIND_COPY_LOST":      4,
-		"KIND_COPY_UNKNOWN":   5,
-		"KIND_COPY_DELETED":   6,
-		"KIND_AGENT_DETACHED": 7,
-		"KIND_AGENT_ATTACHED": 8,
-		"KIND_ROLLOUT":        20,
-		"KIND_CALLED":         30,
-		"KIND_DENIED":         31,
-		"KIND_PLACEMENT":      40,
-		"KIND_ELECTION":       41,
-		"KIND_HEALTH":         42,
-		"KIND_OPERATION":      43,
-		"KIND_SLOW_REQUEST":   44,
+		"KIND_UNSPECIFIED":     0,
+		"KIND_LEADER_CHANGED":  1,
+		"KIND_POSSIBLE_LOSS":   2,
+		"KIND_REFUSED":         3,
+		"KIND_COPY_LOST":       4,
+		"KIND_COPY_UNKNOWN":    5,
+		"KIND_COPY_DELETED":    6,
+		"KIND_AGENT_DETACHED":  7,
+		"KIND_AGENT_ATTACHED":  8,
+		"KIND_IN_SYNC_CHANGED": 9,
+		"KIND_ROLLOUT":         20,
+		"KIND_CALLED":          30,
+		"KIND_DENIED":          31,
+		"KIND_PLACEMENT":       40,
+		"KIND_ELECTION":        41,
+		"KIND_HEALTH":          42,
+		"KIND_OPERATION":       43,
+		"KIND_SLOW_REQUEST":    44,
 	}
 )
 
@@ -362,7 +365,7 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x19\n" +
 	"\brange_id\x18\x06 \x01(\x04R\arangeIdB\b\n" +
-	"\x06_shard*\xea\x02\n" +
+	"\x06_shard*\x84\x03\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -372,7 +375,8 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x11KIND_COPY_UNKNOWN\x10\x05\x12\x15\n" +
 	"\x11KIND_COPY_DELETED\x10\x06\x12\x17\n" +
 	"\x13KIND_AGENT_DETACHED\x10\a\x12\x17\n" +
-	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x10\n" +
+	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x18\n" +
+	"\x14KIND_IN_SYNC_CHANGED\x10\t\x12\x10\n" +
 	"\fKIND_ROLLOUT\x10\x14\x12\x0f\n" +
 	"\vKIND_CALLED\x10\x1e\x12\x0f\n" +
 	"\vKIND_DENIED\x10\x1f\x12\x12\n" +

@@ -111,6 +111,7 @@ type Command struct {
 	//	*Command_TxnResolve
 	//	*Command_TxnForget
 	//	*Command_Convert
+	//	*Command_ChangeCopies
 	Body          isCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -410,6 +411,15 @@ func (x *Command) GetConvert() *Convert {
 	return nil
 }
 
+func (x *Command) GetChangeCopies() *ChangeCopies {
+	if x != nil {
+		if x, ok := x.Body.(*Command_ChangeCopies); ok {
+			return x.ChangeCopies
+		}
+	}
+	return nil
+}
+
 type isCommand_Body interface {
 	isCommand_Body()
 }
@@ -522,6 +532,10 @@ type Command_Convert struct {
 	Convert *Convert `protobuf:"bytes,36,opt,name=convert,proto3,oneof"`
 }
 
+type Command_ChangeCopies struct {
+	ChangeCopies *ChangeCopies `protobuf:"bytes,37,opt,name=change_copies,json=changeCopies,proto3,oneof"`
+}
+
 func (*Command_Put) isCommand_Body() {}
 
 func (*Command_DeleteRange) isCommand_Body() {}
@@ -575,6 +589,8 @@ func (*Command_TxnResolve) isCommand_Body() {}
 func (*Command_TxnForget) isCommand_Body() {}
 
 func (*Command_Convert) isCommand_Body() {}
+
+func (*Command_ChangeCopies) isCommand_Body() {}
 
 // BulkDelete is a deletion that exceeds delete_bytes. It took effect at `revision`, as a whole; later entries write the
 // remaining tombstones. Until then readers synthesize them from this record (kv/eval/bulk.go).
@@ -2719,10 +2735,13 @@ func (x *LeaseDetachResponse) GetDeleted() int64 {
 
 // SetShardLeader begins or closes an epoch of a shard. It is rejected if there is a later epoch, or if this one was closed.
 type SetShardLeader struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Leader        *metapb.ShardLeader    `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Leader *metapb.ShardLeader    `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
+	// Only for a shard with SHARD_ACKS_IN_SYNC:
+	ExpectedGeneration uint64   `protobuf:"varint,2,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
+	Out                []uint64 `protobuf:"varint,3,rep,packed,name=out,proto3" json:"out,omitempty"` // replicas that leave the in-sync set when the epoch begins
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *SetShardLeader) Reset() {
@@ -2758,6 +2777,20 @@ func (*SetShardLeader) Descriptor() ([]byte, []int) {
 func (x *SetShardLeader) GetLeader() *metapb.ShardLeader {
 	if x != nil {
 		return x.Leader
+	}
+	return nil
+}
+
+func (x *SetShardLeader) GetExpectedGeneration() uint64 {
+	if x != nil {
+		return x.ExpectedGeneration
+	}
+	return 0
+}
+
+func (x *SetShardLeader) GetOut() []uint64 {
+	if x != nil {
+		return x.Out
 	}
 	return nil
 }
@@ -2806,18 +2839,97 @@ func (x *SetShardLeaderResponse) GetDescriptor_() *metapb.RangeDescriptor {
 	return nil
 }
 
+// ChangeCopies changes which copies of a shard must acknowledge a write. It leaves the Raft configuration as it is. Only the replica that has opened
+// the present epoch proposes it. The response is a ChangeShardResponse.
+type ChangeCopies struct {
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	ExpectedGeneration uint64                 `protobuf:"varint,1,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
+	Epoch              uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Replicas           []*metapb.Replica      `protobuf:"bytes,3,rep,name=replicas,proto3" json:"replicas,omitempty"` // the replicas that change, as they are afterwards
+	MinCopies          *uint32                `protobuf:"varint,4,opt,name=min_copies,json=minCopies,proto3,oneof" json:"min_copies,omitempty"`
+	Acks               *metapb.ShardAcks      `protobuf:"varint,5,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks,oneof" json:"acks,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *ChangeCopies) Reset() {
+	*x = ChangeCopies{}
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeCopies) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeCopies) ProtoMessage() {}
+
+func (x *ChangeCopies) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeCopies.ProtoReflect.Descriptor instead.
+func (*ChangeCopies) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *ChangeCopies) GetExpectedGeneration() uint64 {
+	if x != nil {
+		return x.ExpectedGeneration
+	}
+	return 0
+}
+
+func (x *ChangeCopies) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ChangeCopies) GetReplicas() []*metapb.Replica {
+	if x != nil {
+		return x.Replicas
+	}
+	return nil
+}
+
+func (x *ChangeCopies) GetMinCopies() uint32 {
+	if x != nil && x.MinCopies != nil {
+		return *x.MinCopies
+	}
+	return 0
+}
+
+func (x *ChangeCopies) GetAcks() metapb.ShardAcks {
+	if x != nil && x.Acks != nil {
+		return *x.Acks
+	}
+	return metapb.ShardAcks(0)
+}
+
 // ChangeShard changes the given fields of a shard's settings.
 type ChangeShard struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Paused        *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	AcceptLoss    *bool                  `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
+	Upstream      *string                `protobuf:"bytes,3,opt,name=upstream,proto3,oneof" json:"upstream,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChangeShard) Reset() {
 	*x = ChangeShard{}
-	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2829,7 +2941,7 @@ func (x *ChangeShard) String() string {
 func (*ChangeShard) ProtoMessage() {}
 
 func (x *ChangeShard) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2842,7 +2954,7 @@ func (x *ChangeShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShard.ProtoReflect.Descriptor instead.
 func (*ChangeShard) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{42}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ChangeShard) GetPaused() bool {
@@ -2859,6 +2971,13 @@ func (x *ChangeShard) GetAcceptLoss() bool {
 	return false
 }
 
+func (x *ChangeShard) GetUpstream() string {
+	if x != nil && x.Upstream != nil {
+		return *x.Upstream
+	}
+	return ""
+}
+
 type ChangeShardResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // after the command
@@ -2868,7 +2987,7 @@ type ChangeShardResponse struct {
 
 func (x *ChangeShardResponse) Reset() {
 	*x = ChangeShardResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[43]
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2880,7 +2999,7 @@ func (x *ChangeShardResponse) String() string {
 func (*ChangeShardResponse) ProtoMessage() {}
 
 func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[43]
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2893,7 +3012,7 @@ func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
 func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{43}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2914,7 +3033,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2926,7 +3045,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2939,7 +3058,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *TxnID) GetNode() uint64 {
@@ -2977,7 +3096,7 @@ type TxnPrepare struct {
 
 func (x *TxnPrepare) Reset() {
 	*x = TxnPrepare{}
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2989,7 +3108,7 @@ func (x *TxnPrepare) String() string {
 func (*TxnPrepare) ProtoMessage() {}
 
 func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3002,7 +3121,7 @@ func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepare.ProtoReflect.Descriptor instead.
 func (*TxnPrepare) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *TxnPrepare) GetId() *TxnID {
@@ -3074,7 +3193,7 @@ type TxnPrepareResponse struct {
 
 func (x *TxnPrepareResponse) Reset() {
 	*x = TxnPrepareResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3086,7 +3205,7 @@ func (x *TxnPrepareResponse) String() string {
 func (*TxnPrepareResponse) ProtoMessage() {}
 
 func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3099,7 +3218,7 @@ func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepareResponse.ProtoReflect.Descriptor instead.
 func (*TxnPrepareResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *TxnPrepareResponse) GetCeiling() int64 {
@@ -3147,7 +3266,7 @@ type TxnRefusal struct {
 
 func (x *TxnRefusal) Reset() {
 	*x = TxnRefusal{}
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3159,7 +3278,7 @@ func (x *TxnRefusal) String() string {
 func (*TxnRefusal) ProtoMessage() {}
 
 func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3172,7 +3291,7 @@ func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRefusal.ProtoReflect.Descriptor instead.
 func (*TxnRefusal) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TxnRefusal) GetOp() uint32 {
@@ -3202,7 +3321,7 @@ type TxnIntent struct {
 
 func (x *TxnIntent) Reset() {
 	*x = TxnIntent{}
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3214,7 +3333,7 @@ func (x *TxnIntent) String() string {
 func (*TxnIntent) ProtoMessage() {}
 
 func (x *TxnIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3227,7 +3346,7 @@ func (x *TxnIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnIntent.ProtoReflect.Descriptor instead.
 func (*TxnIntent) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *TxnIntent) GetPrepare() *TxnPrepare {
@@ -3269,7 +3388,7 @@ type TxnLock struct {
 
 func (x *TxnLock) Reset() {
 	*x = TxnLock{}
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3281,7 +3400,7 @@ func (x *TxnLock) String() string {
 func (*TxnLock) ProtoMessage() {}
 
 func (x *TxnLock) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3294,7 +3413,7 @@ func (x *TxnLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnLock.ProtoReflect.Descriptor instead.
 func (*TxnLock) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TxnLock) GetStart() []byte {
@@ -3329,7 +3448,7 @@ type TxnOutcome struct {
 
 func (x *TxnOutcome) Reset() {
 	*x = TxnOutcome{}
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3341,7 +3460,7 @@ func (x *TxnOutcome) String() string {
 func (*TxnOutcome) ProtoMessage() {}
 
 func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3354,7 +3473,7 @@ func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOutcome.ProtoReflect.Descriptor instead.
 func (*TxnOutcome) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TxnOutcome) GetRevision() int64 {
@@ -3384,7 +3503,7 @@ type TxnResolve struct {
 
 func (x *TxnResolve) Reset() {
 	*x = TxnResolve{}
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3396,7 +3515,7 @@ func (x *TxnResolve) String() string {
 func (*TxnResolve) ProtoMessage() {}
 
 func (x *TxnResolve) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3409,7 +3528,7 @@ func (x *TxnResolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolve.ProtoReflect.Descriptor instead.
 func (*TxnResolve) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TxnResolve) GetId() *TxnID {
@@ -3451,7 +3570,7 @@ type TxnResolveResponse struct {
 
 func (x *TxnResolveResponse) Reset() {
 	*x = TxnResolveResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3463,7 +3582,7 @@ func (x *TxnResolveResponse) String() string {
 func (*TxnResolveResponse) ProtoMessage() {}
 
 func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3476,7 +3595,7 @@ func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolveResponse.ProtoReflect.Descriptor instead.
 func (*TxnResolveResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TxnResolveResponse) GetResolved() bool {
@@ -3511,7 +3630,7 @@ type TxnRecords struct {
 
 func (x *TxnRecords) Reset() {
 	*x = TxnRecords{}
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3523,7 +3642,7 @@ func (x *TxnRecords) String() string {
 func (*TxnRecords) ProtoMessage() {}
 
 func (x *TxnRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3536,7 +3655,7 @@ func (x *TxnRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRecords.ProtoReflect.Descriptor instead.
 func (*TxnRecords) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TxnRecords) GetRecords() []*TxnResolve {
@@ -3557,7 +3676,7 @@ type TxnForget struct {
 
 func (x *TxnForget) Reset() {
 	*x = TxnForget{}
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3569,7 +3688,7 @@ func (x *TxnForget) String() string {
 func (*TxnForget) ProtoMessage() {}
 
 func (x *TxnForget) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3582,7 +3701,7 @@ func (x *TxnForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForget.ProtoReflect.Descriptor instead.
 func (*TxnForget) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TxnForget) GetId() *TxnID {
@@ -3607,7 +3726,7 @@ type TxnForgetResponse struct {
 
 func (x *TxnForgetResponse) Reset() {
 	*x = TxnForgetResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3619,7 +3738,7 @@ func (x *TxnForgetResponse) String() string {
 func (*TxnForgetResponse) ProtoMessage() {}
 
 func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3632,7 +3751,7 @@ func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForgetResponse.ProtoReflect.Descriptor instead.
 func (*TxnForgetResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
 }
 
 // Convert takes the only range of a single keyspace to the next or previous stage of its conversion. It has no effect if the range is at that stage, and is
@@ -3646,7 +3765,7 @@ type Convert struct {
 
 func (x *Convert) Reset() {
 	*x = Convert{}
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3777,7 @@ func (x *Convert) String() string {
 func (*Convert) ProtoMessage() {}
 
 func (x *Convert) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3790,7 @@ func (x *Convert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Convert.ProtoReflect.Descriptor instead.
 func (*Convert) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Convert) GetTo() metapb.Conversion {
@@ -3690,7 +3809,7 @@ type ConvertResponse struct {
 
 func (x *ConvertResponse) Reset() {
 	*x = ConvertResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3702,7 +3821,7 @@ func (x *ConvertResponse) String() string {
 func (*ConvertResponse) ProtoMessage() {}
 
 func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3715,7 +3834,7 @@ func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConvertResponse.ProtoReflect.Descriptor instead.
 func (*ConvertResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ConvertResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3729,7 +3848,7 @@ var File_api_kvpb_command_proto protoreflect.FileDescriptor
 
 const file_api_kvpb_command_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\xe4\f\n" +
+	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\xa6\r\n" +
 	"\aCommand\x12\x1d\n" +
 	"\n" +
 	"now_micros\x18\x01 \x01(\x03R\tnowMicros\x12!\n" +
@@ -3768,7 +3887,8 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"txnResolve\x127\n" +
 	"\n" +
 	"txn_forget\x18# \x01(\v2\x16.cairn.kv.v1.TxnForgetH\x00R\ttxnForget\x120\n" +
-	"\aconvert\x18$ \x01(\v2\x14.cairn.kv.v1.ConvertH\x00R\aconvertB\x06\n" +
+	"\aconvert\x18$ \x01(\v2\x14.cairn.kv.v1.ConvertH\x00R\aconvert\x12@\n" +
+	"\rchange_copies\x18% \x01(\v2\x19.cairn.kv.v1.ChangeCopiesH\x00R\fchangeCopiesB\x06\n" +
 	"\x04body\"\xda\x01\n" +
 	"\n" +
 	"BulkDelete\x12\x1a\n" +
@@ -3916,19 +4036,32 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x13LeaseDetachResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12*\n" +
 	"\x04span\x18\x02 \x01(\v2\x16.cairn.kv.v1.LeaseSpanR\x04span\x12\x18\n" +
-	"\adeleted\x18\x03 \x01(\x03R\adeleted\"D\n" +
+	"\adeleted\x18\x03 \x01(\x03R\adeleted\"\x87\x01\n" +
 	"\x0eSetShardLeader\x122\n" +
-	"\x06leader\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ShardLeaderR\x06leader\"X\n" +
+	"\x06leader\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ShardLeaderR\x06leader\x12/\n" +
+	"\x13expected_generation\x18\x02 \x01(\x04R\x12expectedGeneration\x12\x10\n" +
+	"\x03out\x18\x03 \x03(\x04R\x03out\"X\n" +
 	"\x16SetShardLeaderResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
-	"descriptor\"k\n" +
+	"descriptor\"\xf8\x01\n" +
+	"\fChangeCopies\x12/\n" +
+	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x122\n" +
+	"\breplicas\x18\x03 \x03(\v2\x16.cairn.meta.v1.ReplicaR\breplicas\x12\"\n" +
+	"\n" +
+	"min_copies\x18\x04 \x01(\rH\x00R\tminCopies\x88\x01\x01\x121\n" +
+	"\x04acks\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksH\x01R\x04acks\x88\x01\x01B\r\n" +
+	"\v_min_copiesB\a\n" +
+	"\x05_acks\"\x99\x01\n" +
 	"\vChangeShard\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
-	"acceptLoss\x88\x01\x01B\t\n" +
+	"acceptLoss\x88\x01\x01\x12\x1f\n" +
+	"\bupstream\x18\x03 \x01(\tH\x02R\bupstream\x88\x01\x01B\t\n" +
 	"\a_pausedB\x0e\n" +
-	"\f_accept_loss\"U\n" +
+	"\f_accept_lossB\v\n" +
+	"\t_upstream\"U\n" +
 	"\x13ChangeShardResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -4010,7 +4143,7 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 }
 
 var file_api_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_api_kvpb_command_proto_goTypes = []any{
 	(CompareResult)(0),                  // 0: cairn.kv.v1.CompareResult
 	(*Command)(nil),                     // 1: cairn.kv.v1.Command
@@ -4055,25 +4188,28 @@ var file_api_kvpb_command_proto_goTypes = []any{
 	(*LeaseDetachResponse)(nil),         // 40: cairn.kv.v1.LeaseDetachResponse
 	(*SetShardLeader)(nil),              // 41: cairn.kv.v1.SetShardLeader
 	(*SetShardLeaderResponse)(nil),      // 42: cairn.kv.v1.SetShardLeaderResponse
-	(*ChangeShard)(nil),                 // 43: cairn.kv.v1.ChangeShard
-	(*ChangeShardResponse)(nil),         // 44: cairn.kv.v1.ChangeShardResponse
-	(*TxnID)(nil),                       // 45: cairn.kv.v1.TxnID
-	(*TxnPrepare)(nil),                  // 46: cairn.kv.v1.TxnPrepare
-	(*TxnPrepareResponse)(nil),          // 47: cairn.kv.v1.TxnPrepareResponse
-	(*TxnRefusal)(nil),                  // 48: cairn.kv.v1.TxnRefusal
-	(*TxnIntent)(nil),                   // 49: cairn.kv.v1.TxnIntent
-	(*TxnLock)(nil),                     // 50: cairn.kv.v1.TxnLock
-	(*TxnOutcome)(nil),                  // 51: cairn.kv.v1.TxnOutcome
-	(*TxnResolve)(nil),                  // 52: cairn.kv.v1.TxnResolve
-	(*TxnResolveResponse)(nil),          // 53: cairn.kv.v1.TxnResolveResponse
-	(*TxnRecords)(nil),                  // 54: cairn.kv.v1.TxnRecords
-	(*TxnForget)(nil),                   // 55: cairn.kv.v1.TxnForget
-	(*TxnForgetResponse)(nil),           // 56: cairn.kv.v1.TxnForgetResponse
-	(*Convert)(nil),                     // 57: cairn.kv.v1.Convert
-	(*ConvertResponse)(nil),             // 58: cairn.kv.v1.ConvertResponse
-	(*metapb.RangeDescriptor)(nil),      // 59: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardLeader)(nil),          // 60: cairn.meta.v1.ShardLeader
-	(metapb.Conversion)(0),              // 61: cairn.meta.v1.Conversion
+	(*ChangeCopies)(nil),                // 43: cairn.kv.v1.ChangeCopies
+	(*ChangeShard)(nil),                 // 44: cairn.kv.v1.ChangeShard
+	(*ChangeShardResponse)(nil),         // 45: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 46: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 47: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 48: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 49: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 50: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 51: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 52: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 53: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 54: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 55: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 56: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 57: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 58: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 59: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 60: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardLeader)(nil),          // 61: cairn.meta.v1.ShardLeader
+	(*metapb.Replica)(nil),              // 62: cairn.meta.v1.Replica
+	(metapb.ShardAcks)(0),               // 63: cairn.meta.v1.ShardAcks
+	(metapb.Conversion)(0),              // 64: cairn.meta.v1.Conversion
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
 	28, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
@@ -4094,60 +4230,63 @@ var file_api_kvpb_command_proto_depIdxs = []int32{
 	25, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
 	4,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
 	41, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	43, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	46, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
-	52, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
-	55, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
-	57, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
-	2,  // 23: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	59, // 24: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 25: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 26: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 27: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	10, // 28: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	59, // 29: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	10, // 30: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	59, // 31: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 32: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 33: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 34: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 35: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 36: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 37: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 38: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 39: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	30, // 40: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	31, // 41: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 42: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 43: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	30, // 44: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	31, // 45: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	30, // 46: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	31, // 47: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 48: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 49: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	60, // 50: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	59, // 51: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 52: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	45, // 53: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	39, // 54: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 55: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	48, // 56: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	30, // 57: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	46, // 58: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	50, // 59: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	45, // 60: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	51, // 61: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	51, // 62: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	52, // 63: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	45, // 64: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	61, // 65: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	59, // 66: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	67, // [67:67] is the sub-list for method output_type
-	67, // [67:67] is the sub-list for method input_type
-	67, // [67:67] is the sub-list for extension type_name
-	67, // [67:67] is the sub-list for extension extendee
-	0,  // [0:67] is the sub-list for field type_name
+	44, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	47, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	53, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	56, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	58, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	43, // 23: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
+	2,  // 24: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
+	60, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 26: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 27: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 28: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	10, // 29: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	60, // 30: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	10, // 31: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	60, // 32: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 33: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 34: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 35: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 36: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 37: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 38: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 39: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 40: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	30, // 41: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	31, // 42: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 43: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 44: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	30, // 45: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	31, // 46: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	30, // 47: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	31, // 48: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 49: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 50: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	61, // 51: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	60, // 52: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 53: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
+	63, // 54: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
+	60, // 55: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 56: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	39, // 57: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 58: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	49, // 59: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	30, // 60: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	47, // 61: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	51, // 62: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	46, // 63: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	52, // 64: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	52, // 65: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	53, // 66: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	46, // 67: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	64, // 68: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	60, // 69: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // [70:70] is the sub-list for method output_type
+	70, // [70:70] is the sub-list for method input_type
+	70, // [70:70] is the sub-list for extension type_name
+	70, // [70:70] is the sub-list for extension extendee
+	0,  // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -4183,15 +4322,17 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_TxnResolve)(nil),
 		(*Command_TxnForget)(nil),
 		(*Command_Convert)(nil),
+		(*Command_ChangeCopies)(nil),
 	}
 	file_api_kvpb_command_proto_msgTypes[42].OneofWrappers = []any{}
+	file_api_kvpb_command_proto_msgTypes[43].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   58,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -80,6 +80,106 @@ func (ReplicaRole) EnumDescriptor() ([]byte, []int) {
 	return file_api_metapb_meta_proto_rawDescGZIP(), []int{0}
 }
 
+// ReplicaKind is what a replica is for.
+type ReplicaKind int32
+
+const (
+	ReplicaKind_REPLICA_KIND_UNSPECIFIED ReplicaKind = 0 // an ordinary copy: it has data, and votes or is about to
+	ReplicaKind_REPLICA_KIND_WITNESS     ReplicaKind = 1 // of a shard: it votes, but has no data and never leads the shard
+	ReplicaKind_REPLICA_KIND_OBSERVER    ReplicaKind = 2 // a permanent learner: it has data, but never acknowledges or leads
+)
+
+// Enum value maps for ReplicaKind.
+var (
+	ReplicaKind_name = map[int32]string{
+		0: "REPLICA_KIND_UNSPECIFIED",
+		1: "REPLICA_KIND_WITNESS",
+		2: "REPLICA_KIND_OBSERVER",
+	}
+	ReplicaKind_value = map[string]int32{
+		"REPLICA_KIND_UNSPECIFIED": 0,
+		"REPLICA_KIND_WITNESS":     1,
+		"REPLICA_KIND_OBSERVER":    2,
+	}
+)
+
+func (x ReplicaKind) Enum() *ReplicaKind {
+	p := new(ReplicaKind)
+	*p = x
+	return p
+}
+
+func (x ReplicaKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ReplicaKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_metapb_meta_proto_enumTypes[1].Descriptor()
+}
+
+func (ReplicaKind) Type() protoreflect.EnumType {
+	return &file_api_metapb_meta_proto_enumTypes[1]
+}
+
+func (x ReplicaKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ReplicaKind.Descriptor instead.
+func (ReplicaKind) EnumDescriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{1}
+}
+
+// SyncState is the relation of a copy to the in-sync set of a shard with SHARD_ACKS_IN_SYNC.
+type SyncState int32
+
+const (
+	SyncState_SYNC_STATE_UNSPECIFIED SyncState = 0 // out: writes do not wait for the copy
+	SyncState_SYNC_STATE_JOINING     SyncState = 1 // writes wait for the copy, but it may lack earlier ones
+	SyncState_SYNC_STATE_IN_SYNC     SyncState = 2 // the copy has every acknowledged write, so it may lead
+)
+
+// Enum value maps for SyncState.
+var (
+	SyncState_name = map[int32]string{
+		0: "SYNC_STATE_UNSPECIFIED",
+		1: "SYNC_STATE_JOINING",
+		2: "SYNC_STATE_IN_SYNC",
+	}
+	SyncState_value = map[string]int32{
+		"SYNC_STATE_UNSPECIFIED": 0,
+		"SYNC_STATE_JOINING":     1,
+		"SYNC_STATE_IN_SYNC":     2,
+	}
+)
+
+func (x SyncState) Enum() *SyncState {
+	p := new(SyncState)
+	*p = x
+	return p
+}
+
+func (x SyncState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SyncState) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_metapb_meta_proto_enumTypes[2].Descriptor()
+}
+
+func (SyncState) Type() protoreflect.EnumType {
+	return &file_api_metapb_meta_proto_enumTypes[2]
+}
+
+func (x SyncState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SyncState.Descriptor instead.
+func (SyncState) EnumDescriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{2}
+}
+
 // Conversion is how far a single keyspace has become a sharded one.
 type Conversion int32
 
@@ -114,11 +214,11 @@ func (x Conversion) String() string {
 }
 
 func (Conversion) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[1].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[3].Descriptor()
 }
 
 func (Conversion) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[1]
+	return &file_api_metapb_meta_proto_enumTypes[3]
 }
 
 func (x Conversion) Number() protoreflect.EnumNumber {
@@ -127,7 +227,7 @@ func (x Conversion) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Conversion.Descriptor instead.
 func (Conversion) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{1}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
 }
 
 type NodeState int32
@@ -178,11 +278,11 @@ func (x NodeState) String() string {
 }
 
 func (NodeState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[2].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[4].Descriptor()
 }
 
 func (NodeState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[2]
+	return &file_api_metapb_meta_proto_enumTypes[4]
 }
 
 func (x NodeState) Number() protoreflect.EnumNumber {
@@ -191,7 +291,7 @@ func (x NodeState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NodeState.Descriptor instead.
 func (NodeState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{2}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 type ConstraintKind int32
@@ -230,11 +330,11 @@ func (x ConstraintKind) String() string {
 }
 
 func (ConstraintKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[3].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[5].Descriptor()
 }
 
 func (ConstraintKind) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[3]
+	return &file_api_metapb_meta_proto_enumTypes[5]
 }
 
 func (x ConstraintKind) Number() protoreflect.EnumNumber {
@@ -243,7 +343,7 @@ func (x ConstraintKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ConstraintKind.Descriptor instead.
 func (ConstraintKind) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 type OperationKind int32
@@ -288,11 +388,11 @@ func (x OperationKind) String() string {
 }
 
 func (OperationKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[4].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
 }
 
 func (OperationKind) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[4]
+	return &file_api_metapb_meta_proto_enumTypes[6]
 }
 
 func (x OperationKind) Number() protoreflect.EnumNumber {
@@ -301,7 +401,7 @@ func (x OperationKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationKind.Descriptor instead.
 func (OperationKind) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 type OperationState int32
@@ -346,11 +446,11 @@ func (x OperationState) String() string {
 }
 
 func (OperationState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[5].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[7].Descriptor()
 }
 
 func (OperationState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[5]
+	return &file_api_metapb_meta_proto_enumTypes[7]
 }
 
 func (x OperationState) Number() protoreflect.EnumNumber {
@@ -359,7 +459,7 @@ func (x OperationState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationState.Descriptor instead.
 func (OperationState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 type KeyspaceState int32
@@ -398,11 +498,11 @@ func (x KeyspaceState) String() string {
 }
 
 func (KeyspaceState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[8].Descriptor()
 }
 
 func (KeyspaceState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[6]
+	return &file_api_metapb_meta_proto_enumTypes[8]
 }
 
 func (x KeyspaceState) Number() protoreflect.EnumNumber {
@@ -411,7 +511,7 @@ func (x KeyspaceState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use KeyspaceState.Descriptor instead.
 func (KeyspaceState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 // ShardElection selects who elects the leader of a shard.
@@ -448,11 +548,11 @@ func (x ShardElection) String() string {
 }
 
 func (ShardElection) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[7].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[9].Descriptor()
 }
 
 func (ShardElection) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[7]
+	return &file_api_metapb_meta_proto_enumTypes[9]
 }
 
 func (x ShardElection) Number() protoreflect.EnumNumber {
@@ -461,7 +561,7 @@ func (x ShardElection) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ShardElection.Descriptor instead.
 func (ShardElection) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 // ShardAcks tells which copies of a shard must hold a write before the client is told that it succeeded.
@@ -471,6 +571,7 @@ const (
 	ShardAcks_SHARD_ACKS_UNSPECIFIED ShardAcks = 0
 	ShardAcks_SHARD_ACKS_MAJORITY    ShardAcks = 1 // no acknowledged write is lost
 	ShardAcks_SHARD_ACKS_ASYNC       ShardAcks = 2 // the leader alone: a failover may lose the latest writes, which is reported
+	ShardAcks_SHARD_ACKS_IN_SYNC     ShardAcks = 3 // all copies of the in-sync set, which Raft decides: no acknowledged write is lost
 )
 
 // Enum value maps for ShardAcks.
@@ -479,11 +580,13 @@ var (
 		0: "SHARD_ACKS_UNSPECIFIED",
 		1: "SHARD_ACKS_MAJORITY",
 		2: "SHARD_ACKS_ASYNC",
+		3: "SHARD_ACKS_IN_SYNC",
 	}
 	ShardAcks_value = map[string]int32{
 		"SHARD_ACKS_UNSPECIFIED": 0,
 		"SHARD_ACKS_MAJORITY":    1,
 		"SHARD_ACKS_ASYNC":       2,
+		"SHARD_ACKS_IN_SYNC":     3,
 	}
 )
 
@@ -498,11 +601,11 @@ func (x ShardAcks) String() string {
 }
 
 func (ShardAcks) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[8].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[10].Descriptor()
 }
 
 func (ShardAcks) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[8]
+	return &file_api_metapb_meta_proto_enumTypes[10]
 }
 
 func (x ShardAcks) Number() protoreflect.EnumNumber {
@@ -511,7 +614,7 @@ func (x ShardAcks) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ShardAcks.Descriptor instead.
 func (ShardAcks) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 // Replica is a replica of a range on a node. A range never uses a replica_id twice.
@@ -520,6 +623,9 @@ type Replica struct {
 	ReplicaId     uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Role          ReplicaRole            `protobuf:"varint,3,opt,name=role,proto3,enum=cairn.meta.v1.ReplicaRole" json:"role,omitempty"`
+	Kind          ReplicaKind            `protobuf:"varint,4,opt,name=kind,proto3,enum=cairn.meta.v1.ReplicaKind" json:"kind,omitempty"`
+	Sync          SyncState              `protobuf:"varint,5,opt,name=sync,proto3,enum=cairn.meta.v1.SyncState" json:"sync,omitempty"`
+	NeverLeads    bool                   `protobuf:"varint,6,opt,name=never_leads,json=neverLeads,proto3" json:"never_leads,omitempty"` // the policy never_lead excludes its node
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -573,6 +679,27 @@ func (x *Replica) GetRole() ReplicaRole {
 		return x.Role
 	}
 	return ReplicaRole_REPLICA_ROLE_UNSPECIFIED
+}
+
+func (x *Replica) GetKind() ReplicaKind {
+	if x != nil {
+		return x.Kind
+	}
+	return ReplicaKind_REPLICA_KIND_UNSPECIFIED
+}
+
+func (x *Replica) GetSync() SyncState {
+	if x != nil {
+		return x.Sync
+	}
+	return SyncState_SYNC_STATE_UNSPECIFIED
+}
+
+func (x *Replica) GetNeverLeads() bool {
+	if x != nil {
+		return x.NeverLeads
+	}
+	return false
 }
 
 // RangeDescriptor describes a range: its span and its replicas. The authoritative copy is in the range's own replicated state. The generation
@@ -736,6 +863,9 @@ type ShardSettings struct {
 	Election      ShardElection          `protobuf:"varint,3,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
 	Paused        bool                   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`                           // no copy moves, and no other copy becomes the leader
 	AcceptLoss    bool                   `protobuf:"varint,5,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"` // the next leader is chosen as if the lost copies had been empty; cleared when its epoch begins
+	MinCopies     uint32                 `protobuf:"varint,6,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"`    // writes never wait for fewer copies than this; 0: one
+	Upstream      string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`                        // foreign primary that all copies follow; the shard has no leader while it is set
+	Dataless      bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -801,6 +931,27 @@ func (x *ShardSettings) GetPaused() bool {
 func (x *ShardSettings) GetAcceptLoss() bool {
 	if x != nil {
 		return x.AcceptLoss
+	}
+	return false
+}
+
+func (x *ShardSettings) GetMinCopies() uint32 {
+	if x != nil {
+		return x.MinCopies
+	}
+	return 0
+}
+
+func (x *ShardSettings) GetUpstream() string {
+	if x != nil {
+		return x.Upstream
+	}
+	return ""
+}
+
+func (x *ShardSettings) GetDataless() bool {
+	if x != nil {
+		return x.Dataless
 	}
 	return false
 }
@@ -2247,10 +2398,17 @@ func (x *Constraint) GetReplicas() uint32 {
 // PlacementPolicy configures the placement of a keyspace's ranges. Zero values are replaced by the cluster's defaults.
 type PlacementPolicy struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
-	Replicas            uint32                 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"` // voters of each range
+	Replicas            uint32                 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"` // voters of each range, not counting witnesses
 	Constraints         []*Constraint          `protobuf:"bytes,2,rep,name=constraints,proto3" json:"constraints,omitempty"`
 	Leaders             []*Constraint          `protobuf:"bytes,3,rep,name=leaders,proto3" json:"leaders,omitempty"`                                                             // preferences for leaders; the first one that any voter satisfies applies
 	FailoverAfterMillis *uint64                `protobuf:"varint,4,opt,name=failover_after_millis,json=failoverAfterMillis,proto3,oneof" json:"failover_after_millis,omitempty"` // how long the followers wait for a silent leader; 0 is a value here
+	// The remaining fields apply only to shard groups, and have no default in the cluster's record.
+	Witnesses           uint32        `protobuf:"varint,5,opt,name=witnesses,proto3" json:"witnesses,omitempty"` // voters without data, in addition to `replicas`
+	WitnessConstraints  []*Constraint `protobuf:"bytes,6,rep,name=witness_constraints,json=witnessConstraints,proto3" json:"witness_constraints,omitempty"`
+	MinCopies           uint32        `protobuf:"varint,7,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"` // see ShardSettings.min_copies
+	Observers           uint32        `protobuf:"varint,8,opt,name=observers,proto3" json:"observers,omitempty"`
+	ObserverConstraints []*Constraint `protobuf:"bytes,9,rep,name=observer_constraints,json=observerConstraints,proto3" json:"observer_constraints,omitempty"`
+	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"` // copies on nodes that satisfy one of these vote, but do not serve clients
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -2311,6 +2469,48 @@ func (x *PlacementPolicy) GetFailoverAfterMillis() uint64 {
 		return *x.FailoverAfterMillis
 	}
 	return 0
+}
+
+func (x *PlacementPolicy) GetWitnesses() uint32 {
+	if x != nil {
+		return x.Witnesses
+	}
+	return 0
+}
+
+func (x *PlacementPolicy) GetWitnessConstraints() []*Constraint {
+	if x != nil {
+		return x.WitnessConstraints
+	}
+	return nil
+}
+
+func (x *PlacementPolicy) GetMinCopies() uint32 {
+	if x != nil {
+		return x.MinCopies
+	}
+	return 0
+}
+
+func (x *PlacementPolicy) GetObservers() uint32 {
+	if x != nil {
+		return x.Observers
+	}
+	return 0
+}
+
+func (x *PlacementPolicy) GetObserverConstraints() []*Constraint {
+	if x != nil {
+		return x.ObserverConstraints
+	}
+	return nil
+}
+
+func (x *PlacementPolicy) GetNeverLead() []*Constraint {
+	if x != nil {
+		return x.NeverLead
+	}
+	return nil
 }
 
 // ClusterPolicy configures failure handling and rebalancing. Zero values are replaced by the defaults (meta/policy).
@@ -3171,7 +3371,11 @@ type ShardGroup struct {
 	Acks          ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
 	Nodes         []uint64               `protobuf:"varint,3,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // nodes that get the first copies, in turn
 	Election      ShardElection          `protobuf:"varint,4,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
-	Strides       uint32                 `protobuf:"varint,5,opt,name=strides,proto3" json:"strides,omitempty"` // number of different distances in `nodes` between the first copies of a shard; 0: all
+	Strides       uint32                 `protobuf:"varint,5,opt,name=strides,proto3" json:"strides,omitempty"`                                      // number of different distances in `nodes` between the first copies of a shard; 0: all
+	Witnesses     uint32                 `protobuf:"varint,6,opt,name=witnesses,proto3" json:"witnesses,omitempty"`                                  // number of witnesses that each shard starts with
+	WitnessNodes  []uint64               `protobuf:"varint,7,rep,packed,name=witness_nodes,json=witnessNodes,proto3" json:"witness_nodes,omitempty"` // nodes that get the first witnesses
+	Upstream      string                 `protobuf:"bytes,8,opt,name=upstream,proto3" json:"upstream,omitempty"`                                     // initial ShardSettings.upstream
+	Dataless      bool                   `protobuf:"varint,9,opt,name=dataless,proto3" json:"dataless,omitempty"`                                    // see ShardSettings.dataless
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3239,6 +3443,34 @@ func (x *ShardGroup) GetStrides() uint32 {
 		return x.Strides
 	}
 	return 0
+}
+
+func (x *ShardGroup) GetWitnesses() uint32 {
+	if x != nil {
+		return x.Witnesses
+	}
+	return 0
+}
+
+func (x *ShardGroup) GetWitnessNodes() []uint64 {
+	if x != nil {
+		return x.WitnessNodes
+	}
+	return nil
+}
+
+func (x *ShardGroup) GetUpstream() string {
+	if x != nil {
+		return x.Upstream
+	}
+	return ""
+}
+
+func (x *ShardGroup) GetDataless() bool {
+	if x != nil {
+		return x.Dataless
+	}
+	return false
 }
 
 // StoreIdentity is the first record of a store (engine key 0x01).
@@ -3452,12 +3684,16 @@ var File_api_metapb_meta_proto protoreflect.FileDescriptor
 
 const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x18api/metapb/rollout.proto\"q\n" +
+	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x18api/metapb/rollout.proto\"\xf0\x01\n" +
 	"\aReplica\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12.\n" +
-	"\x04role\x18\x03 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaRoleR\x04role\"\xa0\x04\n" +
+	"\x04role\x18\x03 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaRoleR\x04role\x12.\n" +
+	"\x04kind\x18\x04 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaKindR\x04kind\x12,\n" +
+	"\x04sync\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.SyncStateR\x04sync\x12\x1f\n" +
+	"\vnever_leads\x18\x06 \x01(\bR\n" +
+	"neverLeads\"\xa0\x04\n" +
 	"\x0fRangeDescriptor\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1f\n" +
 	"\vkeyspace_id\x18\x02 \x01(\x04R\n" +
@@ -3478,14 +3714,18 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xc6\x01\n" +
+	"conversion\"\x9d\x02\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
 	"\belection\x18\x03 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\x12\x16\n" +
 	"\x06paused\x18\x04 \x01(\bR\x06paused\x12\x1f\n" +
 	"\vaccept_loss\x18\x05 \x01(\bR\n" +
-	"acceptLoss\"q\n" +
+	"acceptLoss\x12\x1d\n" +
+	"\n" +
+	"min_copies\x18\x06 \x01(\rR\tminCopies\x12\x1a\n" +
+	"\bupstream\x18\a \x01(\tR\bupstream\x12\x1a\n" +
+	"\bdataless\x18\b \x01(\bR\bdataless\"q\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -3632,12 +3872,21 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.meta.v1.ConstraintKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\tR\x05value\x12\x1a\n" +
-	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xf2\x01\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xa1\x04\n" +
 	"\x0fPlacementPolicy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12;\n" +
 	"\vconstraints\x18\x02 \x03(\v2\x19.cairn.meta.v1.ConstraintR\vconstraints\x123\n" +
 	"\aleaders\x18\x03 \x03(\v2\x19.cairn.meta.v1.ConstraintR\aleaders\x127\n" +
-	"\x15failover_after_millis\x18\x04 \x01(\x04H\x00R\x13failoverAfterMillis\x88\x01\x01B\x18\n" +
+	"\x15failover_after_millis\x18\x04 \x01(\x04H\x00R\x13failoverAfterMillis\x88\x01\x01\x12\x1c\n" +
+	"\twitnesses\x18\x05 \x01(\rR\twitnesses\x12J\n" +
+	"\x13witness_constraints\x18\x06 \x03(\v2\x19.cairn.meta.v1.ConstraintR\x12witnessConstraints\x12\x1d\n" +
+	"\n" +
+	"min_copies\x18\a \x01(\rR\tminCopies\x12\x1c\n" +
+	"\tobservers\x18\b \x01(\rR\tobservers\x12L\n" +
+	"\x14observer_constraints\x18\t \x03(\v2\x19.cairn.meta.v1.ConstraintR\x13observerConstraints\x128\n" +
+	"\n" +
+	"never_lead\x18\n" +
+	" \x03(\v2\x19.cairn.meta.v1.ConstraintR\tneverLeadB\x18\n" +
 	"\x16_failover_after_millis\"\x9f\x04\n" +
 	"\rClusterPolicy\x12.\n" +
 	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x125\n" +
@@ -3734,14 +3983,18 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05first\x18\x05 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05first\x12.\n" +
 	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\x12:\n" +
 	"\vshard_group\x18\a \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
-	"shardGroup\"\xbc\x01\n" +
+	"shardGroup\"\xb7\x02\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12\x14\n" +
 	"\x05nodes\x18\x03 \x03(\x04R\x05nodes\x128\n" +
 	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\x12\x18\n" +
-	"\astrides\x18\x05 \x01(\rR\astrides\"\xfc\x01\n" +
+	"\astrides\x18\x05 \x01(\rR\astrides\x12\x1c\n" +
+	"\twitnesses\x18\x06 \x01(\rR\twitnesses\x12#\n" +
+	"\rwitness_nodes\x18\a \x03(\x04R\fwitnessNodes\x12\x1a\n" +
+	"\bupstream\x18\b \x01(\tR\bupstream\x12\x1a\n" +
+	"\bdataless\x18\t \x01(\bR\bdataless\"\xfc\x01\n" +
 	"\rStoreIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -3764,7 +4017,15 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x12REPLICA_ROLE_VOTER\x10\x01\x12\x18\n" +
 	"\x14REPLICA_ROLE_LEARNER\x10\x02\x12\x19\n" +
 	"\x15REPLICA_ROLE_INCOMING\x10\x03\x12\x19\n" +
-	"\x15REPLICA_ROLE_OUTGOING\x10\x04*Y\n" +
+	"\x15REPLICA_ROLE_OUTGOING\x10\x04*`\n" +
+	"\vReplicaKind\x12\x1c\n" +
+	"\x18REPLICA_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14REPLICA_KIND_WITNESS\x10\x01\x12\x19\n" +
+	"\x15REPLICA_KIND_OBSERVER\x10\x02*W\n" +
+	"\tSyncState\x12\x1a\n" +
+	"\x16SYNC_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12SYNC_STATE_JOINING\x10\x01\x12\x16\n" +
+	"\x12SYNC_STATE_IN_SYNC\x10\x02*Y\n" +
 	"\n" +
 	"Conversion\x12\x1a\n" +
 	"\x16CONVERSION_UNSPECIFIED\x10\x00\x12\x16\n" +
@@ -3806,11 +4067,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\rShardElection\x12\x1e\n" +
 	"\x1aSHARD_ELECTION_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14SHARD_ELECTION_CAIRN\x10\x01\x12\x1b\n" +
-	"\x17SHARD_ELECTION_DATABASE\x10\x02*V\n" +
+	"\x17SHARD_ELECTION_DATABASE\x10\x02*n\n" +
 	"\tShardAcks\x12\x1a\n" +
 	"\x16SHARD_ACKS_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13SHARD_ACKS_MAJORITY\x10\x01\x12\x14\n" +
-	"\x10SHARD_ACKS_ASYNC\x10\x02B%Z#github.com/cairndb/cairn/api/metapbb\x06proto3"
+	"\x10SHARD_ACKS_ASYNC\x10\x02\x12\x16\n" +
+	"\x12SHARD_ACKS_IN_SYNC\x10\x03B%Z#github.com/cairndb/cairn/api/metapbb\x06proto3"
 
 var (
 	file_api_metapb_meta_proto_rawDescOnce sync.Once
@@ -3824,104 +4086,111 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 	return file_api_metapb_meta_proto_rawDescData
 }
 
-var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
 var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
-	(Conversion)(0),           // 1: cairn.meta.v1.Conversion
-	(NodeState)(0),            // 2: cairn.meta.v1.NodeState
-	(ConstraintKind)(0),       // 3: cairn.meta.v1.ConstraintKind
-	(OperationKind)(0),        // 4: cairn.meta.v1.OperationKind
-	(OperationState)(0),       // 5: cairn.meta.v1.OperationState
-	(KeyspaceState)(0),        // 6: cairn.meta.v1.KeyspaceState
-	(ShardElection)(0),        // 7: cairn.meta.v1.ShardElection
-	(ShardAcks)(0),            // 8: cairn.meta.v1.ShardAcks
-	(*Replica)(nil),           // 9: cairn.meta.v1.Replica
-	(*RangeDescriptor)(nil),   // 10: cairn.meta.v1.RangeDescriptor
-	(*ShardSettings)(nil),     // 11: cairn.meta.v1.ShardSettings
-	(*ShardCopy)(nil),         // 12: cairn.meta.v1.ShardCopy
-	(*ShardLeader)(nil),       // 13: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),     // 14: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),            // 15: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),      // 16: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),        // 17: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),      // 18: cairn.meta.v1.StorageAgent
-	(*Start)(nil),             // 19: cairn.meta.v1.Start
-	(*Lineage)(nil),           // 20: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),          // 21: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),  // 22: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),        // 23: cairn.meta.v1.PeerReport
-	(*Failover)(nil),          // 24: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil), // 25: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 26: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 27: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 28: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 29: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 30: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),       // 31: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),         // 32: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 33: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),         // 34: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),         // 35: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 36: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 37: cairn.meta.v1.ShardGroup
-	(*StoreIdentity)(nil),     // 38: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 39: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 40: cairn.meta.v1.NodeAddress
-	(*NodeReport)(nil),        // 41: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 42: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 43: cairn.meta.v1.Rollout
+	(ReplicaKind)(0),          // 1: cairn.meta.v1.ReplicaKind
+	(SyncState)(0),            // 2: cairn.meta.v1.SyncState
+	(Conversion)(0),           // 3: cairn.meta.v1.Conversion
+	(NodeState)(0),            // 4: cairn.meta.v1.NodeState
+	(ConstraintKind)(0),       // 5: cairn.meta.v1.ConstraintKind
+	(OperationKind)(0),        // 6: cairn.meta.v1.OperationKind
+	(OperationState)(0),       // 7: cairn.meta.v1.OperationState
+	(KeyspaceState)(0),        // 8: cairn.meta.v1.KeyspaceState
+	(ShardElection)(0),        // 9: cairn.meta.v1.ShardElection
+	(ShardAcks)(0),            // 10: cairn.meta.v1.ShardAcks
+	(*Replica)(nil),           // 11: cairn.meta.v1.Replica
+	(*RangeDescriptor)(nil),   // 12: cairn.meta.v1.RangeDescriptor
+	(*ShardSettings)(nil),     // 13: cairn.meta.v1.ShardSettings
+	(*ShardCopy)(nil),         // 14: cairn.meta.v1.ShardCopy
+	(*ShardLeader)(nil),       // 15: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),     // 16: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),            // 17: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),      // 18: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),        // 19: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),      // 20: cairn.meta.v1.StorageAgent
+	(*Start)(nil),             // 21: cairn.meta.v1.Start
+	(*Lineage)(nil),           // 22: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),          // 23: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),  // 24: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),        // 25: cairn.meta.v1.PeerReport
+	(*Failover)(nil),          // 26: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil), // 27: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),        // 28: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),        // 29: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),   // 30: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),     // 31: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),      // 32: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),       // 33: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),         // 34: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 35: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),         // 36: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),         // 37: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 38: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 39: cairn.meta.v1.ShardGroup
+	(*StoreIdentity)(nil),     // 40: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 41: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 42: cairn.meta.v1.NodeAddress
+	(*NodeReport)(nil),        // 43: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 44: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 45: cairn.meta.v1.Rollout
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
-	9,  // 1: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	15, // 2: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	13, // 3: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
-	11, // 4: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
-	1,  // 5: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
-	8,  // 6: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
-	7,  // 7: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	14, // 8: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	14, // 9: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	16, // 10: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	2,  // 11: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	19, // 12: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	18, // 13: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	21, // 14: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	23, // 15: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	41, // 16: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	24, // 17: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	17, // 18: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	26, // 19: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	42, // 20: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	21, // 21: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	23, // 22: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	24, // 23: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	3,  // 24: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	27, // 25: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	27, // 26: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	28, // 27: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	29, // 28: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	31, // 29: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	28, // 30: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	4,  // 31: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	5,  // 32: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	43, // 33: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	10, // 34: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	35, // 35: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	34, // 36: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	6,  // 37: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	10, // 38: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	37, // 39: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	8,  // 40: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	7,  // 41: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	17, // 42: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	40, // 43: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	1,  // 1: cairn.meta.v1.Replica.kind:type_name -> cairn.meta.v1.ReplicaKind
+	2,  // 2: cairn.meta.v1.Replica.sync:type_name -> cairn.meta.v1.SyncState
+	11, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
+	17, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	15, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	13, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
+	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
+	10, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
+	9,  // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
+	16, // 10: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	16, // 11: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	18, // 12: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	4,  // 13: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	21, // 14: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	20, // 15: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	23, // 16: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	25, // 17: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	43, // 18: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	26, // 19: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	19, // 20: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	28, // 21: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	44, // 22: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	23, // 23: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	25, // 24: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	26, // 25: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	5,  // 26: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	29, // 27: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 28: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	29, // 29: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 30: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 31: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	30, // 32: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	31, // 33: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	33, // 34: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	30, // 35: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	6,  // 36: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	7,  // 37: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	45, // 38: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	12, // 39: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	37, // 40: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	36, // 41: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	8,  // 42: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	12, // 43: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	39, // 44: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	10, // 45: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	9,  // 46: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	19, // 47: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	42, // 48: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	49, // [49:49] is the sub-list for method output_type
+	49, // [49:49] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -3936,7 +4205,7 @@ func file_api_metapb_meta_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
-			NumEnums:      9,
+			NumEnums:      11,
 			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -2310,7 +2310,10 @@ type Assignment struct {
 	OpId               uint64                 `protobuf:"varint,8,opt,name=op_id,json=opId,proto3" json:"op_id,omitempty"`                            // operation that it belongs to; 0: none
 	// Withdraws this assignment and all older ones of the scheduler, including those that arrive later. timeout_micros is then 0, so that a node that
 	// does not know this field also stops following the assignment.
-	Withdraw      bool `protobuf:"varint,9,opt,name=withdraw,proto3" json:"withdraw,omitempty"`
+	Withdraw bool `protobuf:"varint,9,opt,name=withdraw,proto3" json:"withdraw,omitempty"`
+	// The next two fields count only if `voters` is set. Both are ascending.
+	Witnesses     []uint64 `protobuf:"varint,10,rep,packed,name=witnesses,proto3" json:"witnesses,omitempty"` // those of `voters` that get a witness
+	Observers     []uint64 `protobuf:"varint,11,rep,packed,name=observers,proto3" json:"observers,omitempty"` // target nodes of the observers
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2406,6 +2409,20 @@ func (x *Assignment) GetWithdraw() bool {
 		return x.Withdraw
 	}
 	return false
+}
+
+func (x *Assignment) GetWitnesses() []uint64 {
+	if x != nil {
+		return x.Witnesses
+	}
+	return nil
+}
+
+func (x *Assignment) GetObservers() []uint64 {
+	if x != nil {
+		return x.Observers
+	}
+	return nil
 }
 
 // AssignResponse is the progress of an assignment.
@@ -3620,7 +3637,7 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\vSnapshotAck\x12\x18\n" +
 	"\acredits\x18\x01 \x01(\x04R\acredits\"$\n" +
 	"\fSnapshotDone\x12\x14\n" +
-	"\x05error\x18\x01 \x01(\tR\x05error\"\x8d\x02\n" +
+	"\x05error\x18\x01 \x01(\tR\x05error\"\xc9\x02\n" +
 	"\n" +
 	"Assignment\x12\x1c\n" +
 	"\tscheduler\x18\x01 \x01(\x04R\tscheduler\x12\x10\n" +
@@ -3631,7 +3648,10 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x06reason\x18\x06 \x01(\tR\x06reason\x12%\n" +
 	"\x0etimeout_micros\x18\a \x01(\x04R\rtimeoutMicros\x12\x13\n" +
 	"\x05op_id\x18\b \x01(\x04R\x04opId\x12\x1a\n" +
-	"\bwithdraw\x18\t \x01(\bR\bwithdraw\"\x8c\x02\n" +
+	"\bwithdraw\x18\t \x01(\bR\bwithdraw\x12\x1c\n" +
+	"\twitnesses\x18\n" +
+	" \x03(\x04R\twitnesses\x12\x1c\n" +
+	"\tobservers\x18\v \x03(\x04R\tobservers\"\x8c\x02\n" +
 	"\x0eAssignResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
 	"\arefused\x18\x02 \x01(\tR\arefused\x12\x14\n" +

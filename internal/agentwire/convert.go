@@ -17,6 +17,8 @@ const (
 	FeatureThrottle  = "throttle"
 	FeatureSupervise = "supervise"
 	FeatureConfigure = "configure"
+	FeatureInSync    = "in-sync"
+	FeatureUpstream  = "upstream"
 	SessionHeader    = "cairn-session"
 )
 
@@ -65,6 +67,7 @@ func EncodeMember(m shard.Member) *agentpb.Member {
 		Voter:    m.Voter,
 		Joining:  m.Joining,
 		Leaving:  m.Leaving,
+		Observer: m.Observer,
 	}
 }
 
@@ -77,6 +80,7 @@ func DecodeMember(m *agentpb.Member) shard.Member {
 		Voter:    m.GetVoter(),
 		Joining:  m.GetJoining(),
 		Leaving:  m.GetLeaving(),
+		Observer: m.GetObserver(),
 	}
 }
 
@@ -93,6 +97,8 @@ func EncodeCopy(c shard.Copy) *agentpb.Copy {
 		Generation: c.Generation,
 		Lost:       c.Lost,
 		Async:      c.Async,
+		All:        c.All,
+		Upstream:   c.Upstream,
 		GroupId:    c.GroupID,
 	}
 }
@@ -110,6 +116,8 @@ func DecodeCopy(c *agentpb.Copy) shard.Copy {
 		Generation: c.GetGeneration(),
 		Lost:       c.GetLost(),
 		Async:      c.GetAsync(),
+		All:        c.GetAll(),
+		Upstream:   c.GetUpstream(),
 		GroupID:    c.GetGroupId(),
 	}
 }
@@ -117,21 +125,27 @@ func DecodeCopy(c *agentpb.Copy) shard.Copy {
 // EncodeStatus encodes the status of a copy.
 func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 	return &agentpb.CopyStatus{
-		Shard:      uint32(s.ID),
-		Held:       EncodeHeld(s.Held),
-		Bytes:      s.Bytes,
-		Requests:   s.Requests,
-		CopyMicros: s.CopyTime.Microseconds(),
-		Failure:    s.Failure,
-		SetAside:   s.SetAside,
-		Warnings:   s.Warnings,
-		Leader:     s.Leader,
-		Term:       uint64(s.Term),
-		Obstacle:   s.Obstacle,
-		AtRisk:     s.AtRisk,
+		Shard:            uint32(s.ID),
+		Held:             EncodeHeld(s.Held),
+		Bytes:            s.Bytes,
+		Requests:         s.Requests,
+		CopyMicros:       s.CopyTime.Microseconds(),
+		Failure:          s.Failure,
+		SetAside:         s.SetAside,
+		Warnings:         s.Warnings,
+		Leader:           s.Leader,
+		Term:             uint64(s.Term),
+		Obstacle:         s.Obstacle,
+		AtRisk:           s.AtRisk,
+		UpstreamRunning:  s.UpstreamRunning,
+		UpstreamShutDown: s.UpstreamShutDown,
 		Followers: ConvertAll(s.Followers, func(f shard.Follower) *agentpb.Follower {
 			return &agentpb.Follower{
-				Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft, BytesUnapplied: f.BytesUnapplied,
+				Replica:        f.Replica,
+				CaughtUp:       f.CaughtUp,
+				BytesLeft:      f.BytesLeft,
+				BytesUnapplied: f.BytesUnapplied,
+				Stalled:        f.Stalled,
 			}
 		}),
 	}
@@ -140,22 +154,25 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 // DecodeStatus reverses EncodeStatus.
 func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 	return shard.Status{
-		ID:       shard.ID(s.GetShard()),
-		Held:     DecodeHeld(s.GetHeld()),
-		Bytes:    s.GetBytes(),
-		Requests: s.GetRequests(),
-		CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
-		Failure:  s.GetFailure(),
-		SetAside: s.GetSetAside(),
-		Warnings: s.GetWarnings(),
-		Leader:   s.GetLeader(),
-		Term:     shard.Epoch(s.GetTerm()),
-		Obstacle: s.GetObstacle(),
-		AtRisk:   s.GetAtRisk(),
+		ID:               shard.ID(s.GetShard()),
+		Held:             DecodeHeld(s.GetHeld()),
+		Bytes:            s.GetBytes(),
+		Requests:         s.GetRequests(),
+		CopyTime:         time.Duration(s.GetCopyMicros()) * time.Microsecond,
+		Failure:          s.GetFailure(),
+		SetAside:         s.GetSetAside(),
+		Warnings:         s.GetWarnings(),
+		Leader:           s.GetLeader(),
+		Term:             shard.Epoch(s.GetTerm()),
+		Obstacle:         s.GetObstacle(),
+		AtRisk:           s.GetAtRisk(),
+		UpstreamRunning:  s.GetUpstreamRunning(),
+		UpstreamShutDown: s.GetUpstreamShutDown(),
 		Followers: ConvertAll(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
 			return shard.Follower{
 				Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft(),
 				BytesUnapplied: f.GetBytesUnapplied(),
+				Stalled:        f.GetStalled(),
 			}
 		}),
 	}

@@ -43,7 +43,7 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 	d := compare(from, to)
 	switch [4]int{len(d.added), len(d.removed), len(d.promoted), len(d.demoted)} {
 	case [4]int{1, 0, 0, 0}:
-		next, err := AddLearner(from, base.NodeID(d.added[0].NodeId))
+		next, err := AddLearnerOfKind(from, base.NodeID(d.added[0].NodeId), d.added[0].Kind)
 		return next, simpleConfChange(raftpb.ConfChangeAddLearnerNode, d.added[0].ReplicaId), err
 	case [4]int{0, 1, 0, 0}:
 		id := d.removed[0].ReplicaId

@@ -16,6 +16,13 @@ var errJoint = errors.New("the configuration is joint: leave it first")
 
 // AddLearner adds a learner on a node without a replica. Its replica ID is never reused.
 func AddLearner(d *metapb.RangeDescriptor, node base.NodeID) (*metapb.RangeDescriptor, error) {
+	return AddLearnerOfKind(d, node, Copy)
+}
+
+// AddLearnerOfKind is like AddLearner, but can also add an observer, or a learner that will vote as a witness.
+func AddLearnerOfKind(
+	d *metapb.RangeDescriptor, node base.NodeID, kind metapb.ReplicaKind,
+) (*metapb.RangeDescriptor, error) {
 	switch {
 	case checkIdle(d) != nil:
 		return nil, checkIdle(d)
@@ -31,6 +38,7 @@ func AddLearner(d *metapb.RangeDescriptor, node base.NodeID) (*metapb.RangeDescr
 		ReplicaId: d.NextReplicaId,
 		NodeId:    uint64(node),
 		Role:      learner,
+		Kind:      kind,
 	})
 	next.NextReplicaId++
 	return next, nil
