@@ -19,3 +19,6 @@ func after(d time.Duration) (c <-chan time.Time, stop func() bool) {
 	t := time.NewTimer(d)
 	return t.C, t.Stop
 }
+
+// afterFunc calls f in a new goroutine after d, unless stop is called before.
+func afterFunc(d time.Duration, f func()) (stop func() bool) { return time.AfterFunc(d, f).Stop }

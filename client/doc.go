@@ -57,7 +57,10 @@
 //
 //	endpoint := routes.Find("customer/17").Leader.Endpoint
 //
-// During a failover the map may name a former leader. The example of [ShardMap] shows how to retry.
+// During a failover the map may name a former leader. A [Router] finds the new one, and never repeats a write that may
+// have taken effect. It works with any protocol, and a generated gRPC client needs only one dial option:
+//
+//	conn, err := grpc.NewClient("cairn:///orders", client.NewRouter(routes).DialOption(), credentials)
 //
 // # Handling errors
 //

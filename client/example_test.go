@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"net"
+	"net/http"
 	"os"
 	"time"
 
@@ -135,13 +137,9 @@ func ExampleMutex() {
 	// written after losing it: false
 }
 
-// send stands for a request to your database. A copy that does not lead refuses it, and returns the leader that it
-// knows, if any.
-var send func(ctx context.Context, to client.ShardRoute, key string) (moved client.ShardRoute, err error)
-
-// This loop finds the leader of a key's shard, also during a failover. Repeat a write only if it was refused, or if a
-// repetition is harmless.
-func ExampleShardMap() {
+// This example sends a write over HTTP to the leader of its key's shard, also during a failover. The database answers
+// with the status 421 if it does not lead.
+func ExampleRouter_Do() {
 	creds, err := client.LoadCredentials("app") // from cairn user add app --role viewer --out app
 	if err != nil {
 		log.Fatal(err)
@@ -159,19 +157,30 @@ func ExampleShardMap() {
 	}
 	defer routes.Close()
 
-	for ctx.Err() == nil {
-		route := routes.Find("customer/17") // Leader.Endpoint is empty until the shard has had a leader
-		moved, err := send(ctx, route, "customer/17")
-		if err == nil {
-			return
+	put := func(ctx context.Context, to client.Target) error {
+		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+to.Endpoint+"/customer/17", nil)
+		if err != nil {
+			return err
 		}
-		routes.Heal(moved)
-		// Wait for the next leader, but only briefly: this one may be about to serve.
-		wait, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
-		_, _ = routes.Await(wait, route.ID, route.Epoch)
-		cancel()
+		resp, err := http.DefaultClient.Do(req)
+		if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" {
+			return &client.Unavailable{Cause: err}
+		} else if err != nil {
+			return &client.Ambiguous{Cause: err}
+		}
+		defer resp.Body.Close()
+		switch resp.StatusCode {
+		case http.StatusOK:
+			return nil
+		case http.StatusMisdirectedRequest:
+			return &client.NotLeader{}
+		}
+		return errors.New(resp.Status)
 	}
-	log.Fatal(ctx.Err())
+	router := client.NewRouter(routes)
+	if err := router.Do(ctx, client.Request{Key: "customer/17"}, put); err != nil {
+		log.Fatal(err)
+	}
 }
 
 // startCluster starts a cluster of one node. It returns a client, and a function that stops both.

@@ -29,6 +29,19 @@ const (
 	// shardCacheInterval is the minimum time between two writes of a ShardMap's cache file. An older file only means
 	// more changes to fetch.
 	shardCacheInterval = 30 * time.Second
+	// immediateAttempts is the number of attempts that a Router makes without a pause. A planned change of leader takes
+	// fewer. Later attempts wait one millisecond longer each, up to maxRoutingPause, which is short beside a failover.
+	immediateAttempts = 4
+	maxRoutingPause   = 100 * time.Millisecond
+	// routingTimeout limits the search for a shard's leader if the caller has set no deadline. It allows for several
+	// failovers of a database that has to start a server.
+	routingTimeout = 30 * time.Second
+	// connectWait is how long calls wait for a new connection to a copy before they try other copies. The connection
+	// may still succeed later. It allows for a TLS handshake between continents.
+	connectWait = time.Second
+	// redialPause is the pause after a failed connection to a copy. It is short, because a restarted copy may soon
+	// lead.
+	redialPause = 50 * time.Millisecond
 	// maxResponseBytes limits a response. Use Scan for larger results.
 	maxResponseBytes = 256 << 20
 )

@@ -1,14 +1,19 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"hash/fnv"
+	"math"
+	"slices"
 	"sync"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -16,8 +21,8 @@ import (
 var ErrNoShardGroup = errors.New("no such shard group: list the groups with cairn shard-group ls")
 
 // ShardMap is the routing map of a shard group. It answers from memory, and watches the cluster's index for changes. A
-// route is a hint: a copy that does not lead must refuse the request, and should return the leader that it knows (see
-// Heal).
+// route is a hint: a copy that does not lead must refuse the request, and should return the leader that it knows. A
+// [Router] follows such redirects.
 //
 // After the group is dropped, no route has a leader. If a group with the same name is created, the map switches to it.
 // A ShardMap is safe for concurrent use.
@@ -40,7 +45,7 @@ type ShardRoute struct {
 	ID     shard.ID
 	Epoch  shard.Epoch    // epoch of the latest leader; 0 if the shard never had a leader
 	Leader shard.Member   // clients connect to its Endpoint
-	Copies []shard.Member // includes the leader; shared, so callers must not modify it
+	Copies []shard.Member // the leader, its followers and the observers, but no witness; callers must not modify it
 
 	Generation uint64 // increases with each change that the index reports
 }
@@ -114,6 +119,51 @@ func (m *ShardMap) Route(id shard.ID) ShardRoute {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.table.route(id)
+}
+
+// Observer is a copy that never leads, and that may serve stale reads.
+type Observer struct {
+	shard.Member
+	// Lag is the number of bytes of the leader's log that the observer has not applied yet. It is math.MaxUint64 if it
+	// is unknown, for example because the shard has no leader, or the observer does not answer.
+	Lag uint64
+}
+
+// Observers returns the observers of a shard, ordered by their lag. Unlike the other methods, it sends a request, for
+// which a node asks all others. So call it every few seconds, and not for each read.
+func (m *ShardMap) Observers(ctx context.Context, id shard.ID) ([]Observer, error) {
+	var resp *clusterpb.ListShardsResponse
+	list := func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+		resp, err = s.ListShards(ctx,
+			&clusterpb.ListShardsRequest{Group: m.group, First: uint32(id), Limit: 1}, opts...)
+		return err
+	}
+	if err := m.client.callAnyNode(ctx, reads, list); err != nil {
+		return nil, err
+	}
+	var observers []Observer
+	for _, c := range m.Route(id).Copies {
+		if c.Observer && len(resp.Shards) > 0 {
+			observers = append(observers, Observer{c, lagOf(c, resp.Shards[0].Copies)})
+		}
+	}
+	slices.SortStableFunc(observers, func(a, b Observer) int { return cmp.Compare(a.Lag, b.Lag) })
+	return observers, nil
+}
+
+// lagOf returns Observer.Lag for a member, given the reports of all copies.
+func lagOf(member shard.Member, copies []*clusterpb.CopyStatus) uint64 {
+	whole := slices.ContainsFunc(copies, func(c *clusterpb.CopyStatus) bool {
+		return c.NodeId == member.Node && c.Whole
+	})
+	for _, c := range copies {
+		for _, f := range c.Followers {
+			if whole && c.Serves && f.ReplicaId == member.Replica && (f.CaughtUp || f.BytesLeft > 0) {
+				return f.BytesLeft + f.BytesUnapplied
+			}
+		}
+	}
+	return math.MaxUint64
 }
 
 // Heal corrects a route after a copy has refused a request and named another leader. The call has no effect unless

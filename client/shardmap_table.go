@@ -77,17 +77,25 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 		return 0, err
 	}
 	l := d.ShardLeader
-	r := ShardRoute{ID: shard.ID(base.ShardNumber(d.Start)), Epoch: shard.Epoch(l.GetEpoch()), Generation: d.Generation,
-		Copies: make([]shard.Member, len(d.Replicas))}
-	for i, c := range d.Replicas {
-		r.Copies[i] = shard.Member{
+	r := ShardRoute{ID: shard.ID(base.ShardNumber(d.Start)), Epoch: shard.Epoch(l.GetEpoch()), Generation: d.Generation}
+	r.Copies = make([]shard.Member, 0, len(d.Replicas))
+	for _, c := range d.Replicas {
+		if c.Kind == metapb.ReplicaKind_REPLICA_KIND_WITNESS {
+			continue
+		}
+		member := shard.Member{
 			Replica:  c.ReplicaId,
 			Node:     c.NodeId,
 			Endpoint: t.endpoints[c.NodeId],
 			Voter:    c.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
+			Observer: c.Kind == metapb.ReplicaKind_REPLICA_KIND_OBSERVER,
 		}
+		if d.Shard.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC {
+			member.Voter = c.Sync != metapb.SyncState_SYNC_STATE_UNSPECIFIED
+		}
+		r.Copies = append(r.Copies, member)
 		if c.ReplicaId == l.GetReplicaId() {
-			r.Leader = r.Copies[i]
+			r.Leader = member
 			r.Leader.Endpoint = l.GetEndpoint()
 		}
 	}

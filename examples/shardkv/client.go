@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -13,7 +11,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/client"
@@ -24,31 +21,24 @@ import (
 // ErrUnknown reports that a write may or may not have taken effect. After any other error, the write had no effect.
 var ErrUnknown = errors.New("outcome unknown")
 
-// Routes is the part of client.ShardMap that a Client uses.
-type Routes interface {
-	Len() int
-	Route(shard.ID) client.ShardRoute
-	Heal(client.ShardRoute)
-}
-
 // Client reads and writes keys. It is safe for concurrent use.
 type Client struct {
-	routes Routes
-	silent sync.Map // the endpoints whose last request got no answer
-	mu     sync.Mutex
-	conns  map[string]*grpc.ClientConn
+	routes client.Routes
+	router *client.Router
+	conn   *grpc.ClientConn
 }
 
 // NewClient returns a client of the shards in a map.
-func NewClient(m Routes) *Client { return &Client{routes: m, conns: map[string]*grpc.ClientConn{}} }
+func NewClient(routes client.Routes) *Client {
+	router := client.NewRouter(routes)
+	conn, err := dial("cairn:///shardkv", router.DialOption())
+	must(err) // only invalid options fail
+	return &Client{routes, router, conn}
+}
 
 // Close closes the connections.
 func (c *Client) Close() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, conn := range c.conns {
-		_ = conn.Close() // nothing is left to send
-	}
+	_ = c.conn.Close() // nothing is left to send
 }
 
 // Get reads a key, and reports whether it exists.
@@ -73,80 +63,33 @@ func (c *Client) Put(ctx context.Context, key string, value []byte) error {
 
 // Do runs a transaction on a shard. It looks for the leader until ctx ends, but never repeats a write that may have
 // taken effect.
-func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
-	var route client.ShardRoute
-	endpoint, mayDelay, lastErr := "", true, errors.New("no copy serves")
-	for attempt, next := 0, 0; ctx.Err() == nil; attempt++ {
-		if attempt > 3 { // a normal change of leader takes fewer attempts, so back off
-			sleep(ctx, min(time.Duration(attempt)*time.Millisecond, retryPause))
-		}
-		knownEpoch := route.Epoch
-		if route = c.routes.Route(id); route.Epoch > knownEpoch {
-			endpoint, mayDelay = route.Leader.Endpoint, true
-			// If this leader did not answer last time, ask the next copy first. The map may be stale, because it may
-			// come from a Cairn node on the same dead machine.
-			if _, silent := c.silent.Load(endpoint); silent {
-				next = slices.IndexFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == endpoint }) + 1
-				endpoint = ""
-			}
-		}
-		if endpoint == "" && len(route.Copies) > 0 { // another copy may know the leader before the map does
-			endpoint, next = route.Copies[next%len(route.Copies)].Endpoint, next+1
-		}
+func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result *kvpb.Result, _ error) {
+	// A copy that answers without naming a leader may be about to lead. So the next copy must not delay its answer.
+	mayDelay := true
+	send := func(ctx context.Context, to client.Target) error {
 		req := &kvpb.DoRequest{Shard: uint32(id), Txn: txn}
-		if mayDelay { // let the copy delay its answer briefly, until it knows a newer leader (see awaitServing)
-			req.Epoch = uint64(route.Epoch)
+		if mayDelay { // until the copy knows a newer leader (see awaitServing)
+			req.Epoch = uint64(to.Epoch)
 		}
-		var sent peer.Peer // gRPC fills it in once the request has been sent
-		resp, err := c.send(ctx, endpoint, req, &sent)
-		epoch := shard.Epoch(resp.GetLeader().GetEpoch())
-		if endpoint = resp.GetLeader().GetEndpoint(); epoch > route.Epoch {
-			c.routes.Heal(client.ShardRoute{ID: id, Epoch: epoch, Leader: shard.Member{Endpoint: endpoint}})
-		} else if epoch < route.Epoch {
-			endpoint = ""
+		resp, err := kvpb.NewShardKVClient(c.conn).Do(ctx, req)
+		epoch, leader := shard.Epoch(resp.GetLeader().GetEpoch()), resp.GetLeader().GetEndpoint()
+		result, mayDelay = resp.GetResult(), err != nil || leader != "" && epoch >= to.Epoch
+		if err == nil && result == nil {
+			return &client.NotLeader{Epoch: epoch, Endpoint: leader}
 		}
-		switch {
-		case resp.GetResult() != nil, status.Code(err) == codes.InvalidArgument:
-			return resp.GetResult(), err
-		case err != nil && isWrite(txn) && sent.Addr != nil:
-			return nil, fmt.Errorf("shard %d: %w: %w", id, ErrUnknown, err)
-		case err != nil:
-			lastErr = err
-		}
-		// A copy that answers without naming a leader may be about to lead. Do not let the other copies delay the next
-		// attempts, so that the client soon asks this copy again.
-		mayDelay = err != nil || endpoint != ""
+		return err
 	}
-	return nil, fmt.Errorf("shard %d: %w: %w", id, lastErr, ctx.Err())
+	err := c.router.Do(ctx, client.Request{Shard: &id, Idempotent: !isWrite(txn)}, send)
+	_, unsent := errors.AsType[*client.Unavailable](err)
+	if err != nil && isWrite(txn) && !unsent && status.Code(err) != codes.InvalidArgument {
+		return nil, fmt.Errorf("shard %d: %w: %w", id, ErrUnknown, err)
+	}
+	return result, err
 }
 
-func (c *Client) send(
-	ctx context.Context, endpoint string, req *kvpb.DoRequest, sent *peer.Peer,
-) (_ *kvpb.DoResponse, err error) {
-	c.mu.Lock()
-	conn := c.conns[endpoint]
-	if conn == nil && endpoint != "" {
-		if conn, err = dial(endpoint); err == nil {
-			c.conns[endpoint] = conn
-		}
-	}
-	c.mu.Unlock()
-	if conn == nil {
-		return nil, err
-	}
-	resp, err := kvpb.NewShardKVClient(conn).Do(ctx, req, grpc.Peer(sent))
-	if err != nil {
-		c.silent.Store(endpoint, nil)
-	} else {
-		c.silent.Delete(endpoint)
-	}
-	return resp, err
-}
-
-func dial(endpoint string) (*grpc.ClientConn, error) {
+func dial(target string, option grpc.DialOption) (*grpc.ClientConn, error) {
 	retry := backoff.Config{BaseDelay: retryPause / 10, Multiplier: 1.6, Jitter: 0.2, MaxDelay: retryPause}
-	return grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
+	return grpc.NewClient(target, option, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: time.Second}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout}),
 		grpc.WithInitialWindowSize(windowBytes), grpc.WithInitialConnWindowSize(windowBytes))

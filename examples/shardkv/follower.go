@@ -45,7 +45,7 @@ func (d *DB) enqueueFollowers(q *queue) {
 
 // fetchFrom sends fetches until the stream breaks.
 func (d *DB) fetchFrom(endpoint string, q *queue) error {
-	conn, err := dial(endpoint)
+	conn, err := dial(endpoint, grpc.WithDisableServiceConfig())
 	if err != nil {
 		return err
 	}

@@ -140,11 +140,12 @@ func (t *tree) callsIn(s *source, part ast.Node, pkg string, names []string, ins
 
 var seeded = regexp.MustCompile(`^(New.*|Rand|Source|Source64|PCG|ChaCha8|Zipf)$`)
 
-// ruleInit: there are no init functions.
+// ruleInit: there are no init functions, except where gRPC allows a registration only during initialization.
 func ruleInit(t *tree) (found []finding) {
 	t.written(func(s *source) {
 		for _, d := range s.ast.Decls {
-			if f, ok := d.(*ast.FuncDecl); ok && f.Recv == nil && f.Name.Name == "init" {
+			if f, ok := d.(*ast.FuncDecl); ok && f.Recv == nil && f.Name.Name == "init" &&
+				s.path != "client/balancer.go" {
 				found = append(found, t.at(f.Pos(), "init function: use a constructor"))
 			}
 		}

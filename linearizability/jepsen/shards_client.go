@@ -79,7 +79,7 @@ func (c shardkvClient) Close() {
 // staleRoutes is an outdated map: it names a random copy as the leader.
 type staleRoutes struct{ *goclient.ShardMap }
 
-// Route implements shardkv.Routes.
+// Route implements client.Routes.
 func (m *staleRoutes) Route(id shard.ID) goclient.ShardRoute {
 	r := m.ShardMap.Route(id)
 	if len(r.Copies) > 0 {

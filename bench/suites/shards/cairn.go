@@ -44,7 +44,7 @@ func (m *cairnManager) cli(ctx context.Context, args ...string) error {
 	return proc.Run(ctx, m.binary, append(args, "--host", m.db.ManagerAddresses[0])...)
 }
 
-func (m *cairnManager) createShards(ctx context.Context) (shardkv.Routes, error) {
+func (m *cairnManager) createShards(ctx context.Context) (client.Routes, error) {
 	endpoints := m.db.ManagerAddresses[:m.db.InitialNodes]
 	c, err := client.New(client.Config{Endpoints: endpoints, RequestTimeout: waitTimeout})
 	if err != nil {

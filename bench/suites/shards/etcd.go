@@ -11,7 +11,6 @@ import (
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -42,7 +41,7 @@ func (m *etcdManager) start(ctx context.Context) error {
 	})
 }
 
-func (m *etcdManager) createShards(ctx context.Context) (shardkv.Routes, error) {
+func (m *etcdManager) createShards(ctx context.Context) (client.Routes, error) {
 	for id := range shard.ID(m.db.shards) {
 		m.routes = append(m.routes, client.ShardRoute{ID: id, Copies: m.db.placement(id)})
 	}
@@ -73,17 +72,17 @@ func (m *etcdManager) uncordon(ctx context.Context, node int) error {
 
 func (m *etcdManager) logSyncs(context.Context) (float64, error) { return m.db.etcdServers.Syncs() }
 
-// Len implements shardkv.Routes.
+// Len implements client.Routes.
 func (m *etcdManager) Len() int { return m.db.shards }
 
-// Route implements shardkv.Routes.
+// Route implements client.Routes.
 func (m *etcdManager) Route(id shard.ID) client.ShardRoute {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.routes[id]
 }
 
-// Heal implements shardkv.Routes.
+// Heal implements client.Routes.
 func (m *etcdManager) Heal(update client.ShardRoute) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
+	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
 )
 
@@ -33,7 +34,7 @@ themselves: it lasts from Yield, or from the kill, until a copy has returned fro
 type manager interface {
 	// start starts the nodes, and waits until they are ready. The end of ctx releases the manager's clients.
 	start(context.Context) error
-	createShards(context.Context) (shardkv.Routes, error)
+	createShards(context.Context) (client.Routes, error)
 	// drain starts to move all leaders away from a node, and uncordon lets the node lead again.
 	drain(ctx context.Context, node int) error
 	uncordon(ctx context.Context, node int) error
@@ -58,7 +59,7 @@ type database struct {
 	manager      manager
 	etcdServers  *suite.Cluster        // nil with Cairn
 	processes    map[int]*proc.Process // of the running nodes
-	routes       shardkv.Routes
+	routes       client.Routes
 	client       *shardkv.Client
 	timeline     timeline
 }

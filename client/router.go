@@ -1,0 +1,248 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Router sends the requests of your database's clients to the leaders of its shards. It finds the leader, follows
+// redirects, corrects the map, and never repeats a request that may have taken effect, unless that is harmless.
+//
+// [Router.Do] works with any protocol. If the database speaks gRPC, [Router.DialOption] is all that you need. A Router
+// is safe for concurrent use.
+type Router struct {
+	routes Routes
+
+	mu       sync.Mutex
+	failures uint64            // counts the attempts that got no answer
+	silent   map[string]uint64 // endpoints whose latest attempt got no answer, with the number of that failure
+}
+
+// Routes is the part of a [ShardMap] that a Router uses.
+type Routes interface {
+	Len() int
+	Route(shard.ID) ShardRoute
+	Heal(ShardRoute)
+}
+
+// Request describes a request to a [Router].
+type Request struct {
+	Key   string    // selects the shard by [ShardOf]
+	Shard *shard.ID // if set, it selects the shard instead of Key
+	// Idempotent is set if it is harmless to execute the request twice, as for a read. A plain put is not idempotent in
+	// this sense, because its second execution can overwrite the write of another client.
+	Idempotent bool
+}
+
+// Target is the copy to which one attempt of a request goes.
+type Target struct {
+	Shard    shard.ID
+	Endpoint string
+	Epoch    shard.Epoch // the latest epoch of the shard that the client knows
+}
+
+// NotLeader reports that a copy has refused a request without executing it, because the copy does not lead. Its fields
+// name the leader that the copy knows, if any. A gRPC handler can return a *NotLeader as it is.
+type NotLeader struct {
+	Epoch    shard.Epoch // from shard.Copy.Epoch
+	Endpoint string      // from shard.Copy.Leader
+}
+
+func (e *NotLeader) Error() string { return "the copy does not lead" }
+
+// NewRouter returns a router for the shards of a map. It holds no resources, so it need not be closed.
+func NewRouter(routes Routes) *Router { return &Router{routes: routes, silent: map[string]uint64{}} }
+
+// Do calls send for one copy after another, until the shard's leader has answered. send makes one attempt, and its
+// error tells Do how to continue:
+//
+//   - [*NotLeader]: the copy has refused the request. Do tries the leader that the copy names, or another copy.
+//   - [*Unavailable]: the request was not sent, for example because the connection was refused. Do tries another copy.
+//   - [*Ambiguous]: the request was sent, but no answer arrived. Do returns the error, unless req is idempotent.
+//   - Do returns nil and all other errors unchanged.
+//
+// Do gives up with [*Unavailable] when ctx ends, or after 30 seconds if ctx has no deadline. It returns [*Ambiguous]
+// instead if some attempt was ambiguous. send must not use its context after it has returned.
+func (r *Router) Do(ctx context.Context, req Request, send func(context.Context, Target) error) error {
+	id, err := r.shardOf(req)
+	if err != nil {
+		return err
+	}
+	search := leaderSearch{router: r, id: id, lastFailure: "the map has no copy of the shard"}
+	_, hasDeadline := ctx.Deadline()
+	for attempt, start := 0, now(); ; attempt++ {
+		if attempt >= immediateAttempts {
+			pause(ctx, min(time.Duration(attempt)*time.Millisecond, maxRoutingPause))
+		}
+		switch {
+		case ctx.Err() != nil:
+			return search.giveUp(ctx.Err())
+		case !hasDeadline && since(start) > routingTimeout:
+			return search.giveUp(context.DeadlineExceeded)
+		}
+		to, ok := search.next()
+		if !ok {
+			continue
+		}
+		if err := r.attempt(ctx, req, to, send); !search.mayRetry(req, to, err) {
+			return err
+		}
+	}
+}
+
+func (r *Router) shardOf(req Request) (shard.ID, error) {
+	switch n := r.routes.Len(); {
+	case req.Shard == nil:
+		return ShardOf(req.Key, n), nil
+	case int(*req.Shard) >= n:
+		return 0, fmt.Errorf("shard %d does not exist: the group has %d shards", *req.Shard, n)
+	}
+	return *req.Shard, nil
+}
+
+// targetKey is the context key of the routedTarget of the running attempt.
+type targetKey struct{}
+
+type routedTarget struct {
+	Target
+	router *Router // an attempt may call another database, whose router must ignore the target
+}
+
+// attempt calls send once. It cancels an idempotent request when another copy has taken over, because the former leader
+// may never answer. Other requests keep waiting, since only an answer can reveal their outcome.
+func (r *Router) attempt(ctx context.Context, req Request, to Target, send func(context.Context, Target) error) error {
+	ctx = context.WithValue(ctx, targetKey{}, routedTarget{to, r})
+	if !req.Idempotent {
+		return send(ctx, to)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stop := afterFunc(maxRoutingPause, func() { // most attempts end earlier, and so need no goroutine
+		for ; ctx.Err() == nil; pause(ctx, maxRoutingPause) {
+			if route := r.routes.Route(to.Shard); route.Epoch > to.Epoch && route.Leader.Endpoint != to.Endpoint {
+				cancel()
+			}
+		}
+	})
+	defer stop()
+	err := send(ctx, to)
+	if errors.Is(err, context.Canceled) && ctx.Err() != nil {
+		return &Ambiguous{Cause: err}
+	}
+	return err
+}
+
+// recordAnswer records whether an endpoint has answered an attempt.
+func (r *Router) recordAnswer(endpoint string, answered bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if answered {
+		delete(r.silent, endpoint)
+		return
+	}
+	if len(r.silent) >= maxNodes {
+		clear(r.silent)
+	}
+	r.failures++
+	r.silent[endpoint] = r.failures
+}
+
+// candidates returns the endpoints of a shard in the order in which to try them. The leader comes first, unless it has
+// not answered its latest attempt. The map may then be stale, because it may come from a Cairn node on the same dead
+// machine, whereas the other copies know the new leader.
+func (r *Router) candidates(route ShardRoute) []string {
+	endpoints := append(make([]string, 0, len(route.Copies)+1), route.Leader.Endpoint)
+	for _, c := range route.Copies {
+		if c.Endpoint != route.Leader.Endpoint {
+			endpoints = append(endpoints, c.Endpoint)
+		}
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	slices.SortStableFunc(endpoints, func(a, b string) int { return cmp.Compare(r.silent[a], r.silent[b]) })
+	return slices.DeleteFunc(endpoints, func(endpoint string) bool { return endpoint == "" })
+}
+
+// leaderSearch is the state of one call of Router.Do.
+type leaderSearch struct {
+	router *Router
+	id     shard.ID
+	epoch  shard.Epoch // of the route from which queue was filled
+	queue  []string    // the endpoints that have not been tried in this round
+	// redirect is the leader that the previous copy has named, and redirected reports that the running attempt follows
+	// such a redirect.
+	redirect   string
+	redirected bool
+
+	ambiguous   bool // some attempt may have been executed
+	lastFailure string
+}
+
+// next returns the target of the next attempt, or false if no endpoint of the shard is known.
+func (s *leaderSearch) next() (Target, bool) {
+	route := s.router.routes.Route(s.id)
+	if route.Epoch > s.epoch {
+		s.queue, s.redirect = nil, ""
+	}
+	if s.epoch = route.Epoch; len(s.queue) == 0 {
+		s.queue = s.router.candidates(route)
+	}
+	to := Target{Shard: s.id, Epoch: s.epoch, Endpoint: s.redirect}
+	s.redirected, s.redirect = s.redirect != "", ""
+	if !s.redirected && len(s.queue) > 0 {
+		to.Endpoint, s.queue = s.queue[0], s.queue[1:]
+	}
+	return to, to.Endpoint != ""
+}
+
+// mayRetry records the result of an attempt, and reports whether another attempt should follow.
+func (s *leaderSearch) mayRetry(req Request, to Target, err error) bool {
+	refusal, refused := errors.AsType[*NotLeader](err)
+	_, unsent := errors.AsType[*Unavailable](err)
+	_, ambiguous := errors.AsType[*Ambiguous](err)
+	s.router.recordAnswer(to.Endpoint, !unsent && !ambiguous)
+	switch {
+	case ambiguous && req.Idempotent:
+		s.ambiguous = true
+	case ambiguous, !refused && !unsent:
+		return false
+	case refused:
+		s.follow(refusal, to)
+	}
+	s.lastFailure = fmt.Sprintf("%s: %v", to.Endpoint, err)
+	return true
+}
+
+// follow makes the next attempt go to the leader that a copy has named. Without a newer epoch, it follows only one
+// redirect in a row, so that two outdated copies that name each other do not keep the request from the others.
+func (s *leaderSearch) follow(refusal *NotLeader, from Target) {
+	switch {
+	case refusal.Endpoint == "":
+	case refusal.Epoch > s.epoch:
+		s.router.routes.Heal(ShardRoute{
+			ID:     s.id,
+			Epoch:  refusal.Epoch,
+			Leader: shard.Member{Endpoint: refusal.Endpoint},
+		})
+		s.epoch, s.redirect, s.queue = refusal.Epoch, refusal.Endpoint, nil
+	case refusal.Epoch == s.epoch && !s.redirected && refusal.Endpoint != from.Endpoint:
+		s.redirect = refusal.Endpoint
+	}
+}
+
+// giveUp returns the error of a search that has run out of time. The error has only the text of the last failure. A
+// server that passed on a wrapped *NotLeader would tell its own client that its request had no effect.
+func (s *leaderSearch) giveUp(cause error) error {
+	cause = fmt.Errorf("found no leader of shard %d (%s): %w", s.id, s.lastFailure, cause)
+	if s.ambiguous {
+		return &Ambiguous{Cause: cause}
+	}
+	return &Unavailable{Cause: cause}
+}
