@@ -57,6 +57,17 @@
 // Do not count the acknowledgements yourself. While a copy moves, a write needs a majority of both the old and the new
 // voters, as the examples of Committed show.
 //
+// # Witnesses
+//
+// A witness votes in Cairn's elections, but has no data, so a majority of the votes says nothing about the data.
+// In a group with witnesses, Cairn instead records which copies are in sync. A write needs all of them ([Copy.All]),
+// and only they may lead. To support such groups:
+//
+//  1. Use Committed, with the Copy of the latest Lead or Confirm, also for the writes that are already waiting.
+//  2. Report a voter that holds up a write as [Follower.Stalled].
+//  3. Expect Lead and Confirm to be cancelled and repeated, and ignore the calls that arrive late.
+//  4. Declare the capability [InSync]. Package shardtest then checks the points above.
+//
 // # Testing a storage
 //
 // Package [github.com/cairndb/cairn/shard/shardtest] takes your database through failovers, moves and a lost disk:
@@ -69,6 +80,7 @@
 //
 // # Optional interfaces
 //
+//   - A [Capable] storage can run groups with witnesses, or follow a foreign primary.
 //   - A [Configurable] storage receives its settings from Cairn's rollouts.
 //   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and pause copying while it slows clients.
 //   - A [Supervisor] runs a separate database server for each copy.

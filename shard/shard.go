@@ -50,7 +50,7 @@ type Copy struct {
 	// Members lists all copies, including the local one. A member's Endpoint is empty until this node has learned it.
 	// Leader.Endpoint is always set.
 	Members []Member
-	// Generation grows with every change of Members.
+	// Generation grows with every change of Members or All.
 	Generation uint64
 	// Lost reports that this node had a copy whose data has disappeared. The new copy therefore lacks writes that the
 	// old copy acknowledged. Lost is set only in the Follow that creates the new copy, so store it durably.
@@ -75,12 +75,17 @@ type Copy struct {
 	Async bool
 	// All is set if a write needs every voter instead of a majority, as in a group with witnesses. The voters are then
 	// the shard's in-sync set, which may consist of the leader alone. Members does not list witnesses.
+	//
+	// Any voter may become the next leader without a comparison of positions. So never stop waiting for a voter
+	// on your own: report it as Stalled, and Cairn repeats Lead or Confirm without it. Writes that are waiting then
+	// need only the remaining voters. All may change with Generation, within an epoch. It requires the capability
+	// InSync.
 	All bool
 	// Upstream is the address of a primary that Cairn does not manage. If it is set, the shard has no leader, and
-	// Follow makes the copy replicate from that primary.
+	// Follow makes the copy replicate from that primary. It requires the capability Upstream.
 	Upstream string
 	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
-	// changes, and when a follower catches up or falls behind. It does not block.
+	// changes, and when a follower catches up, falls behind or stalls. It does not block.
 	Notify func()
 }
 
@@ -210,6 +215,7 @@ type Follower struct {
 	BytesUnapplied int64
 	// Stalled reports that the copy has acknowledged nothing for StallTimeout while a write, Lead or Confirm waits for
 	// it. If Copy.All is set, Cairn then removes the copy from the voters. Call Copy.Notify when Stalled changes.
+	// Report it also for a voter that has never connected.
 	Stalled bool
 }
 
@@ -243,10 +249,16 @@ type Storage interface {
 	// Lead writes a record of that epoch, and waits until c.Committed reaches that record, which also commits all
 	// earlier ones. The leader replicates to all members, also those without a vote. Lead is repeated at the same epoch
 	// if Yield fails.
+	//
+	// If c.All is set, Cairn may cancel a waiting Lead, and repeat it at the same epoch with other voters. So keep
+	// replicating after ctx ends. Put c.Members in force before serving, whatever was stored before a restart. A
+	// cancelled call may arrive late, even after Drop: change nothing if ctx has already ended, or if the copy leads
+	// at c.Epoch with a higher Generation.
 	Lead(ctx context.Context, c Copy) error
 	// Confirm makes the leader replicate to c.Members, and count their acknowledgements, from now on. It returns when
-	// enough of them hold everything that was acknowledged before. A cancelled call may arrive late: ignore members
-	// with a lower Generation than the present ones.
+	// no write can be acknowledged by the previous voters alone any more, and c.Committed has reached everything that
+	// was acknowledged before. If c.All is set, each voter may lead afterwards. A cancelled call may arrive late:
+	// change nothing if ctx has already ended, or if c.Generation is lower than the present one.
 	Confirm(ctx context.Context, c Copy) error
 	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position at which
 	// both logs then end. If the wait fails, the copy must stay stopped. A cancelled call may arrive after the next

@@ -866,6 +866,7 @@ type ShardSettings struct {
 	MinCopies     uint32                 `protobuf:"varint,6,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"`    // writes never wait for fewer copies than this; 0: one
 	Upstream      string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`                        // foreign primary that all copies follow; the shard has no leader while it is set
 	Dataless      bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
+	Converted     bool                   `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                     // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -952,6 +953,13 @@ func (x *ShardSettings) GetUpstream() string {
 func (x *ShardSettings) GetDataless() bool {
 	if x != nil {
 		return x.Dataless
+	}
+	return false
+}
+
+func (x *ShardSettings) GetConverted() bool {
+	if x != nil {
+		return x.Converted
 	}
 	return false
 }
@@ -3714,7 +3722,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\x9d\x02\n" +
+	"conversion\"\xbb\x02\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -3725,7 +3733,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"min_copies\x18\x06 \x01(\rR\tminCopies\x12\x1a\n" +
 	"\bupstream\x18\a \x01(\tR\bupstream\x12\x1a\n" +
-	"\bdataless\x18\b \x01(\bR\bdataless\"q\n" +
+	"\bdataless\x18\b \x01(\bR\bdataless\x12\x1c\n" +
+	"\tconverted\x18\t \x01(\bR\tconverted\"q\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +

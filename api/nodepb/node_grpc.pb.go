@@ -918,8 +918,9 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Shards_Fence_FullMethodName           = "/cairn.node.v1.Shards/Fence"
-	Shards_ReportObstacles_FullMethodName = "/cairn.node.v1.Shards/ReportObstacles"
+	Shards_Fence_FullMethodName             = "/cairn.node.v1.Shards/Fence"
+	Shards_ReportObstacles_FullMethodName   = "/cairn.node.v1.Shards/ReportObstacles"
+	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
 )
 
 // ShardsClient is the client API for Shards service.
@@ -934,6 +935,8 @@ type ShardsClient interface {
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
 	// lasts. Nodes before version 0.3 do not implement it.
 	ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error)
+	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
+	RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error)
 }
 
 type shardsClient struct {
@@ -964,6 +967,16 @@ func (c *shardsClient) ReportObstacles(ctx context.Context, in *ReportObstaclesR
 	return out, nil
 }
 
+func (c *shardsClient) RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RequireCapabilityResponse)
+	err := c.cc.Invoke(ctx, Shards_RequireCapability_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ShardsServer is the server API for Shards service.
 // All implementations must embed UnimplementedShardsServer
 // for forward compatibility.
@@ -976,6 +989,8 @@ type ShardsServer interface {
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
 	// lasts. Nodes before version 0.3 do not implement it.
 	ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error)
+	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
+	RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error)
 	mustEmbedUnimplementedShardsServer()
 }
 
@@ -991,6 +1006,9 @@ func (UnimplementedShardsServer) Fence(context.Context, *FenceRequest) (*FenceRe
 }
 func (UnimplementedShardsServer) ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportObstacles not implemented")
+}
+func (UnimplementedShardsServer) RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RequireCapability not implemented")
 }
 func (UnimplementedShardsServer) mustEmbedUnimplementedShardsServer() {}
 func (UnimplementedShardsServer) testEmbeddedByValue()                {}
@@ -1049,6 +1067,24 @@ func _Shards_ReportObstacles_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_RequireCapability_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RequireCapabilityRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).RequireCapability(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_RequireCapability_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).RequireCapability(ctx, req.(*RequireCapabilityRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Shards_ServiceDesc is the grpc.ServiceDesc for Shards service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1063,6 +1099,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportObstacles",
 			Handler:    _Shards_ReportObstacles_Handler,
+		},
+		{
+			MethodName: "RequireCapability",
+			Handler:    _Shards_RequireCapability_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -2,8 +2,8 @@
 // and no more.
 //
 // Each copy of a shard has a log and a map of items, both in Pebble. The leader appends a write to its log, and the
-// followers fetch it. Once a majority has synced the write, the leader applies and acknowledges it. Start reading at
-// storage.go, which has the methods that Cairn calls; then txn.go for clients, and leader.go and follower.go for
+// followers fetch it. Once enough copies have synced the write, the leader applies and acknowledges it. Start reading
+// at storage.go, which has the methods that Cairn calls; then txn.go for clients, and leader.go and follower.go for
 // replication.
 package shardkv
 
@@ -29,7 +29,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// DB holds the copies of shards on one node. It implements shard.Storage, shard.Throttler and shard.Configurable.
+// DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler and
+// shard.Configurable.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
 	throttle

@@ -16,6 +16,10 @@ type leader struct {
 	first   uint64                       // offset of the first record of its epoch
 	synced  uint64                       // offset up to which its own log is durable
 	writes  map[uint64]chan *kvpb.Result // pending writes by offset; a channel is closed if the outcome is unknown
+
+	calls         int                // number of Cairn's calls that wait for followers
+	awaited       map[uint64]awaited // by replica; see trackStalls
+	stallCheckDue bool
 }
 
 // copyID identifies a copy of a shard. It includes the group's ID, because a group can be dropped and created again
@@ -98,11 +102,11 @@ func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
 	r.followers[id] = f
 	if r.isLeaderFor(fetch) && r.logContains(fetch.Last) {
 		f.synced = fetch.Last.Offset
-		f.caughtUp = !fetch.Lost &&
-			(f.synced == r.meta.Last.Offset || old != nil && !old.sentAt.IsZero() && f.synced >= old.sentEnd)
+		keepsPace := old != nil && !old.sentAt.IsZero() && f.synced >= old.sentEnd && !r.isOverdue(old)
+		f.caughtUp = !fetch.Lost && (f.synced == r.meta.Last.Offset || keepsPace)
 		r.advanceCommit()
 	}
-	if f.caughtUp != (old != nil && old.caughtUp) {
+	if f.caughtUp != r.isCaughtUp(old) {
 		r.notifyCairn()
 	}
 	r.wakeStreams()
@@ -180,14 +184,14 @@ func (r *replica) syncedOffset(m shard.Member) uint64 {
 	return 0
 }
 
-// majorityOffset returns the offset up to which a majority has the leader's log on disk.
-func (r *replica) majorityOffset() uint64 { return r.assignment.Committed(r.syncedOffset) }
+// quorumOffset returns the offset up to which enough voters have the leader's log on disk.
+func (r *replica) quorumOffset() uint64 { return r.assignment.Committed(r.syncedOffset) }
 
 // advanceCommit applies and acknowledges the writes that enough members have.
 func (r *replica) advanceCommit() {
 	// A record of an earlier epoch commits only together with one of this epoch: until then another leader could
 	// replace it.
-	if m := r.majorityOffset(); m >= r.leader.first {
+	if m := r.quorumOffset(); m >= r.leader.first {
 		r.meta.Committed = max(r.meta.Committed, m)
 	}
 	r.apply(r.meta.Committed)
@@ -199,5 +203,6 @@ func (r *replica) advanceCommit() {
 			r.apply(r.leader.synced)
 		}
 	}
+	r.trackStalls()
 	r.wake()
 }

@@ -5,7 +5,7 @@ import "time"
 const (
 	// logKeep is the number of committed records that a log keeps. A follower that is further behind gets a snapshot.
 	logKeep = 1000
-	// logMax replaces logKeep while a follower is catching up.
+	// logMax replaces logKeep while a follower is catching up. It bounds the log that a slow observer holds back.
 	logMax = 1_000_000
 	// batchBytes is the size at which a message is sent. It is small, so that copying a shard does not delay writes.
 	batchBytes = 256 << 10
@@ -23,6 +23,9 @@ const (
 	maxLeaderWait = 100 * time.Millisecond
 	// maxLag is how long a follower may take to acknowledge records and still count as caught up.
 	maxLag = time.Second
+	// stallInterval is how often a leader looks for stalled followers while it waits. It adds little to
+	// shard.StallTimeout.
+	stallInterval = 50 * time.Millisecond
 	// retryPause is the pause after a failed connection. It is short, because a restarted process soon leads again.
 	retryPause = 100 * time.Millisecond
 	// maxSnapshotPause limits the pause between failed snapshots. It is below 4 s, because Cairn avoids a node with a

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
+	"math"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -14,6 +14,9 @@ import (
 )
 
 var errNotLeader = errors.New("the copy does not lead at this epoch")
+
+// Supports implements shard.Capable.
+func (d *DB) Supports(c shard.Capability) bool { return c == shard.InSync }
 
 // Fence implements shard.Storage.
 func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
@@ -54,6 +57,9 @@ func (d *DB) Follow(_ context.Context, c shard.Copy) error {
 func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 	r := d.lockCopy(c.ID, true /* create */)
 	defer r.mu.Unlock()
+	if err := r.checkCurrent(ctx, c); err != nil {
+		return err
+	}
 	if err := r.acceptEpoch(c.Epoch); err != nil {
 		return err
 	}
@@ -70,10 +76,12 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 	l := r.leader
 	r.advanceCommit()
 	r.wakeStreams()
-	err := r.await(ctx, func() bool { return r.majorityOffset() >= max(l.first, r.meta.Committed) })
-	l.serving = err == nil
+	if err := r.await(ctx, func() bool { return r.quorumOffset() >= max(l.first, r.meta.Committed) }); err != nil {
+		return err
+	}
+	l.serving = true
 	r.wake()
-	return err
+	return nil
 }
 
 // Confirm implements shard.Storage.
@@ -83,12 +91,13 @@ func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
 	if !r.leadsAt(uint64(c.Epoch)) {
 		return errNotLeader
 	}
-	if c.Generation >= r.assignment.Generation { // a cancelled call may arrive late
-		r.assignment = c
+	if err := r.checkCurrent(ctx, c); err != nil {
+		return err
 	}
-	r.advanceCommit() // a majority of the new members may have more records than a majority of the old ones
-	acknowledged := r.meta.Applied
-	return r.await(ctx, func() bool { return r.majorityOffset() >= acknowledged })
+	r.assignment = c
+	r.advanceCommit() // the new voters may have more records than the old ones
+	acknowledged := max(r.meta.Applied, r.leader.first)
+	return r.await(ctx, func() bool { return r.quorumOffset() >= acknowledged })
 }
 
 // Yield implements shard.Storage. It completes the writes that are in the log.
@@ -127,12 +136,12 @@ func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ e
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
 		for _, m := range r.assignment.Members {
 			if r.leader != nil && m.Replica != r.assignment.Replica {
-				f, missingShare := r.follower(m), 1-float64(r.syncedOffset(m))/float64(r.meta.Last.Offset)
-				caughtUp := f != nil && f.caughtUp && (f.sentAt.IsZero() || time.Since(f.sentAt) < maxLag)
+				missingShare := 1 - float64(r.syncedOffset(m))/float64(r.meta.Last.Offset)
 				s.Followers = append(s.Followers, shard.Follower{
 					Replica:   m.Replica,
-					CaughtUp:  caughtUp,
-					BytesLeft: int64(missingShare * float64(s.Bytes)),
+					CaughtUp:  r.isCaughtUp(r.follower(m)),
+					BytesLeft: int64(math.Ceil(missingShare * float64(s.Bytes))),
+					Stalled:   r.leader.awaited[m.Replica].stalled,
 				})
 			}
 		}
@@ -156,9 +165,21 @@ func (r *replica) held() shard.Held {
 	}
 }
 
+// checkCurrent returns an error for a call of Lead or Confirm that Cairn has cancelled, or replaced by a newer one.
+func (r *replica) checkCurrent(ctx context.Context, c shard.Copy) error {
+	if r.leadsAt(uint64(c.Epoch)) && c.Generation < r.assignment.Generation {
+		return fmt.Errorf("shard %d: generation %d is below the present %d",
+			r.id, c.Generation, r.assignment.Generation)
+	}
+	return ctx.Err()
+}
+
 // await waits until done returns true. It fails if the copy stops leading.
 func (r *replica) await(ctx context.Context, done func() bool) error {
-	for l := r.leader; r.leader == l; r.wait(ctx) {
+	l := r.leader
+	l.calls++
+	defer func() { l.calls-- }()
+	for r.trackStalls(); r.leader == l; r.wait(ctx) {
 		if ctx.Err() != nil || done() {
 			return ctx.Err()
 		}

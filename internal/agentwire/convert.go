@@ -17,8 +17,8 @@ const (
 	FeatureThrottle  = "throttle"
 	FeatureSupervise = "supervise"
 	FeatureConfigure = "configure"
-	FeatureInSync    = "in-sync"
-	FeatureUpstream  = "upstream"
+	FeatureInSync    = string(shard.InSync)
+	FeatureUpstream  = string(shard.Upstream)
 	SessionHeader    = "cairn-session"
 )
 

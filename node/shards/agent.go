@@ -118,7 +118,10 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	sent := uint64(store.Now())
 	resp, err := a.client.Attach(s.ctx, &agentpb.AttachRequest{
 		NodeId: uint64(s.cfg.Node), Session: sent, Group: a.group.Name, Versions: []uint32{agentwire.Version},
-		Features: []string{agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure},
+		Features: []string{
+			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure,
+			agentwire.FeatureInSync, agentwire.FeatureUpstream,
+		},
 	})
 	switch {
 	case err != nil:

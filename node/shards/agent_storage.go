@@ -114,6 +114,12 @@ func (a *agent) SetPaused(ctx context.Context, id shard.ID, paused bool) error {
 	return err
 }
 
+// Supports implements shard.Capable. It answers for the attached agent, and returns false if there is none.
+func (a *agent) Supports(c shard.Capability) bool {
+	s := a.session.Load()
+	return s != nil && slices.Contains(s.features, string(c))
+}
+
 // lacksFeature reports whether the agent is attached, and does not support a feature.
 func (a *agent) lacksFeature(feature string) bool {
 	s := a.session.Load()

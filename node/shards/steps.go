@@ -75,6 +75,9 @@ func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) e
 func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Facts) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+	if err := c.checkCapabilities(f.Descriptor); err != nil {
+		return err
+	}
 	hadCopy, err := s.markMayAck(ctx, c, f.Replica)
 	if err != nil {
 		return err

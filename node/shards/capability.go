@@ -1,0 +1,51 @@
+package shards
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/shard"
+)
+
+// RequireCapability implements nodepb.ShardsServer.
+func (s *Shards) RequireCapability(
+	_ context.Context, req *nodepb.RequireCapabilityRequest,
+) (*nodepb.RequireCapabilityResponse, error) {
+	c := s.findCopy(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
+	}
+	return &nodepb.RequireCapabilityResponse{}, c.require(shard.Capability(req.Capability))
+}
+
+// checkCapabilities returns an error if the local storage must not run a copy of the shard, because it would ignore
+// a field of shard.Copy. Fence and Follow check it, and a copy leads only after Fence.
+func (c *localCopy) checkCapabilities(d *metapb.RangeDescriptor) error {
+	if desc.HasInSyncSet(d) {
+		if err := c.require(shard.InSync); err != nil {
+			return err
+		}
+	}
+	if d.Shard.Upstream != "" {
+		return c.require(shard.Upstream)
+	}
+	return nil
+}
+
+// require returns an error unless the local storage is known to have a capability.
+func (c *localCopy) require(capability shard.Capability) error {
+	if c.group == nil {
+		return errNoStorage
+	}
+	if shard.Supports(c.group.Storage, capability) {
+		return nil
+	}
+	if a, ok := c.group.Storage.(*agent); ok && a.session.Load() == nil {
+		return errDetached
+	}
+	return fmt.Errorf("the storage lacks the feature %q: upgrade the database or its agent", capability)
+}
