@@ -6,10 +6,12 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-var checks = []struct {
+type check struct {
 	name string
 	run  func(*group)
-}{
+}
+
+var checks = []check{
 	{"LowerEpochsAreRefused", lowerEpochsAreRefused},
 	{"LeadWaitsForMajority", leadWaitsForMajority},
 	{"FencedFollowerDoesNotAcknowledge", fencedFollowerDoesNotAcknowledge},
@@ -19,6 +21,7 @@ var checks = []struct {
 	{"YieldWaitsForSuccessor", yieldWaitsForSuccessor},
 	{"CopyMoves", copyMoves},
 	{"ConfirmChangesQuorum", confirmChangesQuorum},
+	{"ObserverDoesNotAcknowledge", observerDoesNotAcknowledge},
 	{"LostCopyDoesNotUnderstate", lostCopyDoesNotUnderstate},
 	{"DroppedFollowerDoesNotAcknowledge", droppedFollowerDoesNotAcknowledge},
 	{"DroppedLeaderGetsNoAcknowledgement", droppedLeaderGetsNoAcknowledgement},
@@ -192,6 +195,17 @@ func confirmChangesQuorum(g *group) {
 	defer cancel()
 	_ = g.a.Confirm(ctx, late) // it may fail, or do nothing
 	g.mustNotPut("d", "by the members of a late Confirm with a lower Generation")
+}
+
+func observerDoesNotAcknowledge(g *group) {
+	g.elect(g.a, g.b)
+	g.d.Observer = true
+	g.changeMembers(g.a, g.b, g.c, g.d)
+	g.put("a")
+	g.follow(g.d)
+	g.awaitCaughtUp(g.d)
+	g.fence(g.b, g.epoch+1)
+	g.mustNotPut("b", "that only an observer has received")
 }
 
 // lostCopyDoesNotUnderstate checks that a copy whose disk was lost does not report a position below what it had

@@ -22,10 +22,11 @@ type group struct {
 	open       func(string, net.Listener) (Database, error)
 	a, b, c, d *node
 
-	refusalWait time.Duration
+	refusalWait, stallWait time.Duration
 
 	groupID    uint64
 	members    []*node
+	all        bool // see shard.Copy.All
 	generation uint64
 	epoch      shard.Epoch
 	leader     *node
@@ -37,17 +38,28 @@ type node struct {
 	shard.Member
 	name, dir string
 	listener  net.Listener
+	notified  chan struct{} // capacity 1: the database has called Copy.Notify
 }
 
 func newGroup(t testing.TB, open func(string, net.Listener) (Database, error)) *group {
 	ctx, cancel := context.WithTimeout(t.Context(), checkTimeout)
 	t.Cleanup(cancel)
-	g := &group{TB: t, ctx: ctx, open: open, refusalWait: refusalWait, groupID: 1, generation: 1, epoch: 5}
+	g := &group{
+		TB:          t,
+		ctx:         ctx,
+		open:        open,
+		refusalWait: refusalWait,
+		stallWait:   checkTimeout,
+		groupID:     1,
+		generation:  1,
+		epoch:       5,
+	}
 	var nodes []*node
 	for i, name := range []string{"a", "b", "c", "d"} {
 		n := &node{
-			name: name,
-			dir:  t.TempDir(),
+			name:     name,
+			dir:      t.TempDir(),
+			notified: make(chan struct{}, 1),
 			Member: shard.Member{
 				Replica:  uint64(i + 1),
 				Node:     uint64(i + 11),
@@ -105,8 +117,14 @@ func (g *group) copyFor(n *node) shard.Copy {
 	epoch, leads := g.epoch, n == g.leader
 	c := shard.Copy{
 		Group: "shardtest", GroupID: g.groupID, ID: testShard, Replica: n.Replica,
-		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation,
-		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) }, Notify: func() {},
+		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation, All: g.all,
+		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) },
+		Notify: func() {
+			select {
+			case n.notified <- struct{}{}:
+			default:
+			}
+		},
 	}
 	c.HasLease, c.FailoverAfter = c.Leads, func() time.Duration { return 0 }
 	for _, m := range g.members {

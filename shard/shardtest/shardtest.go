@@ -8,8 +8,9 @@
 // are rare in production, such as a failover with unacknowledged writes, or a lost disk. The instances replicate with
 // each other over the loopback interface.
 //
-// It covers groups in which Cairn elects the leader and a majority acknowledges writes. It cannot find a missing sync,
-// or a race inside the database. Later versions may add checks.
+// It covers groups in which Cairn elects the leader and a majority acknowledges writes. If the database declares the
+// capability [shard.InSync], it also covers groups with witnesses. It cannot find a missing sync, or a race inside the
+// database. Later versions may add checks.
 package shardtest
 
 import (
@@ -37,5 +38,14 @@ type Database interface {
 func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) {
 	for _, check := range checks {
 		t.Run(check.name, func(t *testing.T) { check.run(newGroup(t, open)) })
+	}
+	for _, check := range inSyncChecks {
+		t.Run(check.name, func(t *testing.T) {
+			g := newGroup(t, open)
+			if !shard.Supports(g.a.Database, shard.InSync) {
+				t.Skip("the database does not declare the capability shard.InSync")
+			}
+			check.run(g)
+		})
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
@@ -17,17 +18,19 @@ import (
 // sample is the sample database, with a flaw if one is named.
 type sample struct {
 	*shardkv.DB
-	flaw string
+	flaw   string
+	stored *[]shard.Member // the members of the first Lead; they survive a restart
 }
 
 func openSample(flaw string) func(string, net.Listener) (Database, error) {
+	stored := new([]shard.Member)
 	return func(dir string, l net.Listener) (Database, error) {
 		db, err := shardkv.Open(dir)
 		if err != nil {
 			return nil, err
 		}
 		go func() { _ = db.Serve(l) }()
-		return sample{db, flaw}, nil
+		return sample{db, flaw, stored}, nil
 	}
 }
 
@@ -75,14 +78,50 @@ func (s sample) Lead(ctx context.Context, c shard.Copy) error {
 	if s.flaw == "ignores GroupID" {
 		c.GroupID = 1
 	}
-	return s.DB.Lead(ctx, c)
+	if s.flaw == "ignores an ended context" {
+		ctx = context.WithoutCancel(ctx)
+	}
+	switch {
+	case *s.stored == nil:
+		*s.stored = c.Members
+	case s.flaw == "leads with stored voters":
+		c.Members = *s.stored
+	case s.flaw == "cannot repeat Lead":
+		return errors.New("the server has stopped")
+	}
+	return s.DB.Lead(ctx, s.misread(c))
+}
+
+// misread applies the flaws that Lead and Confirm share.
+func (s sample) misread(c shard.Copy) shard.Copy {
+	switch s.flaw {
+	case "ignores All":
+		c.All = false
+	case "ignores Generation":
+		c.Generation = 0
+	case "does not notify":
+		c.Notify = func() {}
+	case "counts observers":
+		if len(c.Members) > 3 { // in place of a voter
+			c.Members[2].Voter, c.Members[3].Voter = false, true
+		}
+	}
+	return c
+}
+
+func (s sample) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	all, err := s.DB.Status(ctx, ids...)
+	if s.flaw == "omits silent followers" && len(all) > 0 {
+		all[0].Followers = slices.DeleteFunc(all[0].Followers, func(f shard.Follower) bool { return !f.CaughtUp })
+	}
+	return all, err
 }
 
 func (s sample) Confirm(ctx context.Context, c shard.Copy) error {
 	if s.flaw == "ignores Confirm" {
 		return nil
 	}
-	return s.DB.Confirm(ctx, c)
+	return s.DB.Confirm(ctx, s.misread(c))
 }
 
 func (s sample) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
@@ -120,6 +159,14 @@ func patiently(check func(*group)) func(*group) {
 	}
 }
 
+// impatiently shortens the wait for a report of a stalled voter that will never come.
+func impatiently(check func(*group)) func(*group) {
+	return func(g *group) {
+		g.stallWait = 2 * shard.StallTimeout
+		check(g)
+	}
+}
+
 // The flaws are those whose detection does not depend on the speed of the machine.
 func TestChecksFindFlaws(t *testing.T) {
 	for _, c := range []struct {
@@ -135,6 +182,17 @@ func TestChecksFindFlaws(t *testing.T) {
 		{"yields at once", yieldWaitsForSuccessor, "Yield returned before"},
 		{"ignores GroupID", patiently(droppedFollowerDoesNotAcknowledge), "of a dropped group"},
 		{"ignores GroupID", patiently(droppedLeaderGetsNoAcknowledgement), "of a dropped group"},
+		{"counts observers", patiently(observerDoesNotAcknowledge), "only an observer"},
+		{"ignores All", patiently(writeNeedsAllVoters), "only a majority has"},
+		{"ignores All", patiently(shorterLogTakesOver), "only a majority has"},
+		{"ignores All", patiently(allChangesWithinEpoch), "Confirm with Copy.All returned before"},
+		{"omits silent followers", impatiently(leadIsRepeatedWithFewerVoters), "as Stalled"},
+		{"cannot repeat Lead", leadIsRepeatedWithFewerVoters, "Lead with fewer voters"},
+		{"does not notify", impatiently(removalOfStalledVoterReleasesWrite), "call Notify"},
+		{"ignores Confirm", confirmWaitsForNewVoter, "Confirm returned before a new voter"},
+		{"ignores Generation", patiently(lowerGenerationsAreIgnored), "lower Generation"},
+		{"ignores an ended context", cancelledLeadCreatesNoCopy, "created a copy"},
+		{"leads with stored voters", patiently(leadReplacesStoredVoters), "before its restart"},
 	} {
 		t.Run(c.flaw, func(t *testing.T) {
 			f, done := &failure{TB: t}, make(chan struct{})
