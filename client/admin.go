@@ -25,7 +25,14 @@ type KeyspaceInfo struct {
 // shard-group create or cairn policy set.
 type ShardGroupOptions struct {
 	Shards   uint32 // cannot be changed later
-	Replicas uint32 // copies of each shard; 0: the cluster's default
+	Replicas uint32 // copies of each shard; 0: the cluster's default, or one more than Witnesses
+	// Witnesses is the number of voters without data that each shard has in addition to its copies. A write then needs
+	// all copies that are in sync, instead of a majority.
+	Witnesses uint32
+	// MinCopies makes the writes of a group with witnesses wait while fewer copies are in sync. 0 means 1.
+	MinCopies uint32
+	// Observers is the number of additional copies that never acknowledge a write, and never lead.
+	Observers uint32
 	// Async lets a leader acknowledge writes alone, so a failover may lose the latest ones.
 	Async bool
 	// DatabaseElects is for a database that elects its own leaders. See package shard.
@@ -46,8 +53,16 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (
 // joining, and otherwise fails. For a database on a single node, set Replicas to 1.
 func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroupOptions) (KeyspaceInfo, error) {
 	req := &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: &metapb.ShardGroup{Shards: o.Shards}}
-	if o.Replicas != 0 {
-		req.Placement = &metapb.PlacementPolicy{Replicas: o.Replicas}
+	if o.Replicas == 0 && o.Witnesses > 0 {
+		o.Replicas = o.Witnesses + 1
+	}
+	if o.Replicas > 0 || o.MinCopies > 0 || o.Observers > 0 {
+		req.Placement = &metapb.PlacementPolicy{
+			Replicas:  o.Replicas,
+			Witnesses: o.Witnesses,
+			MinCopies: o.MinCopies,
+			Observers: o.Observers,
+		}
 	}
 	if o.Async {
 		req.ShardGroup.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC

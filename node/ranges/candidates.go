@@ -8,13 +8,14 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // candidates returns the nodes that could hold the first replicas of a new keyspace (KeyspacesConfig.Nodes). It prefers
 // the nodes with the fewest replicas. The planner would correct a poor initial placement later, but at the cost of
 // copying the data again.
-func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID) {
+func (c *Controller) candidates(ctx context.Context) (up, down []*metapb.NodeRecord) {
 	unreachable, load := c.unreachable(), c.store.Replicas()
 	records := slices.DeleteFunc(slices.Clone(c.nodeRecords(ctx)), func(r *metapb.NodeRecord) bool {
 		return r.State == metapb.NodeState_NODE_STATE_JOINING || r.State == metapb.NodeState_NODE_STATE_LEAVING ||
@@ -24,15 +25,14 @@ func (c *Controller) candidates(ctx context.Context, keyspace string, copies int
 		return cmp.Or(cmp.Compare(load[base.NodeID(a.NodeId)], load[base.NodeID(b.NodeId)]),
 			cmp.Compare(a.NodeId, b.NodeId))
 	})
-	var running, stopped []*metapb.NodeRecord
-	for _, r := range withAgent(records, keyspace) {
+	for _, r := range records {
 		if r.State == metapb.NodeState_NODE_STATE_ACTIVE && !slices.Contains(unreachable, base.NodeID(r.NodeId)) {
-			running = append(running, r)
+			up = append(up, r)
 		} else {
-			stopped = append(stopped, r)
+			down = append(down, r)
 		}
 	}
-	return placementOrder(running, copies), placementOrder(stopped, copies)
+	return up, down
 }
 
 // nodeRecords reads the records of all nodes. If that fails, it returns the cached ones, which may be seconds old.
@@ -59,17 +59,11 @@ func withAgent(nodes []*metapb.NodeRecord, keyspace string) []*metapb.NodeRecord
 // unless too few nodes would remain for the requested number of copies. It keeps the order of the nodes, except that
 // adjacent nodes of the result are in different localities where possible.
 func placementOrder(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) {
-	nodes = slices.Clone(nodes)
-	for i := len(nodes) - 1; i >= 0 && len(nodes) > copies; i-- {
-		if nodes[i].Cordoned || nodes[i].Draining {
-			nodes = slices.Delete(nodes, i, i+1)
-		}
-	}
-
+	nodes = avoid(nodes, copies, func(r *metapb.NodeRecord) bool { return r.Cordoned || r.Draining })
 	var chosen []*metapb.NodeRecord
 	closeness := func(r *metapb.NodeRecord) (tiers int) {
-		for _, neighbor := range chosen[max(0, len(chosen)-defaultReplicas+1):] {
-			tiers += sharedTiers(r, neighbor)
+		for _, neighbor := range chosen[max(0, len(chosen)-min(copies, defaultReplicas)+1):] {
+			tiers += policy.SharedTiers(r, neighbor)
 		}
 		return tiers
 	}
@@ -81,12 +75,4 @@ func placementOrder(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) 
 		chosen, out = append(chosen, next), append(out, base.NodeID(next.NodeId))
 	}
 	return out
-}
-
-// sharedTiers returns the number of leading tiers in which the localities of two nodes agree.
-func sharedTiers(a, b *metapb.NodeRecord) (n int) {
-	for n < min(len(a.Locality), len(b.Locality)) && a.Locality[n].Value == b.Locality[n].Value {
-		n++
-	}
-	return n
 }

@@ -23,41 +23,22 @@ import (
 // A new range starts with all the voters that its policy asks for, so its first write is as durable as any later one. A
 // majority of the voters suffices to create the range. The other voters get their replicas from the range's leader.
 
-// initialNodes returns the nodes for a new keyspace, and the number of voters that each range starts with. It includes
-// nodes that are down only if there are too few others.
-//
-// If the cluster has too few nodes, a keyspace starts with fewer voters than its policy asks for, as Cairn's own ranges
-// do. A shard group is refused instead.
-func (m *Keyspaces) initialNodes(
-	ctx context.Context, req *clusterpb.CreateKeyspaceRequest,
-) ([]base.NodeID, int, error) {
+// awaitLayout returns the layout of a new keyspace. It retries for a while, because this node may have just joined and
+// not have heard of the other nodes yet.
+func (m *Keyspaces) awaitLayout(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (layout, error) {
 	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
 	if err != nil {
-		return nil, 0, err
+		return layout{}, err
 	}
 	own := &metapb.PolicyRecord{Placement: req.Placement}
-	want := int(policy.Keyspace(base.FirstFreeID, own,
-		policy.Of(stored, 0 /* ks: the whole cluster */)).Placement.Replicas)
-	// Retry for a while, because this node may have just joined and not have heard of the other nodes yet.
+	effective := policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0 /* ks: the whole cluster */)).Placement
 	for deadline := time.Now().Add(majorityWait); ; {
-		up, down := m.cfg.Nodes(ctx, req.Name, want)
-		members, voters := slices.Concat(up, down), want
-		if len(members) < want && req.ShardGroup == nil {
-			if voters = len(members); voters > 2 && voters%2 == 0 { // the planner also stops at an odd number
-				voters--
-			}
-		}
-		if len(members) >= voters && len(up) > voters/2 {
-			return members[:max(len(up), voters)], voters, nil
-		}
-		if time.Now().After(deadline) {
-			return nil, 0, status.Errorf(codes.FailedPrecondition,
-				"%d replicas of %s need as many nodes, at least %d of them running; %d nodes are eligible and %d are "+
-					"running: start the others (see cairn node ls), or ask for fewer replicas",
-				voters, req.Name, voters/2+1, len(members), len(up))
+		up, down := m.cfg.Nodes(ctx)
+		if l, err := planLayout(req, effective, up, down); err == nil || time.Now().After(deadline) {
+			return l, err
 		}
 		if err := pause(ctx); err != nil {
-			return nil, 0, err
+			return layout{}, err
 		}
 	}
 }
@@ -69,7 +50,11 @@ func (m *Keyspaces) initialNodes(
 // scatter width limits the number of such peers, and k is chosen to leave room for two more peers, which ranges outside
 // the group may add. No stride is a multiple of three, so the copies are in different zones if the list of nodes cycles
 // through three zones.
-func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
+func (m *Keyspaces) strides(ctx context.Context, l layout) (uint32, error) {
+	if len(l.witnessNodes) > 0 {
+		return 1, nil // the list usually alternates between two zones, so an even stride would stay in one
+	}
+	nodes := len(l.copyNodes)
 	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
 	width := policy.Cluster(policy.Of(stored, 0 /* ks: the whole cluster */)).Cluster.ScatterWidth
 	if err != nil || nodes <= int(width)+1 {
@@ -94,7 +79,14 @@ func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDe
 	for i := first; i < min(first+createBatch, rangeCount(rec)); i++ {
 		d := proto.CloneOf(rec.First)
 		d.RangeId += uint64(i)
-		d.Shard = &metapb.ShardSettings{Group: rec.Name, Acks: g.Acks, Election: g.Election}
+		d.Shard = &metapb.ShardSettings{
+			Group:     rec.Name,
+			Acks:      g.Acks,
+			Election:  g.Election,
+			MinCopies: rec.First.Shard.GetMinCopies(),
+			Upstream:  g.Upstream,
+			Dataless:  g.Dataless,
+		}
 		if i > 0 {
 			d.Start = desc.ShardKey(uint32(i))
 		}
@@ -116,6 +108,15 @@ func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDe
 			r.NodeId = g.Nodes[at]
 			taken[r.NodeId] = true
 			at = (at + stride) % n
+		}
+		for w := range int(g.Witnesses) {
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: d.NextReplicaId,
+				NodeId:    g.WitnessNodes[(i+w)%len(g.WitnessNodes)],
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+				Kind:      desc.Witness,
+			})
+			d.NextReplicaId++
 		}
 		out = append(out, d)
 	}

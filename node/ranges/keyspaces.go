@@ -43,9 +43,9 @@ type Cluster interface {
 // KeyspacesConfig configures Keyspaces.
 type KeyspacesConfig struct {
 	Cluster Cluster
-	// Nodes returns the members that can hold a replica of a keyspace, with the preferred ones first. Running nodes are
-	// in up, and the others in down. The argument copies is the number of replicas that each range should have.
-	Nodes      func(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID)
+	// Nodes returns the members that can hold a replica, with the preferred ones first. Running nodes are in up, and
+	// the others in down.
+	Nodes      func(ctx context.Context) (up, down []*metapb.NodeRecord)
 	UnixMicros func() int64
 	Logger     *slog.Logger
 }
@@ -98,6 +98,11 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 	if err := checkCreate(req); err != nil {
 		return nil, err
 	}
+	if needsRoles(req) {
+		if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionRoles); err != nil {
+			return nil, err
+		}
+	}
 	rec, err := m.findOrCreate(ctx, req)
 	if err != nil || req.DryRun {
 		return nil, err
@@ -139,26 +144,17 @@ func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 	if err := sysrecords.CheckKeyspaceName(req.Name); err != nil {
 		return err
 	}
-	if g := req.ShardGroup; g != nil {
-		switch {
-		case req.Single:
-			return status.Error(codes.InvalidArgument, "a shard group cannot be a single keyspace")
-		case g.Shards == 0 || g.Shards > maxShards:
-			return status.Errorf(codes.InvalidArgument, "%d shards: want 1 to %d", g.Shards, maxShards)
-		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE && g.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC:
-			return status.Error(codes.InvalidArgument,
-				"a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
-		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE &&
-			cmp.Or(req.Placement.GetReplicas(), defaultReplicas) < defaultReplicas:
-			return status.Errorf(codes.InvalidArgument,
-				"a database that elects its own leaders needs at least %d replicas to keep its quorum during a move",
-				defaultReplicas)
+	p := &metapb.PolicyRecord{KeyspaceId: base.FirstFreeID, Placement: req.Placement}
+	if req.ShardGroup != nil {
+		if err := checkGroup(req); err != nil {
+			return err
 		}
+		p.KeyspaceId, p.ShardGroup = uint64(base.KeyspaceID(base.FirstFreeID).AsManaged()), req.Name
 	}
 	if req.Placement == nil {
 		return nil
 	}
-	return policy.Check(&metapb.PolicyRecord{KeyspaceId: base.FirstFreeID, Placement: req.Placement})
+	return policy.Check(p)
 }
 
 // findOrCreate returns the record of a keyspace that is being created. It writes the record if there is none.
@@ -170,7 +166,8 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 		}
 		switch {
 		case rec == nil && req.DryRun:
-			return nil, nil
+			_, err := m.awaitLayout(ctx, req)
+			return nil, err
 		case rec == nil:
 		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING:
 			return nil, status.Errorf(codes.FailedPrecondition,
@@ -212,8 +209,8 @@ func (m *Keyspaces) checkResume(
 	if err := sysrecords.Decode(kv, p); err != nil {
 		return err
 	}
-	if rec.Single == req.Single && proto.Equal(groupSettings(rec.ShardGroup), groupSettings(req.ShardGroup)) &&
-		proto.Equal(p.Placement, req.Placement) {
+	if rec.Single == req.Single && proto.Equal(p.Placement, req.Placement) &&
+		proto.Equal(groupSettings(rec.ShardGroup, p.Placement), groupSettings(req.ShardGroup, req.Placement)) {
 		return nil
 	}
 	command := "keyspace"
@@ -225,21 +222,9 @@ func (m *Keyspaces) checkResume(
 		rec.Name, command)
 }
 
-// groupSettings returns the settings of a group with their defaults, or nil for nil.
-func groupSettings(g *metapb.ShardGroup) *metapb.ShardGroup {
-	if g == nil {
-		return nil
-	}
-	return &metapb.ShardGroup{
-		Shards:   g.Shards,
-		Acks:     max(g.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY),
-		Election: max(g.Election, metapb.ShardElection_SHARD_ELECTION_CAIRN),
-	}
-}
-
 // newRecord returns the record of a new keyspace.
 func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*storedKeyspace, error) {
-	nodes, want, err := m.initialNodes(ctx, req)
+	l, err := m.awaitLayout(ctx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -260,11 +245,14 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		id = id.AsSingle()
 	case req.ShardGroup != nil:
 		id, ranges = id.AsManaged(), uint64(req.ShardGroup.Shards)
-		rec.ShardGroup = groupSettings(req.ShardGroup)
-		for _, n := range nodes {
+		rec.ShardGroup = groupSettings(req.ShardGroup, req.Placement)
+		for _, n := range l.witnessNodes {
+			rec.ShardGroup.WitnessNodes = append(rec.ShardGroup.WitnessNodes, uint64(n))
+		}
+		for _, n := range l.copyNodes {
 			rec.ShardGroup.Nodes = append(rec.ShardGroup.Nodes, uint64(n))
 		}
-		if rec.ShardGroup.Strides, err = m.strides(ctx, len(nodes)); err != nil {
+		if rec.ShardGroup.Strides, err = m.strides(ctx, l); err != nil {
 			return nil, err
 		}
 	}
@@ -277,9 +265,12 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		RangeId:       rangeID,
 		KeyspaceId:    uint64(id),
 		Generation:    1,
-		NextReplicaId: uint64(want + 1),
+		NextReplicaId: uint64(l.copies + 1),
 	}
-	for i, n := range nodes[:want] {
+	if n := req.Placement.GetMinCopies(); n > 0 {
+		rec.First.Shard = &metapb.ShardSettings{MinCopies: n} // initialRanges adds the settings of the group
+	}
+	for i, n := range l.copyNodes[:l.copies] {
 		rec.First.Replicas = append(rec.First.Replicas, &metapb.Replica{
 			ReplicaId: uint64(i + 1),
 			NodeId:    uint64(n),

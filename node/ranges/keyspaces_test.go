@@ -51,14 +51,14 @@ func (f *fakeCluster) keyspaces(nodes int) *Keyspaces { return f.keyspacesWithDo
 
 // keyspacesWithDown returns the Keyspaces of a node that knows the given numbers of nodes that are up and down.
 func (f *fakeCluster) keyspacesWithDown(up, down int) *Keyspaces {
-	var all []base.NodeID
+	var all []*metapb.NodeRecord
 	for n := range up + down {
-		all = append(all, base.NodeID(n+1))
+		all = append(all, &metapb.NodeRecord{NodeId: uint64(n + 1)})
 	}
 	return NewKeyspaces(KeyspacesConfig{
 		Cluster:    f,
 		UnixMicros: func() int64 { return 7 },
-		Nodes:      func(context.Context, string, int) (_, _ []base.NodeID) { return all[:up], all[up:] },
+		Nodes:      func(context.Context) (_, _ []*metapb.NodeRecord) { return all[:up], all[up:] },
 	})
 }
 

@@ -1,0 +1,57 @@
+package policy
+
+import (
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// Admits reports whether a node passes the hard constraints that apply to every replica. It ignores preferences, and
+// constraints on a number of replicas.
+func Admits(constraints []*metapb.Constraint, n *metapb.NodeRecord) bool {
+	return !slices.ContainsFunc(constraints, func(c *metapb.Constraint) bool {
+		if c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_PREFERRED || c.Replicas > 0 {
+			return false
+		}
+		return namesNode(c, n) == (c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN)
+	})
+}
+
+// Requests reports whether a node is admitted, and one of the constraints asks for nodes like it.
+func Requests(constraints []*metapb.Constraint, n *metapb.NodeRecord) bool {
+	return Admits(constraints, n) && slices.ContainsFunc(constraints, func(c *metapb.Constraint) bool {
+		return namesNode(c, n) || c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN
+	})
+}
+
+// SharedTiers returns the number of leading tiers in which the localities of two nodes agree.
+func SharedTiers(a, b *metapb.NodeRecord) (n int) {
+	for n < min(len(a.GetLocality()), len(b.GetLocality())) && a.Locality[n].Value == b.Locality[n].Value {
+		n++
+	}
+	return n
+}
+
+// SharedZone returns the copies that would fail together with a witness, and their zone, such as "zone=a". The zone
+// is the outermost tier in which the nodes differ, or the tier named zone if that comes first.
+func SharedZone(witness *metapb.NodeRecord, copies []*metapb.NodeRecord) (zone string, with []*metapb.NodeRecord) {
+	for i, tier := range witness.GetLocality() {
+		with = slices.DeleteFunc(slices.Clone(copies), func(n *metapb.NodeRecord) bool {
+			return SharedTiers(witness, n) <= i
+		})
+		if len(with) < len(copies) || tier.Key == "zone" {
+			return tier.Key + "=" + tier.Value, with
+		}
+	}
+	return "", nil
+}
+
+// namesNode reports whether a node has the locality tier or the attribute of a constraint.
+func namesNode(c *metapb.Constraint, n *metapb.NodeRecord) bool {
+	if c.Key == "" {
+		return slices.Contains(n.Attributes, c.Value)
+	}
+	return slices.ContainsFunc(n.Locality, func(t *metapb.LocalityTier) bool {
+		return t.Key == c.Key && t.Value == c.Value
+	})
+}
