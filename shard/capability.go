@@ -10,6 +10,9 @@ const (
 	InSync Capability = "in-sync"
 	// Upstream means that the storage obeys Copy.Upstream. Groups that follow a foreign primary need it.
 	Upstream Capability = "upstream"
+	// Dataless means that the storage stores nothing, like that of Owner. Groups without data need it, and all other
+	// groups refuse it.
+	Dataless Capability = "dataless"
 )
 
 // Capable is an optional interface of a Storage. A storage that ignores a field of Copy still compiles, but could lose

@@ -4,6 +4,9 @@
 // If the database keeps this contract, at most one copy of a shard serves at any time, and a new leader has every write
 // that a majority of the copies had acknowledged.
 //
+// A service without data needs none of this. It passes a function to [Owner], which is called for each shard that the
+// process owns.
+//
 // # Implementing a storage
 //
 // Implement [Storage], and pass it to the Cairn node in each process of your database:

@@ -49,6 +49,7 @@ const (
 	Cluster_ExplainRange_FullMethodName      = "/cairn.cluster.v1.Cluster/ExplainRange"
 	Cluster_TransferRange_FullMethodName     = "/cairn.cluster.v1.Cluster/TransferRange"
 	Cluster_ListShards_FullMethodName        = "/cairn.cluster.v1.Cluster/ListShards"
+	Cluster_Own_FullMethodName               = "/cairn.cluster.v1.Cluster/Own"
 	Cluster_ListEvents_FullMethodName        = "/cairn.cluster.v1.Cluster/ListEvents"
 	Cluster_SetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/SetConfig"
 	Cluster_GetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/GetConfig"
@@ -119,6 +120,9 @@ type ClusterClient interface {
 	TransferRange(ctx context.Context, in *TransferRangeRequest, opts ...grpc.CallOption) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error)
+	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
+	// something has changed, or when the lease needs renewal.
+	Own(ctx context.Context, in *OwnRequest, opts ...grpc.CallOption) (*OwnResponse, error)
 	// ListEvents returns the events of all nodes that this node can reach.
 	ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error)
 	// SetConfig stores a new version of a configuration document. It reaches the nodes only by a rollout.
@@ -445,6 +449,16 @@ func (c *clusterClient) ListShards(ctx context.Context, in *ListShardsRequest, o
 	return out, nil
 }
 
+func (c *clusterClient) Own(ctx context.Context, in *OwnRequest, opts ...grpc.CallOption) (*OwnResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OwnResponse)
+	err := c.cc.Invoke(ctx, Cluster_Own_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListEventsResponse)
@@ -621,6 +635,9 @@ type ClusterServer interface {
 	TransferRange(context.Context, *TransferRangeRequest) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error)
+	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
+	// something has changed, or when the lease needs renewal.
+	Own(context.Context, *OwnRequest) (*OwnResponse, error)
 	// ListEvents returns the events of all nodes that this node can reach.
 	ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error)
 	// SetConfig stores a new version of a configuration document. It reaches the nodes only by a rollout.
@@ -732,6 +749,9 @@ func (UnimplementedClusterServer) TransferRange(context.Context, *TransferRangeR
 }
 func (UnimplementedClusterServer) ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListShards not implemented")
+}
+func (UnimplementedClusterServer) Own(context.Context, *OwnRequest) (*OwnResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Own not implemented")
 }
 func (UnimplementedClusterServer) ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListEvents not implemented")
@@ -1274,6 +1294,24 @@ func _Cluster_ListShards_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_Own_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OwnRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Own(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Own_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Own(ctx, req.(*OwnRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_ListEvents_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListEventsRequest)
 	if err := dec(in); err != nil {
@@ -1550,6 +1588,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListShards",
 			Handler:    _Cluster_ListShards_Handler,
+		},
+		{
+			MethodName: "Own",
+			Handler:    _Cluster_Own_Handler,
 		},
 		{
 			MethodName: "ListEvents",

@@ -604,6 +604,160 @@ func (x *ShardCopying) GetBytesSent() uint64 {
 	return 0
 }
 
+// OwnRequest confirms that the service obeys the previous response. All maps are by shard.
+type OwnRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Cursor        uint64                 `protobuf:"varint,2,opt,name=cursor,proto3" json:"cursor,omitempty"`                                                                               // of the previous response; 0 starts a session. After any error, end all work and send 0
+	Running       map[uint32]uint64      `protobuf:"bytes,3,rep,name=running,proto3" json:"running,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`  // epochs of the work that has not ended. Omitting a shard releases it
+	Load          map[uint32]uint64      `protobuf:"bytes,4,rep,name=load,proto3" json:"load,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`        // units of work since the previous request
+	Failures      map[uint32]string      `protobuf:"bytes,5,rep,name=failures,proto3" json:"failures,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // why work has ended early
+	Stopping      bool                   `protobuf:"varint,6,opt,name=stopping,proto3" json:"stopping,omitempty"`                                                                           // hand all shards over to other nodes
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OwnRequest) Reset() {
+	*x = OwnRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnRequest) ProtoMessage() {}
+
+func (x *OwnRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnRequest.ProtoReflect.Descriptor instead.
+func (*OwnRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *OwnRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *OwnRequest) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+func (x *OwnRequest) GetRunning() map[uint32]uint64 {
+	if x != nil {
+		return x.Running
+	}
+	return nil
+}
+
+func (x *OwnRequest) GetLoad() map[uint32]uint64 {
+	if x != nil {
+		return x.Load
+	}
+	return nil
+}
+
+func (x *OwnRequest) GetFailures() map[uint32]string {
+	if x != nil {
+		return x.Failures
+	}
+	return nil
+}
+
+func (x *OwnRequest) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
+type OwnResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Cursor uint64                 `protobuf:"varint,1,opt,name=cursor,proto3" json:"cursor,omitempty"`                                                                          // 0: the service is stopping, has released all shards, and may exit
+	Owned  map[uint32]uint64      `protobuf:"bytes,2,rep,name=owned,proto3" json:"owned,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // epochs by shard: start work that is not running, and cancel all other work
+	// The service may act on the shards in `leased` for lease_micros, counted from when it sent the request, or until the next response.
+	Leased        map[uint32]uint64 `protobuf:"bytes,3,rep,name=leased,proto3" json:"leased,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	LeaseMicros   uint32            `protobuf:"varint,4,opt,name=lease_micros,json=leaseMicros,proto3" json:"lease_micros,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OwnResponse) Reset() {
+	*x = OwnResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnResponse) ProtoMessage() {}
+
+func (x *OwnResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnResponse.ProtoReflect.Descriptor instead.
+func (*OwnResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *OwnResponse) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+func (x *OwnResponse) GetOwned() map[uint32]uint64 {
+	if x != nil {
+		return x.Owned
+	}
+	return nil
+}
+
+func (x *OwnResponse) GetLeased() map[uint32]uint64 {
+	if x != nil {
+		return x.Leased
+	}
+	return nil
+}
+
+func (x *OwnResponse) GetLeaseMicros() uint32 {
+	if x != nil {
+		return x.LeaseMicros
+	}
+	return 0
+}
+
 type ListEventsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Filter        *eventpb.Filter        `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
@@ -615,7 +769,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -627,7 +781,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -640,7 +794,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
@@ -676,7 +830,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -688,7 +842,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -701,7 +855,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
@@ -789,7 +943,36 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x12\x1d\n" +
 	"\n" +
-	"bytes_sent\x18\x02 \x01(\x04R\tbytesSent\"\xd9\x01\n" +
+	"bytes_sent\x18\x02 \x01(\x04R\tbytesSent\"\xd1\x03\n" +
+	"\n" +
+	"OwnRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x16\n" +
+	"\x06cursor\x18\x02 \x01(\x04R\x06cursor\x12C\n" +
+	"\arunning\x18\x03 \x03(\v2).cairn.cluster.v1.OwnRequest.RunningEntryR\arunning\x12:\n" +
+	"\x04load\x18\x04 \x03(\v2&.cairn.cluster.v1.OwnRequest.LoadEntryR\x04load\x12F\n" +
+	"\bfailures\x18\x05 \x03(\v2*.cairn.cluster.v1.OwnRequest.FailuresEntryR\bfailures\x12\x1a\n" +
+	"\bstopping\x18\x06 \x01(\bR\bstopping\x1a:\n" +
+	"\fRunningEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a7\n" +
+	"\tLoadEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a;\n" +
+	"\rFailuresEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xc0\x02\n" +
+	"\vOwnResponse\x12\x16\n" +
+	"\x06cursor\x18\x01 \x01(\x04R\x06cursor\x12>\n" +
+	"\x05owned\x18\x02 \x03(\v2(.cairn.cluster.v1.OwnResponse.OwnedEntryR\x05owned\x12A\n" +
+	"\x06leased\x18\x03 \x03(\v2).cairn.cluster.v1.OwnResponse.LeasedEntryR\x06leased\x12!\n" +
+	"\flease_micros\x18\x04 \x01(\rR\vleaseMicros\x1a8\n" +
+	"\n" +
+	"OwnedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a9\n" +
+	"\vLeasedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd9\x01\n" +
 	"\x11ListEventsRequest\x12.\n" +
 	"\x06filter\x18\x01 \x01(\v2\x16.cairn.event.v1.FilterR\x06filter\x12D\n" +
 	"\x05after\x18\x02 \x03(\v2..cairn.cluster.v1.ListEventsRequest.AfterEntryR\x05after\x12\x14\n" +
@@ -819,7 +1002,7 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_shard_proto_rawDescData
 }
 
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*ListShardsRequest)(nil),      // 0: cairn.cluster.v1.ListShardsRequest
 	(*ListShardsResponse)(nil),     // 1: cairn.cluster.v1.ListShardsResponse
@@ -829,35 +1012,47 @@ var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*CopyStatus)(nil),             // 5: cairn.cluster.v1.CopyStatus
 	(*FollowerStatus)(nil),         // 6: cairn.cluster.v1.FollowerStatus
 	(*ShardCopying)(nil),           // 7: cairn.cluster.v1.ShardCopying
-	(*ListEventsRequest)(nil),      // 8: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),     // 9: cairn.cluster.v1.ListEventsResponse
-	nil,                            // 10: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                            // 11: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),  // 12: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil), // 13: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),   // 14: cairn.meta.v1.ShardPosition
-	(*eventpb.Filter)(nil),         // 15: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),          // 16: cairn.event.v1.Event
+	(*OwnRequest)(nil),             // 8: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),            // 9: cairn.cluster.v1.OwnResponse
+	(*ListEventsRequest)(nil),      // 10: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),     // 11: cairn.cluster.v1.ListEventsResponse
+	nil,                            // 12: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                            // 13: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                            // 14: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                            // 15: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                            // 16: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                            // 17: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                            // 18: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),  // 19: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil), // 20: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),   // 21: cairn.meta.v1.ShardPosition
+	(*eventpb.Filter)(nil),         // 22: cairn.event.v1.Filter
+	(*eventpb.Event)(nil),          // 23: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	2,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
 	4,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	12, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	19, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
 	3,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
-	13, // 4: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	20, // 4: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	5,  // 5: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	14, // 6: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	21, // 6: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
 	6,  // 7: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
-	13, // 8: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	15, // 9: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	10, // 10: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	16, // 11: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	11, // 12: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	13, // [13:13] is the sub-list for method output_type
-	13, // [13:13] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	20, // 8: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	12, // 9: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	13, // 10: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	14, // 11: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	15, // 12: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	16, // 13: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	22, // 14: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	17, // 15: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	23, // 16: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	18, // 17: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	18, // [18:18] is the sub-list for method output_type
+	18, // [18:18] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -871,7 +1066,7 @@ func file_api_clusterpb_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -857,16 +857,19 @@ func (x *RangeDescriptor) GetConversion() Conversion {
 
 // ShardSettings are the settings of one shard. They repeat those of its group, so that the shard depends on no other range.
 type ShardSettings struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	Acks          ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
-	Election      ShardElection          `protobuf:"varint,3,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
-	Paused        bool                   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`                           // no copy moves, and no other copy becomes the leader
-	AcceptLoss    bool                   `protobuf:"varint,5,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"` // the next leader is chosen as if the lost copies had been empty; cleared when its epoch begins
-	MinCopies     uint32                 `protobuf:"varint,6,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"`    // writes never wait for fewer copies than this; 0: one
-	Upstream      string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`                        // foreign primary that all copies follow; the shard has no leader while it is set
-	Dataless      bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
-	Converted     bool                   `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                     // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Group      string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Acks       ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
+	Election   ShardElection          `protobuf:"varint,3,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
+	Paused     bool                   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`                           // no copy moves, and no other copy becomes the leader
+	AcceptLoss bool                   `protobuf:"varint,5,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"` // the next leader is chosen as if the lost copies had been empty; cleared when its epoch begins
+	MinCopies  uint32                 `protobuf:"varint,6,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"`    // writes never wait for fewer copies than this; 0: one
+	Upstream   string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`                        // foreign primary that all copies follow; the shard has no leader while it is set
+	Dataless   bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
+	// Only for a dataless shard:
+	GroupShards   uint32 `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
+	EpochBase     uint64 `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
+	Converted     bool   `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                         // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -955,6 +958,20 @@ func (x *ShardSettings) GetDataless() bool {
 		return x.Dataless
 	}
 	return false
+}
+
+func (x *ShardSettings) GetGroupShards() uint32 {
+	if x != nil {
+		return x.GroupShards
+	}
+	return 0
+}
+
+func (x *ShardSettings) GetEpochBase() uint64 {
+	if x != nil {
+		return x.EpochBase
+	}
+	return 0
 }
 
 func (x *ShardSettings) GetConverted() bool {
@@ -2663,6 +2680,7 @@ type PolicyRecord struct {
 	Cluster       *ClusterPolicy         `protobuf:"bytes,4,opt,name=cluster,proto3" json:"cluster,omitempty"`                         // for keyspace 0 only
 	ShardGroup    string                 `protobuf:"bytes,5,opt,name=shard_group,json=shardGroup,proto3" json:"shard_group,omitempty"` // name of a managed keyspace: only nodes with a storage agent for it get copies
 	Shards        []*ShardPolicy         `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`                           // of a shard group, ordered by shard. Only SetPolicy with a shard changes them
+	Dataless      bool                   `protobuf:"varint,10,opt,name=dataless,proto3" json:"dataless,omitempty"`                     // the shard group has no data, which changes the default of replicas
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2737,6 +2755,13 @@ func (x *PolicyRecord) GetShards() []*ShardPolicy {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *PolicyRecord) GetDataless() bool {
+	if x != nil {
+		return x.Dataless
+	}
+	return false
 }
 
 // ShardPolicy is the placement of one shard. Its constraints and its leader preferences, if it has any, replace those of the group.
@@ -3722,7 +3747,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xbb\x02\n" +
+	"conversion\"\xfd\x02\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -3733,7 +3758,10 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"min_copies\x18\x06 \x01(\rR\tminCopies\x12\x1a\n" +
 	"\bupstream\x18\a \x01(\tR\bupstream\x12\x1a\n" +
-	"\bdataless\x18\b \x01(\bR\bdataless\x12\x1c\n" +
+	"\bdataless\x18\b \x01(\bR\bdataless\x12!\n" +
+	"\fgroup_shards\x18\f \x01(\rR\vgroupShards\x12\x1d\n" +
+	"\n" +
+	"epoch_base\x18\r \x01(\x04R\tepochBase\x12\x1c\n" +
 	"\tconverted\x18\t \x01(\bR\tconverted\"q\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
@@ -3912,7 +3940,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"no_balance\x18\n" +
 	" \x01(\bR\tnoBalance\x122\n" +
 	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\x12#\n" +
-	"\rscatter_width\x18\f \x01(\rR\fscatterWidth\"\x9a\x02\n" +
+	"\rscatter_width\x18\f \x01(\rR\fscatterWidth\"\xb6\x02\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +
@@ -3923,7 +3951,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\acluster\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ClusterPolicyR\acluster\x12\x1f\n" +
 	"\vshard_group\x18\x05 \x01(\tR\n" +
 	"shardGroup\x122\n" +
-	"\x06shards\x18\x06 \x03(\v2\x1a.cairn.meta.v1.ShardPolicyR\x06shards\"|\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1a.cairn.meta.v1.ShardPolicyR\x06shards\x12\x1a\n" +
+	"\bdataless\x18\n" +
+	" \x01(\bR\bdataless\"|\n" +
 	"\vShardPolicy\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12<\n" +

@@ -849,11 +849,12 @@ func (x *GetAuthorityResponse) GetNodes() []*NodeCertificate {
 }
 
 type CreateTokenRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TtlMicros     int64                  `protobuf:"varint,1,opt,name=ttl_micros,json=ttlMicros,proto3" json:"ttl_micros,omitempty"` // 0: one hour
-	Uses          uint32                 `protobuf:"varint,2,opt,name=uses,proto3" json:"uses,omitempty"`                            // 0: two
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	TtlMicros        int64                  `protobuf:"varint,1,opt,name=ttl_micros,json=ttlMicros,proto3" json:"ttl_micros,omitempty"`                      // 0: one hour
+	Uses             uint32                 `protobuf:"varint,2,opt,name=uses,proto3" json:"uses,omitempty"`                                                 // 0: two
+	SurvivesRemovals bool                   `protobuf:"varint,3,opt,name=survives_removals,json=survivesRemovals,proto3" json:"survives_removals,omitempty"` // the token stays valid when a node is removed or replaced
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CreateTokenRequest) Reset() {
@@ -898,6 +899,13 @@ func (x *CreateTokenRequest) GetUses() uint32 {
 		return x.Uses
 	}
 	return 0
+}
+
+func (x *CreateTokenRequest) GetSurvivesRemovals() bool {
+	if x != nil {
+		return x.SurvivesRemovals
+	}
+	return false
 }
 
 type CreateTokenResponse struct {
@@ -1810,11 +1818,12 @@ const file_api_trustpb_trust_proto_rawDesc = "" +
 	"\vauthorities\x18\x01 \x03(\v2\x19.cairn.trust.v1.AuthorityR\vauthorities\x12\x1f\n" +
 	"\vkey_holders\x18\x02 \x03(\x04R\n" +
 	"keyHolders\x125\n" +
-	"\x05nodes\x18\x03 \x03(\v2\x1f.cairn.trust.v1.NodeCertificateR\x05nodes\"G\n" +
+	"\x05nodes\x18\x03 \x03(\v2\x1f.cairn.trust.v1.NodeCertificateR\x05nodes\"t\n" +
 	"\x12CreateTokenRequest\x12\x1d\n" +
 	"\n" +
 	"ttl_micros\x18\x01 \x01(\x03R\tttlMicros\x12\x12\n" +
-	"\x04uses\x18\x02 \x01(\rR\x04uses\"`\n" +
+	"\x04uses\x18\x02 \x01(\rR\x04uses\x12+\n" +
+	"\x11survives_removals\x18\x03 \x01(\bR\x10survivesRemovals\"`\n" +
 	"\x13CreateTokenResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x123\n" +
 	"\x06record\x18\x02 \x01(\v2\x1b.cairn.trust.v1.TokenRecordR\x06record\"\x13\n" +

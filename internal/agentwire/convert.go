@@ -19,6 +19,7 @@ const (
 	FeatureConfigure = "configure"
 	FeatureInSync    = string(shard.InSync)
 	FeatureUpstream  = string(shard.Upstream)
+	FeatureDataless  = string(shard.Dataless)
 	SessionHeader    = "cairn-session"
 )
 
