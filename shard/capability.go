@@ -10,6 +10,10 @@ const (
 	InSync Capability = "in-sync"
 	// Upstream means that the storage obeys Copy.Upstream. Groups that follow a foreign primary need it.
 	Upstream Capability = "upstream"
+	// Recovery means that the storage can follow a leader with data from before a recovery (see Epoch.Recoveries).
+	// That data may contain acknowledged writes that the leader lacks, so the storage sets them aside, and reports
+	// them in Status.SetAside. Without this capability, Cairn drops the copies that a recovery has not chosen.
+	Recovery Capability = "recovery"
 	// Dataless means that the storage stores nothing, like that of Owner. Groups without data need it, and all other
 	// groups refuse it.
 	Dataless Capability = "dataless"

@@ -13,6 +13,13 @@ type ID uint32
 // Epoch numbers the leaders of a shard. Each epoch has one leader, and a later leader has a higher epoch.
 type Epoch uint64
 
+// Recoveries returns how often the shard had been recovered without a quorum (cairn recover) when the epoch began. A
+// leader may lack acknowledged writes of epochs with fewer recoveries, and may use their Copy.History again.
+func (e Epoch) Recoveries() uint64 {
+	const termBits = 40 // the lower bits are a term of Raft
+	return uint64(e) >> termBits
+}
+
 // Position is a position in the log of a shard: the epoch in which the record was written, and its offset. Two copies
 // that have a record at the same position have the same record there. The zero Position is the start of the log. A
 // database whose log cannot store numbers as large as epochs may use Copy.History instead.
@@ -82,7 +89,9 @@ type Copy struct {
 	// InSync.
 	All bool
 	// Upstream is the address of a primary that Cairn does not manage. If it is set, the shard has no leader, and
-	// Follow makes the copy replicate from that primary. It requires the capability Upstream.
+	// Follow makes the copy replicate from that primary. Leader is then zero, and Epoch is below that of the first
+	// leader. The copy must report the primary's records with an epoch of at most Held.History. It requires the
+	// capability Upstream.
 	Upstream string
 	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
 	// changes, and when a follower catches up, falls behind or stalls. It does not block.
@@ -201,8 +210,9 @@ type Status struct {
 	// its own leaders sets them.
 	Leader uint64
 	Term   Epoch
-	// UpstreamRunning reports that the primary in Copy.Upstream answers. UpstreamShutDown reports that the copy's log
-	// ends with the record of that primary's orderly shutdown, so the copy lacks none of its writes.
+	// UpstreamRunning reports that the primary in Copy.Upstream answers, or has not been asked yet. UpstreamShutDown
+	// reports that the copy's log ends with the record of that primary's orderly shutdown, so the copy lacks none of
+	// its writes. Cairn reads both, and Held, to decide about a promotion.
 	UpstreamRunning, UpstreamShutDown bool
 }
 

@@ -199,7 +199,8 @@ type AgentStatus struct {
 	Copies        uint32                 `protobuf:"varint,5,opt,name=copies,proto3" json:"copies,omitempty"`
 	Leaders       uint32                 `protobuf:"varint,6,opt,name=leaders,proto3" json:"leaders,omitempty"` // copies that serve clients now
 	Bytes         uint64                 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Rate          float64                `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"` // requests per second
+	Rate          float64                `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`           // requests per second
+	Following     uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"` // shards that follow a foreign primary, and whose range this node leads
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -286,6 +287,13 @@ func (x *AgentStatus) GetBytes() uint64 {
 func (x *AgentStatus) GetRate() float64 {
 	if x != nil {
 		return x.Rate
+	}
+	return 0
+}
+
+func (x *AgentStatus) GetFollowing() uint32 {
+	if x != nil {
+		return x.Following
 	}
 	return 0
 }
@@ -900,7 +908,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\"\x80\x01\n" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
-	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xce\x01\n" +
+	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xec\x01\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -909,7 +917,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x06copies\x18\x05 \x01(\rR\x06copies\x12\x18\n" +
 	"\aleaders\x18\x06 \x01(\rR\aleaders\x12\x14\n" +
 	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04rate\x18\b \x01(\x01R\x04rate\"\x99\x01\n" +
+	"\x04rate\x18\b \x01(\x01R\x04rate\x12\x1c\n" +
+	"\tfollowing\x18\x0f \x01(\rR\tfollowing\"\x99\x01\n" +
 	"\vShardStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12>\n" +
 	"\n" +

@@ -2922,7 +2922,7 @@ type ChangeShard struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Paused        *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	AcceptLoss    *bool                  `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
-	Upstream      *string                `protobuf:"bytes,3,opt,name=upstream,proto3,oneof" json:"upstream,omitempty"`
+	PromotedAt    *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"` // also clears `upstream`; ignored if the shard follows no foreign primary
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2971,11 +2971,11 @@ func (x *ChangeShard) GetAcceptLoss() bool {
 	return false
 }
 
-func (x *ChangeShard) GetUpstream() string {
-	if x != nil && x.Upstream != nil {
-		return *x.Upstream
+func (x *ChangeShard) GetPromotedAt() *metapb.ShardPosition {
+	if x != nil {
+		return x.PromotedAt
 	}
-	return ""
+	return nil
 }
 
 type ChangeShardResponse struct {
@@ -4053,15 +4053,15 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"min_copies\x18\x04 \x01(\rH\x00R\tminCopies\x88\x01\x01\x121\n" +
 	"\x04acks\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksH\x01R\x04acks\x88\x01\x01B\r\n" +
 	"\v_min_copiesB\a\n" +
-	"\x05_acks\"\x99\x01\n" +
+	"\x05_acks\"\xaa\x01\n" +
 	"\vChangeShard\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
-	"acceptLoss\x88\x01\x01\x12\x1f\n" +
-	"\bupstream\x18\x03 \x01(\tH\x02R\bupstream\x88\x01\x01B\t\n" +
+	"acceptLoss\x88\x01\x01\x12=\n" +
+	"\vpromoted_at\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\n" +
+	"promotedAtB\t\n" +
 	"\a_pausedB\x0e\n" +
-	"\f_accept_lossB\v\n" +
-	"\t_upstream\"U\n" +
+	"\f_accept_loss\"U\n" +
 	"\x13ChangeShardResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -4209,7 +4209,8 @@ var file_api_kvpb_command_proto_goTypes = []any{
 	(*metapb.ShardLeader)(nil),          // 61: cairn.meta.v1.ShardLeader
 	(*metapb.Replica)(nil),              // 62: cairn.meta.v1.Replica
 	(metapb.ShardAcks)(0),               // 63: cairn.meta.v1.ShardAcks
-	(metapb.Conversion)(0),              // 64: cairn.meta.v1.Conversion
+	(*metapb.ShardPosition)(nil),        // 64: cairn.meta.v1.ShardPosition
+	(metapb.Conversion)(0),              // 65: cairn.meta.v1.Conversion
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
 	28, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
@@ -4267,26 +4268,27 @@ var file_api_kvpb_command_proto_depIdxs = []int32{
 	60, // 52: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	62, // 53: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
 	63, // 54: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
-	60, // 55: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	46, // 56: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	39, // 57: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 58: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	49, // 59: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	30, // 60: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	47, // 61: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	51, // 62: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	46, // 63: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	52, // 64: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	52, // 65: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	53, // 66: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	46, // 67: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	64, // 68: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	60, // 69: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // [70:70] is the sub-list for method output_type
-	70, // [70:70] is the sub-list for method input_type
-	70, // [70:70] is the sub-list for extension type_name
-	70, // [70:70] is the sub-list for extension extendee
-	0,  // [0:70] is the sub-list for field type_name
+	64, // 55: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	60, // 56: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 57: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	39, // 58: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 59: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	49, // 60: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	30, // 61: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	47, // 62: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	51, // 63: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	46, // 64: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	52, // 65: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	52, // 66: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	53, // 67: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	46, // 68: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	65, // 69: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	60, // 70: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	71, // [71:71] is the sub-list for method output_type
+	71, // [71:71] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }

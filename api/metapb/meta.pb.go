@@ -866,6 +866,8 @@ type ShardSettings struct {
 	MinCopies  uint32                 `protobuf:"varint,6,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"`    // writes never wait for fewer copies than this; 0: one
 	Upstream   string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`                        // foreign primary that all copies follow; the shard has no leader while it is set
 	Dataless   bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
+	// Position of the most advanced copy when the shard stopped following its foreign primary. No copy below it may lead. Unset: it never followed one.
+	PromotedAt *ShardPosition `protobuf:"bytes,10,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`
 	// Only for a dataless shard:
 	GroupShards   uint32 `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
 	EpochBase     uint64 `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
@@ -958,6 +960,13 @@ func (x *ShardSettings) GetDataless() bool {
 		return x.Dataless
 	}
 	return false
+}
+
+func (x *ShardSettings) GetPromotedAt() *ShardPosition {
+	if x != nil {
+		return x.PromotedAt
+	}
+	return nil
 }
 
 func (x *ShardSettings) GetGroupShards() uint32 {
@@ -3747,7 +3756,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xfd\x02\n" +
+	"conversion\"\xbc\x03\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -3758,7 +3767,10 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"min_copies\x18\x06 \x01(\rR\tminCopies\x12\x1a\n" +
 	"\bupstream\x18\a \x01(\tR\bupstream\x12\x1a\n" +
-	"\bdataless\x18\b \x01(\bR\bdataless\x12!\n" +
+	"\bdataless\x18\b \x01(\bR\bdataless\x12=\n" +
+	"\vpromoted_at\x18\n" +
+	" \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\n" +
+	"promotedAt\x12!\n" +
 	"\fgroup_shards\x18\f \x01(\rR\vgroupShards\x12\x1d\n" +
 	"\n" +
 	"epoch_base\x18\r \x01(\x04R\tepochBase\x12\x1c\n" +
@@ -4186,50 +4198,51 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
 	10, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	9,  // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	16, // 10: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	16, // 11: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	18, // 12: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	4,  // 13: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	21, // 14: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	20, // 15: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	23, // 16: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	25, // 17: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	43, // 18: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	26, // 19: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	19, // 20: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	28, // 21: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	44, // 22: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	23, // 23: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	25, // 24: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	26, // 25: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	5,  // 26: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	29, // 27: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 28: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	29, // 29: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 30: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 31: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	30, // 32: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	31, // 33: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	33, // 34: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	30, // 35: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	6,  // 36: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	7,  // 37: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	45, // 38: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	12, // 39: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	37, // 40: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	36, // 41: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	8,  // 42: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	12, // 43: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	39, // 44: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	10, // 45: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	9,  // 46: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	19, // 47: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	42, // 48: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	49, // [49:49] is the sub-list for method output_type
-	49, // [49:49] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	16, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	16, // 11: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	16, // 12: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	18, // 13: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	4,  // 14: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	21, // 15: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	20, // 16: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	23, // 17: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	25, // 18: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	43, // 19: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	26, // 20: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	19, // 21: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	28, // 22: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	44, // 23: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	23, // 24: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	25, // 25: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	26, // 26: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	5,  // 27: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	29, // 28: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 29: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	29, // 30: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 31: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 32: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	30, // 33: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	31, // 34: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	33, // 35: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	30, // 36: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	6,  // 37: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	7,  // 38: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	45, // 39: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	12, // 40: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	37, // 41: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	36, // 42: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	8,  // 43: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	12, // 44: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	39, // 45: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	10, // 46: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	9,  // 47: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	19, // 48: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	42, // 49: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	50, // [50:50] is the sub-list for method output_type
+	50, // [50:50] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }

@@ -220,6 +220,7 @@ type Replica struct {
 	LastTerm            uint64                  `protobuf:"varint,5,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	LastWriteUnixMicros int64                   `protobuf:"varint,6,opt,name=last_write_unix_micros,json=lastWriteUnixMicros,proto3" json:"last_write_unix_micros,omitempty"` // time of the newest command in the log; 0: unknown
 	Changing            bool                    `protobuf:"varint,7,opt,name=changing,proto3" json:"changing,omitempty"`                                                      // the log has a change of the replicas that is not applied yet
+	Copy                *Copy                   `protobuf:"bytes,8,opt,name=copy,proto3" json:"copy,omitempty"`                                                               // of a shard; unset: the node is stopped, or its storage does not know the position
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -303,6 +304,143 @@ func (x *Replica) GetChanging() bool {
 	return false
 }
 
+func (x *Replica) GetCopy() *Copy {
+	if x != nil {
+		return x.Copy
+	}
+	return nil
+}
+
+// Copy is the data of a shard in the storage of one node.
+type Copy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Whole         bool                   `protobuf:"varint,1,opt,name=whole,proto3" json:"whole,omitempty"` // false: the storage has no data, or only a part of it
+	Position      *metapb.ShardPosition  `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
+	Heard         *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=heard,proto3" json:"heard,omitempty"` // the latest position that the copy knows its leader to have reached
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Copy) Reset() {
+	*x = Copy{}
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Copy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Copy) ProtoMessage() {}
+
+func (x *Copy) ProtoReflect() protoreflect.Message {
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Copy.ProtoReflect.Descriptor instead.
+func (*Copy) Descriptor() ([]byte, []int) {
+	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Copy) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
+}
+
+func (x *Copy) GetPosition() *metapb.ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *Copy) GetHeard() *metapb.ShardPosition {
+	if x != nil {
+		return x.Heard
+	}
+	return nil
+}
+
+// Candidate is a surviving replica of a shard.
+type Candidate struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Kind          metapb.ReplicaKind     `protobuf:"varint,2,opt,name=kind,proto3,enum=cairn.meta.v1.ReplicaKind" json:"kind,omitempty"`
+	InSync        bool                   `protobuf:"varint,3,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"` // according to the newest descriptor of any survivor, which may be outdated
+	Copy          *Copy                  `protobuf:"bytes,4,opt,name=copy,proto3" json:"copy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Candidate) Reset() {
+	*x = Candidate{}
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Candidate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Candidate) ProtoMessage() {}
+
+func (x *Candidate) ProtoReflect() protoreflect.Message {
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
+func (*Candidate) Descriptor() ([]byte, []int) {
+	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Candidate) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *Candidate) GetKind() metapb.ReplicaKind {
+	if x != nil {
+		return x.Kind
+	}
+	return metapb.ReplicaKind(0)
+}
+
+func (x *Candidate) GetInSync() bool {
+	if x != nil {
+		return x.InSync
+	}
+	return false
+}
+
+func (x *Candidate) GetCopy() *Copy {
+	if x != nil {
+		return x.Copy
+	}
+	return nil
+}
+
 type SnapshotRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -311,7 +449,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[4]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -323,7 +461,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[4]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -336,7 +474,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{4}
+	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{6}
 }
 
 type SnapshotResponse struct {
@@ -348,7 +486,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[5]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -360,7 +498,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[5]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -373,7 +511,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{5}
+	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SnapshotResponse) GetChunk() []byte {
@@ -396,7 +534,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[6]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -408,7 +546,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[6]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -421,7 +559,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{6}
+	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Plan) GetClusterId() uint64 {
@@ -460,15 +598,18 @@ type Step struct {
 	Source      *Replica                `protobuf:"bytes,3,opt,name=source,proto3" json:"source,omitempty"`         // replica whose data the range keeps; unset: no replica survived, and the range starts empty
 	Survivors   uint64                  `protobuf:"varint,4,opt,name=survivors,proto3" json:"survivors,omitempty"`  // number of the range's replicas in the surveyed stores
 	// Drop the source's keys from here to the end of its range, because a newer range contains them. Unset: drop none.
-	Cut           []byte `protobuf:"bytes,5,opt,name=cut,proto3" json:"cut,omitempty"`
-	Keyspace      string `protobuf:"bytes,6,opt,name=keyspace,proto3" json:"keyspace,omitempty"` // name of the keyspace, for display
+	Cut        []byte       `protobuf:"bytes,5,opt,name=cut,proto3" json:"cut,omitempty"`
+	Keyspace   string       `protobuf:"bytes,6,opt,name=keyspace,proto3" json:"keyspace,omitempty"`     // name of the keyspace, for display
+	Candidates []*Candidate `protobuf:"bytes,7,rep,name=candidates,proto3" json:"candidates,omitempty"` // of a shard: all surviving replicas
+	// Of a shard: the highest position that the shard is known to have reached, if it is above that of the source. Unset: the loss is unknown.
+	Reached       *metapb.ShardPosition `protobuf:"bytes,8,opt,name=reached,proto3" json:"reached,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[7]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -480,7 +621,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_api_recoverypb_recovery_proto_msgTypes[7]
+	mi := &file_api_recoverypb_recovery_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -493,7 +634,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{7}
+	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Step) GetNodeId() uint64 {
@@ -538,6 +679,20 @@ func (x *Step) GetKeyspace() string {
 	return ""
 }
 
+func (x *Step) GetCandidates() []*Candidate {
+	if x != nil {
+		return x.Candidates
+	}
+	return nil
+}
+
+func (x *Step) GetReached() *metapb.ShardPosition {
+	if x != nil {
+		return x.Reached
+	}
+	return nil
+}
+
 var File_api_recoverypb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_recoverypb_recovery_proto_rawDesc = "" +
@@ -556,7 +711,7 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\x05nodes\x18\x04 \x03(\v2\x19.cairn.meta.v1.NodeRecordR\x05nodes\x126\n" +
 	"\breplicas\x18\x05 \x03(\v2\x1a.cairn.recovery.v1.ReplicaR\breplicas\x128\n" +
 	"\aindexed\x18\x06 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\aindexed\x12;\n" +
-	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\"\x9a\x02\n" +
+	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\"\xc7\x02\n" +
 	"\aReplica\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -568,7 +723,17 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"last_index\x18\x04 \x01(\x04R\tlastIndex\x12\x1b\n" +
 	"\tlast_term\x18\x05 \x01(\x04R\blastTerm\x123\n" +
 	"\x16last_write_unix_micros\x18\x06 \x01(\x03R\x13lastWriteUnixMicros\x12\x1a\n" +
-	"\bchanging\x18\a \x01(\bR\bchanging\"\x11\n" +
+	"\bchanging\x18\a \x01(\bR\bchanging\x12+\n" +
+	"\x04copy\x18\b \x01(\v2\x17.cairn.recovery.v1.CopyR\x04copy\"\x8a\x01\n" +
+	"\x04Copy\x12\x14\n" +
+	"\x05whole\x18\x01 \x01(\bR\x05whole\x128\n" +
+	"\bposition\x18\x02 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x122\n" +
+	"\x05heard\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\"\x9a\x01\n" +
+	"\tCandidate\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12.\n" +
+	"\x04kind\x18\x02 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaKindR\x04kind\x12\x17\n" +
+	"\ain_sync\x18\x03 \x01(\bR\x06inSync\x12+\n" +
+	"\x04copy\x18\x04 \x01(\v2\x17.cairn.recovery.v1.CopyR\x04copy\"\x11\n" +
 	"\x0fSnapshotRequest\"(\n" +
 	"\x10SnapshotResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\"\xa3\x01\n" +
@@ -578,7 +743,7 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\x13created_unix_micros\x18\x02 \x01(\x03R\x11createdUnixMicros\x12\x1d\n" +
 	"\n" +
 	"lost_nodes\x18\x03 \x03(\x04R\tlostNodes\x12-\n" +
-	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\xdf\x01\n" +
+	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\xd5\x02\n" +
 	"\x04Step\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12>\n" +
 	"\n" +
@@ -587,7 +752,11 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\x06source\x18\x03 \x01(\v2\x1a.cairn.recovery.v1.ReplicaR\x06source\x12\x1c\n" +
 	"\tsurvivors\x18\x04 \x01(\x04R\tsurvivors\x12\x10\n" +
 	"\x03cut\x18\x05 \x01(\fR\x03cut\x12\x1a\n" +
-	"\bkeyspace\x18\x06 \x01(\tR\bkeyspace2\xc0\x01\n" +
+	"\bkeyspace\x18\x06 \x01(\tR\bkeyspace\x12<\n" +
+	"\n" +
+	"candidates\x18\a \x03(\v2\x1c.cairn.recovery.v1.CandidateR\n" +
+	"candidates\x126\n" +
+	"\areached\x18\b \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\areached2\xc0\x01\n" +
 	"\bRecovery\x12V\n" +
 	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse\"\x05\u0083\x1c\x01\a0\x01\x12\\\n" +
 	"\bSnapshot\x12\".cairn.recovery.v1.SnapshotRequest\x1a#.cairn.recovery.v1.SnapshotResponse\"\x05\u0083\x1c\x01\a0\x01B)Z'github.com/cairndb/cairn/api/recoverypbb\x06proto3"
@@ -604,39 +773,50 @@ func file_api_recoverypb_recovery_proto_rawDescGZIP() []byte {
 	return file_api_recoverypb_recovery_proto_rawDescData
 }
 
-var file_api_recoverypb_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_api_recoverypb_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_api_recoverypb_recovery_proto_goTypes = []any{
 	(*SurveyRequest)(nil),          // 0: cairn.recovery.v1.SurveyRequest
 	(*SurveyResponse)(nil),         // 1: cairn.recovery.v1.SurveyResponse
 	(*Survey)(nil),                 // 2: cairn.recovery.v1.Survey
 	(*Replica)(nil),                // 3: cairn.recovery.v1.Replica
-	(*SnapshotRequest)(nil),        // 4: cairn.recovery.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),       // 5: cairn.recovery.v1.SnapshotResponse
-	(*Plan)(nil),                   // 6: cairn.recovery.v1.Plan
-	(*Step)(nil),                   // 7: cairn.recovery.v1.Step
-	(*metapb.NodeRecord)(nil),      // 8: cairn.meta.v1.NodeRecord
-	(*metapb.RangeDescriptor)(nil), // 9: cairn.meta.v1.RangeDescriptor
-	(*metapb.KeyspaceRecord)(nil),  // 10: cairn.meta.v1.KeyspaceRecord
+	(*Copy)(nil),                   // 4: cairn.recovery.v1.Copy
+	(*Candidate)(nil),              // 5: cairn.recovery.v1.Candidate
+	(*SnapshotRequest)(nil),        // 6: cairn.recovery.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),       // 7: cairn.recovery.v1.SnapshotResponse
+	(*Plan)(nil),                   // 8: cairn.recovery.v1.Plan
+	(*Step)(nil),                   // 9: cairn.recovery.v1.Step
+	(*metapb.NodeRecord)(nil),      // 10: cairn.meta.v1.NodeRecord
+	(*metapb.RangeDescriptor)(nil), // 11: cairn.meta.v1.RangeDescriptor
+	(*metapb.KeyspaceRecord)(nil),  // 12: cairn.meta.v1.KeyspaceRecord
+	(*metapb.ShardPosition)(nil),   // 13: cairn.meta.v1.ShardPosition
+	(metapb.ReplicaKind)(0),        // 14: cairn.meta.v1.ReplicaKind
 }
 var file_api_recoverypb_recovery_proto_depIdxs = []int32{
 	2,  // 0: cairn.recovery.v1.SurveyResponse.part:type_name -> cairn.recovery.v1.Survey
-	8,  // 1: cairn.recovery.v1.Survey.nodes:type_name -> cairn.meta.v1.NodeRecord
+	10, // 1: cairn.recovery.v1.Survey.nodes:type_name -> cairn.meta.v1.NodeRecord
 	3,  // 2: cairn.recovery.v1.Survey.replicas:type_name -> cairn.recovery.v1.Replica
-	9,  // 3: cairn.recovery.v1.Survey.indexed:type_name -> cairn.meta.v1.RangeDescriptor
-	10, // 4: cairn.recovery.v1.Survey.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	9,  // 5: cairn.recovery.v1.Replica.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	7,  // 6: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
-	9,  // 7: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	3,  // 8: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
-	0,  // 9: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
-	4,  // 10: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
-	1,  // 11: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
-	5,  // 12: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
-	11, // [11:13] is the sub-list for method output_type
-	9,  // [9:11] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	11, // 3: cairn.recovery.v1.Survey.indexed:type_name -> cairn.meta.v1.RangeDescriptor
+	12, // 4: cairn.recovery.v1.Survey.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
+	11, // 5: cairn.recovery.v1.Replica.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	4,  // 6: cairn.recovery.v1.Replica.copy:type_name -> cairn.recovery.v1.Copy
+	13, // 7: cairn.recovery.v1.Copy.position:type_name -> cairn.meta.v1.ShardPosition
+	13, // 8: cairn.recovery.v1.Copy.heard:type_name -> cairn.meta.v1.ShardPosition
+	14, // 9: cairn.recovery.v1.Candidate.kind:type_name -> cairn.meta.v1.ReplicaKind
+	4,  // 10: cairn.recovery.v1.Candidate.copy:type_name -> cairn.recovery.v1.Copy
+	9,  // 11: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
+	11, // 12: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	3,  // 13: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
+	5,  // 14: cairn.recovery.v1.Step.candidates:type_name -> cairn.recovery.v1.Candidate
+	13, // 15: cairn.recovery.v1.Step.reached:type_name -> cairn.meta.v1.ShardPosition
+	0,  // 16: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
+	6,  // 17: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
+	1,  // 18: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
+	7,  // 19: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
+	18, // [18:20] is the sub-list for method output_type
+	16, // [16:18] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_api_recoverypb_recovery_proto_init() }
@@ -650,7 +830,7 @@ func file_api_recoverypb_recovery_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_recoverypb_recovery_proto_rawDesc), len(file_api_recoverypb_recovery_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,6 +19,7 @@ const (
 	FeatureConfigure = "configure"
 	FeatureInSync    = string(shard.InSync)
 	FeatureUpstream  = string(shard.Upstream)
+	FeatureRecovery  = string(shard.Recovery)
 	FeatureDataless  = string(shard.Dataless)
 	SessionHeader    = "cairn-session"
 )

@@ -120,7 +120,7 @@ func (a *agent) attach(s *Shards) (*session, error) {
 		NodeId: uint64(s.cfg.Node), Session: sent, Group: a.group.Name, Versions: []uint32{agentwire.Version},
 		Features: []string{
 			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure,
-			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureDataless,
+			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
 		},
 	})
 	switch {

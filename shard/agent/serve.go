@@ -109,7 +109,9 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if _, ok := a.storage.(shard.Configurable); ok && slices.Contains(req.Features, agentwire.FeatureConfigure) {
 		resp.Features = append(resp.Features, agentwire.FeatureConfigure)
 	}
-	for _, feature := range []string{agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureDataless} {
+	for _, feature := range []string{
+		agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
+	} {
 		if shard.Supports(a.storage, shard.Capability(feature)) && slices.Contains(req.Features, feature) {
 			resp.Features = append(resp.Features, feature)
 		}
