@@ -46,7 +46,7 @@ func (w *world) elect(i int, asked set, transfer bool) bool {
 func (w *world) appendLog(i, j int) bool {
 	l, f := &w.r[i], &w.r[j]
 	switch {
-	case !l.leads || i == j || !w.reaches(i, j) || !l.view().members().has(j):
+	case !l.leads || i == j || !w.reaches(i, j) || !(l.view().members() &^ w.stalledLogs).has(j):
 		return false
 	case f.term > l.term:
 		l.stepDown()

@@ -56,6 +56,11 @@ func (r *run) secondSite() {
 			r.moves = true
 			return r.committed.last().voters != before
 		})
+	case 1: // all survivors miss that the standby leaves the set
+		r.stalledLogs = r.at(observerSite)
+		r.network(0, only(1), ^set(0))
+		r.play(r.rand.IntN(6000), 0, nil)
+		r.recoverFrom(only(1)|r.stalledLogs, true /* positionsKnown */)
 	default:
 		r.injectFaults()
 		survivors := (set(r.rand.Uint32()) | r.at(observerSite)) & (only(int(r.n)) - 1)

@@ -169,6 +169,7 @@ type world struct {
 	cut           [maxReplicas]set
 	exposed       set // in-sync copies that lack an acknowledged write
 	violation     string
+	stalledLogs   set // replicas whose range gets no entries, although their storage replicates
 	history
 }
 
