@@ -105,10 +105,12 @@ func newPolicySet(e env) *cobra.Command {
 	var keys strings.Builder
 	for _, k := range policy.Keys() {
 		scope := ""
-		if k.PerKeyspace {
+		if k.GroupOnly {
+			scope = " (only per shard group)"
+		} else if k.PerKeyspace {
 			scope = " (also per keyspace)"
 		}
-		fmt.Fprintf(&keys, "  %-17s %s\n  %-17s   %s%s\n", k.Name, k.About, "", k.Values(), scope)
+		fmt.Fprintf(&keys, "  %-20s %s\n  %-20s   %s%s\n", k.Name, k.About, "", k.Values(), scope)
 	}
 	c := &cobra.Command{
 		Use:   "set KEY=VALUE…",
@@ -165,7 +167,7 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 	v := policyView{Keyspace: ks, Generation: stored.GetGeneration(), Values: map[string]policyKey{}}
 	rows := [][]string{{"KEY", "VALUE", "SET", "DESCRIPTION"}}
 	for _, k := range policy.Keys() {
-		if ks != "" && !k.PerKeyspace {
+		if ks != "" && !k.PerKeyspace || k.GroupOnly && stored.GetShardGroup() == "" {
 			continue
 		}
 		set := k.Get(stored) != k.Get(&metapb.PolicyRecord{})

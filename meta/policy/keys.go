@@ -21,6 +21,7 @@ type Key struct {
 	Details      string // sentences that follow About in the reference
 	Takes        string // description of valid values
 	PerKeyspace  bool   // keyspaces may override it
+	GroupOnly    bool   // only shard groups have it
 	Get          func(*metapb.PolicyRecord) string
 	set          func(*metapb.PolicyRecord, string) error
 	low          string // minimum value as text; empty: none
@@ -33,7 +34,7 @@ const unset = "default"
 
 // Keys returns all settings in display order.
 func Keys() []Key {
-	return slices.Concat(placementKeys(), failureKeys(), movementKeys(), upgradeKeys())
+	return slices.Concat(placementKeys(), roleKeys(), failureKeys(), movementKeys(), upgradeKeys())
 }
 
 // Values describes the valid values, with their limits.
@@ -99,7 +100,7 @@ func placementKeys() []Key {
 			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).Replicas },
 		).withDetails("Three replicas survive the loss of one node, and five the loss of two. Cairn's own keyspaces " +
 			"(root, meta and sys) have five replicas by default, or three in a cluster of fewer than " +
-			"five nodes."),
+			"five nodes. Witnesses and observers are not counted."),
 		constraintsKey("constraints", "which nodes must, must not, or should hold replicas",
 			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).Constraints },
 		).withDetails("Each constraint starts with + (required), - (forbidden) or ~ (preferred), and names a " +
@@ -223,7 +224,7 @@ func numeric[T uint32 | uint64](
 		switch {
 		case err != nil:
 			return err
-		case n == 0:
+		case n == 0 && k.low != "0":
 			return errors.New("must be greater than 0")
 		case uint64(T(n)) != n:
 			return errors.New("too large")

@@ -1,6 +1,10 @@
 package policy
 
-import "time"
+import (
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+)
 
 // Limits, sizes and intervals, each with its reason.
 const (
@@ -12,6 +16,10 @@ const (
 	// maxFailoverAfter is the upper limit of failover_after. A longer wait could lock an operator out: the setting
 	// cannot be lowered while Cairn's own ranges wait for a leader.
 	maxFailoverAfter = 5 * time.Minute
+	// maxWitnesses keeps the witnesses a minority of the voters.
+	maxWitnesses = base.MaxVoters / 2
+	// maxObservers leaves room for all voters, and for one replica that replaces another.
+	maxObservers = base.MaxReplicas - base.MaxVoters - 1
 	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node
 	// reads periodically.
 	maxShardPolicies = 256

@@ -124,40 +124,51 @@ func constraintsToProto(cs []allocator.Constraint) []*metapb.Constraint {
 
 // Check validates a record, independently of the cluster's nodes. The error is a *base.Refused.
 func Check(p *metapb.PolicyRecord) error {
-	refuse := func(reason, instead string) error {
-		return &base.Refused{For: base.RefusedMalformed, Reason: reason, Instead: instead}
-	}
 	if p.KeyspaceId != 0 && p.Cluster != nil && !proto.Equal(p.Cluster, &metapb.ClusterPolicy{}) {
-		return refuse("a keyspace can override only placement settings", "set the others without --keyspace")
+		return malformed("a keyspace can override only placement settings", "set the others without --keyspace")
 	}
 	for _, k := range Keys() {
 		if why := k.violation(p); why != "" {
-			return refuse(fmt.Sprintf("%s=%s: %s", k.Name, k.Get(p), why), "see cairn policy set --help")
+			return malformed(fmt.Sprintf("%s=%s: %s", k.Name, k.Get(p), why), "see cairn policy set --help")
 		}
 	}
 	pl := p.GetPlacement()
-	if n := len(pl.GetConstraints()); n > allocator.MaxConstraints { // checked first, because the loop is quadratic
-		return refuse(fmt.Sprintf("%d constraints: at most %d", n, allocator.MaxConstraints),
+	return cmp.Or(
+		checkConstraints(pl.GetConstraints(), "replicas", pl.GetReplicas()),
+		checkConstraints(pl.GetWitnessConstraints(), "witnesses", pl.GetWitnesses()),
+		checkConstraints(pl.GetObserverConstraints(), "observers", pl.GetObservers()),
+		checkConstraints(pl.GetNeverLead(), "replicas", pl.GetReplicas()),
+		checkRoles(p))
+}
+
+func malformed(reason, instead string) error {
+	return &base.Refused{For: base.RefusedMalformed, Reason: reason, Instead: instead}
+}
+
+// checkConstraints validates the constraints on count replicas. countKey is the key that sets that number.
+func checkConstraints(constraints []*metapb.Constraint, countKey string, count uint32) error {
+	if n := len(constraints); n > allocator.MaxConstraints { // checked first, because the loop is quadratic
+		return malformed(fmt.Sprintf("%d constraints: at most %d", n, allocator.MaxConstraints),
 			"see cairn policy set --help")
 	}
 	requiredByKey := map[string]uint32{}
-	for _, c := range pl.GetConstraints() {
+	for _, c := range constraints {
 		if _, err := allocator.ParseConstraint(constraintsFromProto([]*metapb.Constraint{c})[0].String()); err != nil {
-			return refuse(err.Error(), "")
+			return malformed(err.Error(), "")
 		}
 		text := c.Key + "=" + c.Value
 		if c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED && c.Replicas > 0 {
 			requiredByKey[c.Key] += c.Replicas
-			if n := pl.Replicas; n > 0 && c.Key != "" && requiredByKey[c.Key] > n {
-				return refuse(fmt.Sprintf("the constraints on %s require more than replicas=%d", c.Key, n),
-					"ask for fewer, or set replicas higher")
+			if count > 0 && c.Key != "" && requiredByKey[c.Key] > count {
+				return malformed(fmt.Sprintf("the constraints on %s require more than %s=%d", c.Key, countKey, count),
+					"ask for fewer, or set "+countKey+" higher")
 			}
 		}
-		for _, o := range pl.Constraints {
+		for _, o := range constraints {
 			if o.Kind != c.Kind && o.Key+"="+o.Value == text &&
 				min(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED &&
 				max(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN {
-				return refuse(allocator.FormatConstraints(constraintsFromProto([]*metapb.Constraint{o, c}))+
+				return malformed(allocator.FormatConstraints(constraintsFromProto([]*metapb.Constraint{o, c}))+
 					": the same nodes are both required and forbidden", "leave one of the two out")
 			}
 		}

@@ -34,19 +34,15 @@ func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.Placement
 // WithShard returns a copy of a group's record in which the placement of one shard is replaced. An empty placement
 // removes the shard's override. The error is a *base.Refused.
 func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.PolicyRecord, error) {
-	if s.Placement.GetReplicas() != 0 {
-		return nil, &base.Refused{
-			For:     base.RefusedMalformed,
-			Reason:  "all shards of a group have the same number of replicas",
-			Instead: "set it with --keyspace " + group.ShardGroup,
-		}
+	shared := RoleKey(s.Placement)
+	switch {
+	case s.Placement.GetReplicas() != 0:
+		shared = "number of replicas"
+	case s.Placement != nil && s.Placement.FailoverAfterMillis != nil:
+		shared = "failover_after"
 	}
-	if s.Placement != nil && s.Placement.FailoverAfterMillis != nil {
-		return nil, &base.Refused{
-			For:     base.RefusedMalformed,
-			Reason:  "all shards of a group have the same failover_after",
-			Instead: "set it with --keyspace " + group.ShardGroup,
-		}
+	if shared != "" {
+		return nil, malformed("all shards of a group have the same "+shared, "set it with --keyspace "+group.ShardGroup)
 	}
 	p := proto.CloneOf(group)
 	i, ok := findShard(p, s.Shard)

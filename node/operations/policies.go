@@ -19,52 +19,41 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// keyspace resolves a keyspace name. An empty name stands for the cluster and returns 0.
-func (m *Manager) keyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
-	if name == "" {
-		return 0, nil
-	}
-	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
-		if ks.String() == name {
-			return ks, nil
-		}
-	}
-	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
-	if err != nil {
-		return 0, err
-	}
-	for _, k := range all {
-		if k.Name == name {
-			return base.KeyspaceID(k.KeyspaceId), nil
-		}
-	}
-	return 0, &base.NoKeyspace{Name: name}
-}
-
 // policyScope is what a policy applies to: the cluster, a keyspace, or one shard of it.
 type policyScope struct {
-	keyspace base.KeyspaceID // 0: the cluster
+	keyspace base.KeyspaceID    // 0: the cluster
+	group    *metapb.ShardGroup // set if the keyspace is a shard group
 	shard    *uint32
 	rangeID  base.RangeID // the shard's range, if shard is set
 }
 
+// scope resolves the name of a keyspace, and optionally one of its shards. An empty name stands for the cluster.
 func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (policyScope, error) {
-	if shard == nil {
-		ks, err := m.keyspace(ctx, keyspace)
-		return policyScope{keyspace: ks}, err
+	if keyspace == "" && shard == nil {
+		return policyScope{}, nil
+	}
+	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
+		if ks.String() == keyspace && shard == nil {
+			return policyScope{keyspace: ks}, nil
+		}
 	}
 	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
 	if err != nil {
 		return policyScope{}, err
 	}
 	for _, k := range all {
-		if k.Name == keyspace && *shard < k.ShardGroup.GetShards() {
-			return policyScope{
-				base.KeyspaceID(k.KeyspaceId),
-				shard,
-				base.RangeID(k.First.GetRangeId() + uint64(*shard)),
-			}, nil
+		s := policyScope{keyspace: base.KeyspaceID(k.KeyspaceId), group: k.ShardGroup, shard: shard}
+		switch {
+		case k.Name != keyspace:
+		case shard == nil:
+			return s, nil
+		case *shard < k.ShardGroup.GetShards():
+			s.rangeID = base.RangeID(k.First.GetRangeId() + uint64(*shard))
+			return s, nil
 		}
+	}
+	if shard == nil {
+		return policyScope{}, &base.NoKeyspace{Name: keyspace}
 	}
 	return policyScope{}, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls",
 		keyspace, *shard)
@@ -75,7 +64,7 @@ func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord,
 	updated := proto.CloneOf(p)
 	updated.KeyspaceId = uint64(s.keyspace)
 	updated.Generation, updated.ShardGroup, updated.Shards = old.Generation, old.ShardGroup, old.Shards
-	if err := policy.Check(updated); err != nil || s.shard == nil {
+	if err := cmp.Or(policy.Check(updated), policy.CheckGroup(updated.Placement, s.group)); err != nil || s.shard == nil {
 		return updated, err
 	}
 	own := &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: updated.Placement}
@@ -121,6 +110,9 @@ func (m *Manager) SetPolicy(
 	if err == nil && req.Policy.Placement.GetFailoverAfterMillis() > 0 {
 		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionFailoverAfter)
 	}
+	if err == nil && policy.RoleKey(req.Policy.Placement) != "" {
+		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionRoles)
+	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -147,9 +139,10 @@ func (m *Manager) SetPolicy(
 				Instead: "check it with cairn policy show, and set it again",
 			}
 		}
-		// Skip the survey if only failover_after changes. That change must be possible while nodes are down and the
-		// index has no leader.
-		if !onlyFailoverAfterDiffers(old, updated) {
+		if err := checkNeverLead(updated, r.nodes); err != nil {
+			return false, err
+		}
+		if needsSurvey(old, updated) {
 			state, err := m.survey(ctx, r)
 			if err != nil {
 				return false, err
@@ -181,11 +174,26 @@ func (m *Manager) SetPolicy(
 	return updated, warnings, nil
 }
 
-// onlyFailoverAfterDiffers reports whether two records are equal, apart from failover_after.
-func onlyFailoverAfterDiffers(a, b *metapb.PolicyRecord) bool {
-	differs := func(k policy.Key) bool { return k.Name != "failover_after" && k.Get(a) != k.Get(b) }
+// needsSurvey reports whether a change of a policy must be checked against the state of the cluster. The keys that an
+// operator changes to end an outage need no survey, which would fail while the index has no leader.
+func needsSurvey(a, b *metapb.PolicyRecord) bool {
+	differs := func(k policy.Key) bool {
+		return k.Name != "failover_after" && k.Name != "never_lead" && k.Name != "min_copies" && k.Get(a) != k.Get(b)
+	}
 	equal := func(x, y *metapb.ShardPolicy) bool { return proto.Equal(x, y) }
-	return !slices.ContainsFunc(policy.Keys(), differs) && slices.EqualFunc(a.Shards, b.Shards, equal)
+	return slices.ContainsFunc(policy.Keys(), differs) || !slices.EqualFunc(a.Shards, b.Shards, equal)
+}
+
+// checkNeverLead requires that some node remains that may lead the shards of a group.
+func checkNeverLead(p *metapb.PolicyRecord, nodes []*metapb.NodeRecord) error {
+	mayLead := func(n *metapb.NodeRecord) bool {
+		return hasAgent(n, p.ShardGroup) && policy.Admits(p.Placement.Constraints, n) &&
+			!policy.NeverLeads(p.Placement, n)
+	}
+	if len(p.Placement.GetNeverLead()) == 0 || slices.ContainsFunc(nodes, mayLead) {
+		return nil
+	}
+	return refuse("never_lead excludes every node that can hold a copy of "+p.ShardGroup, "exclude fewer nodes")
 }
 
 // describe formats the fields of a policy that are set.

@@ -154,7 +154,7 @@ func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 	if req.Placement == nil {
 		return nil
 	}
-	return policy.Check(p)
+	return cmp.Or(policy.Check(p), policy.CheckGroup(req.Placement, req.ShardGroup))
 }
 
 // findOrCreate returns the record of a keyspace that is being created. It writes the record if there is none.

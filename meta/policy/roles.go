@@ -1,0 +1,111 @@
+package policy
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// This file has the keys that give the replicas of a shard group different roles.
+
+// RoleKey returns the name of the first key of a placement that is set and applies only to shard groups, or "".
+func RoleKey(p *metapb.PlacementPolicy) string {
+	for _, k := range roleKeys() {
+		if k.Get(&metapb.PolicyRecord{Placement: p}) != unset {
+			return k.Name
+		}
+	}
+	return ""
+}
+
+// NeverLeads reports whether the key never_lead keeps the copies on a node from leading.
+func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
+	return n != nil && slices.ContainsFunc(p.GetNeverLead(), func(c *metapb.Constraint) bool {
+		return namesNode(c, n) != (c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN)
+	})
+}
+
+// CheckGroup returns a *base.Refused if a placement asks for roles that a group with these settings cannot have.
+func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
+	hasInSyncSet := p.GetWitnesses() > 0 || g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
+	switch key := RoleKey(p); {
+	case key == "":
+	case g.GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE:
+		return malformed(key+" does not apply to a database that elects its own leaders",
+			"configure the roles in the database")
+	case g.GetDataless() && key != "never_lead":
+		return malformed(key+" does not apply to a group without data", "leave it out")
+	case g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC && p.Witnesses > 0:
+		return malformed("an asynchronous group cannot have witnesses, because no follower is known to have all writes",
+			"use three copies, or a group without --acks async")
+	case p.MinCopies > 0 && !hasInSyncSet:
+		return malformed("min_copies applies only to a group with witnesses or --acks in-sync",
+			"leave it out, or reset it with min_copies=default")
+	}
+	return nil
+}
+
+func roleKeys() []Key {
+	keys := []Key{
+		numberKey("witnesses", "the number of voters without data, in addition to replicas",
+			0, maxWitnesses, perKeyspace,
+			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).Witnesses },
+		).withDetails("A witness needs no database, and never leads. Set replicas=2 witnesses=1 to convert a group " +
+			"of three copies while it serves, and replicas=3 witnesses=0 to convert it back."),
+		constraintsKey("witness_constraints", "which nodes must, must not, or should hold witnesses",
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).WitnessConstraints },
+		).withDetails("By default, a witness is placed as far from the copies as possible, and preferably on a node " +
+			"without the database. The key constraints does not apply to witnesses."),
+		numberKey("min_copies", "how many copies must have a write, even if others are down (default: 1)",
+			1, base.MaxVoters, perKeyspace,
+			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).MinCopies },
+		).withDetails("With the value 2, a group with witnesses stops writes instead of continuing on a single copy."),
+		numberKey("observers", "the number of copies that never vote, acknowledge or lead",
+			0, maxObservers, perKeyspace,
+			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).Observers },
+		).withDetails("Nothing waits for an observer, so it can serve reports or run at a distant site."),
+		constraintsKey("observer_constraints", "which nodes must, must not, or should hold observers",
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).ObserverConstraints },
+		).withDetails("The key constraints does not apply to observers. If you require a locality, such as " +
+			"+region=us, Cairn keeps voters out of it where possible, and places observers of its own keyspaces " +
+			"there, so that the cluster can be recovered from that site."),
+		constraintsKey("never_lead", "the nodes whose copies vote, but do not lead",
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).NeverLead },
+		).withDetails("A node is excluded if it satisfies any entry: +reports excludes the nodes with that " +
+			"attribute, and -region=eu those outside that region."),
+	}
+	for i := range keys {
+		keys[i].GroupOnly = true
+	}
+	return keys
+}
+
+// checkRoles validates the keys of roleKeys against each other, and against the number of replicas.
+func checkRoles(record *metapb.PolicyRecord) error {
+	p := record.GetPlacement()
+	isVague := func(c *metapb.Constraint) bool {
+		return c.Replicas > 0 || c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_PREFERRED
+	}
+	switch key := RoleKey(p); {
+	case key == "":
+	case record.ShardGroup == "":
+		return malformed(key+" applies only to shard groups", "name a group with --keyspace")
+	case p.Replicas == 0 && p.Witnesses+p.MinCopies > 0: // a change of the cluster's number would bypass these checks
+		return malformed(key+" needs the group's own number of copies", "set replicas too, such as replicas=2")
+	case p.Witnesses > 0 && p.Witnesses >= p.Replicas:
+		return malformed(fmt.Sprintf("replicas=%d witnesses=%d: a witness has no data and cannot take over, "+
+			"so a shard needs more copies than witnesses", p.Replicas, p.Witnesses),
+			"use two or four copies with one witness")
+	case p.Replicas+p.Witnesses > base.MaxVoters:
+		return malformed(fmt.Sprintf("replicas=%d witnesses=%d: a shard has at most %d voters",
+			p.Replicas, p.Witnesses, base.MaxVoters), "use observers for further copies")
+	case p.MinCopies > p.Replicas:
+		return malformed(fmt.Sprintf("min_copies=%d is above replicas=%d, so no write could succeed",
+			p.MinCopies, p.Replicas), "lower min_copies: witnesses and observers do not count")
+	case slices.ContainsFunc(p.NeverLead, isVague):
+		return malformed("never_lead takes no preference (~) and no count", "use the key leaders for preferences")
+	}
+	return nil
+}
