@@ -33,6 +33,7 @@ type diff struct {
 	// promoted lists the learners that became voters, and demoted the voters that became outgoing. The entries have
 	// their previous roles.
 	promoted, demoted []*metapb.Replica
+	converted         *metapb.Replica // a replica whose kind has changed
 }
 
 func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raftpb.ConfChangeV2, error) {
@@ -41,6 +42,13 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 		return next, &raftpb.ConfChangeV2{}, err
 	}
 	d := compare(from, to)
+	if r := d.converted; r != nil { // Raft adds the replica in the role that it already has, which changes nothing
+		next, err := MakeCopy(from, base.ReplicaID(r.ReplicaId))
+		if r.Role == learner {
+			return next, simpleConfChange(raftpb.ConfChangeAddLearnerNode, r.ReplicaId), err
+		}
+		return next, simpleConfChange(raftpb.ConfChangeAddNode, r.ReplicaId), err
+	}
 	switch [4]int{len(d.added), len(d.removed), len(d.promoted), len(d.demoted)} {
 	case [4]int{1, 0, 0, 0}:
 		next, err := AddLearnerOfKind(from, base.NodeID(d.added[0].NodeId), d.added[0].Kind)
@@ -82,6 +90,8 @@ func compare(from, to *metapb.RangeDescriptor) diff {
 			d.promoted = append(d.promoted, r)
 		case after.Role != r.Role:
 			d.demoted = append(d.demoted, r)
+		case after.Kind != r.Kind:
+			d.converted = r
 		}
 	}
 	for _, r := range to.GetReplicas() {

@@ -53,7 +53,7 @@ func Validate(d *metapb.RangeDescriptor) error {
 		report("%d replicas are more than %d", len(d.Replicas), base.MaxReplicas)
 	}
 	errs = append(errs, validateReplicas(d)...)
-	errs = append(errs, validateFrozen(d))
+	errs = append(errs, validateKinds(d), validateFrozen(d))
 	return errors.Join(errs...)
 }
 
@@ -186,8 +186,8 @@ func Format(d *metapb.RangeDescriptor) string {
 		formatBound(d.Start, "-∞"), formatBound(d.End, "+∞"), d.Generation)
 	for _, r := range d.Replicas {
 		fmt.Fprintf(&b, " %d@%s", r.GetReplicaId(), base.NodeID(r.GetNodeId()))
-		if role := r.GetRole(); role != voter {
-			fmt.Fprintf(&b, "(%s)", RoleName(role))
+		if words := traits(d, r); len(words) > 0 {
+			fmt.Fprintf(&b, "(%s)", strings.Join(words, ","))
 		}
 	}
 	fmt.Fprintf(&b, " next %d", d.NextReplicaId)

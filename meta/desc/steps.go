@@ -41,12 +41,15 @@ func AddLearnerOfKind(
 		Kind:      kind,
 	})
 	next.NextReplicaId++
+	if err := validateKinds(next); err != nil {
+		return nil, err
+	}
 	return next, nil
 }
 
 // Promote makes a learner a voter, without removing another voter.
 func Promote(d *metapb.RangeDescriptor, id base.ReplicaID) (*metapb.RangeDescriptor, error) {
-	if err := requireRole(d, id, learner); err != nil {
+	if err := requirePromotable(d, id); err != nil {
 		return nil, err
 	}
 	next := successor(d)
@@ -57,7 +60,7 @@ func Promote(d *metapb.RangeDescriptor, id base.ReplicaID) (*metapb.RangeDescrip
 // BeginSwap enters the joint configuration that replaces the voter `out` by the learner `in`. Until LeaveJoint, every
 // decision needs a majority of the old voters and a majority of the new ones.
 func BeginSwap(d *metapb.RangeDescriptor, in, out base.ReplicaID) (*metapb.RangeDescriptor, error) {
-	if err := requireRole(d, in, learner); err != nil {
+	if err := requirePromotable(d, in); err != nil {
 		return nil, err
 	}
 	if err := requireRole(d, out, voter); err != nil {
@@ -66,7 +69,7 @@ func BeginSwap(d *metapb.RangeDescriptor, in, out base.ReplicaID) (*metapb.Range
 	next := successor(d)
 	Replica(next, in).Role = incoming
 	Replica(next, out).Role = outgoing
-	return next, nil
+	return checkedRemoval(d, next)
 }
 
 // LeaveJoint ends a swap: the incoming replica becomes a voter, and the outgoing one is removed.
@@ -86,7 +89,7 @@ func LeaveJoint(d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 		kept = append(kept, r)
 	}
 	next.Replicas = kept
-	return next, nil
+	return checkedRemoval(d, next)
 }
 
 // RemoveLearner removes a learner.
@@ -142,7 +145,14 @@ func remove(d *metapb.RangeDescriptor, id base.ReplicaID, role metapb.ReplicaRol
 		}
 	}
 	next.Replicas = kept
-	return next, nil
+	return checkedRemoval(d, next)
+}
+
+func requirePromotable(d *metapb.RangeDescriptor, id base.ReplicaID) error {
+	if Replica(d, id).GetKind() == Observer {
+		return fmt.Errorf("replica %d is an observer, which cannot vote", id)
+	}
+	return requireRole(d, id, learner)
 }
 
 // requireRole returns an error unless replica id has the given role and d allows a new step.
