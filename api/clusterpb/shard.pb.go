@@ -191,16 +191,21 @@ func (x *ShardGroupStatus) GetAgents() []*AgentStatus {
 
 // AgentStatus is the state of one node's storage for a shard group.
 type AgentStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Endpoint      string                 `protobuf:"bytes,3,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
-	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"` // why the agent does not answer; empty: it does
-	Copies        uint32                 `protobuf:"varint,5,opt,name=copies,proto3" json:"copies,omitempty"`
-	Leaders       uint32                 `protobuf:"varint,6,opt,name=leaders,proto3" json:"leaders,omitempty"` // copies that serve clients now
-	Bytes         uint64                 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Rate          float64                `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`           // requests per second
-	Following     uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"` // shards that follow a foreign primary, and whose range this node leads
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	NodeId    uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Group     string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	Endpoint  string                 `protobuf:"bytes,3,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
+	Problem   string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"` // why the agent does not answer; empty: it does
+	Copies    uint32                 `protobuf:"varint,5,opt,name=copies,proto3" json:"copies,omitempty"`
+	Leaders   uint32                 `protobuf:"varint,6,opt,name=leaders,proto3" json:"leaders,omitempty"` // copies that serve clients now
+	Bytes     uint64                 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Rate      float64                `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`           // requests per second
+	Following uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"` // shards that follow a foreign primary, and whose range this node leads
+	// The remaining fields count shards whose range this node leads, so their sums over all nodes count each shard once.
+	OutOfSync     uint32 `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`  // a voting copy is not in sync
+	Alone         uint32 `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                             // only one copy is in sync
+	Blocked       uint32 `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                         // writes wait, because fewer than min_copies copies acknowledge them
+	SharedZone    uint32 `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"` // a witness is in the zone of a copy
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -294,6 +299,34 @@ func (x *AgentStatus) GetRate() float64 {
 func (x *AgentStatus) GetFollowing() uint32 {
 	if x != nil {
 		return x.Following
+	}
+	return 0
+}
+
+func (x *AgentStatus) GetOutOfSync() uint32 {
+	if x != nil {
+		return x.OutOfSync
+	}
+	return 0
+}
+
+func (x *AgentStatus) GetAlone() uint32 {
+	if x != nil {
+		return x.Alone
+	}
+	return 0
+}
+
+func (x *AgentStatus) GetBlocked() uint32 {
+	if x != nil {
+		return x.Blocked
+	}
+	return 0
+}
+
+func (x *AgentStatus) GetSharedZone() uint32 {
+	if x != nil {
+		return x.SharedZone
 	}
 	return 0
 }
@@ -908,7 +941,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\"\x80\x01\n" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
-	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xec\x01\n" +
+	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xdd\x02\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -918,7 +951,13 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\aleaders\x18\x06 \x01(\rR\aleaders\x12\x14\n" +
 	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12\x12\n" +
 	"\x04rate\x18\b \x01(\x01R\x04rate\x12\x1c\n" +
-	"\tfollowing\x18\x0f \x01(\rR\tfollowing\"\x99\x01\n" +
+	"\tfollowing\x18\x0f \x01(\rR\tfollowing\x12\x1e\n" +
+	"\vout_of_sync\x18\n" +
+	" \x01(\rR\toutOfSync\x12\x14\n" +
+	"\x05alone\x18\v \x01(\rR\x05alone\x12\x18\n" +
+	"\ablocked\x18\f \x01(\rR\ablocked\x12\x1f\n" +
+	"\vshared_zone\x18\r \x01(\rR\n" +
+	"sharedZone\"\x99\x01\n" +
 	"\vShardStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12>\n" +
 	"\n" +
