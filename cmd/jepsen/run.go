@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -27,6 +28,9 @@ const (
 	maxLength          = 24 * time.Hour
 )
 
+// topologies are the values of --topology.
+var topologies = map[string]jepsen.Topology{"": {}, "2+1": {Copies: 2}, "2+2+1": {Copies: 4}}
+
 // runFlags are the flags of run.
 type runFlags struct {
 	nodes, clients, minOK    int
@@ -37,7 +41,7 @@ type runFlags struct {
 	seed                     uint64
 	report, output           string
 	binary, database         string
-	flaw                     string
+	flaw, topology           string
 	minRate, minQuietRate    float64
 	maxRecovery              time.Duration
 	logger                   *slog.Logger
@@ -74,10 +78,12 @@ Nemeses that this machine cannot run are skipped.`,
 	fs.StringSliceVar(&f.workloads, "workload", []string{"all"}, "`NAMES` of workloads, which run concurrently, or all")
 	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"},
 		"`NAMES` of nemeses or fault classes (see jepsen list), all, or none; "+
-			"with PostgreSQL, all selects only the pg-* nemeses")
+			"with PostgreSQL, all selects only the pg-* nemeses, and with --topology only those for witnesses")
 	fs.StringVar(&f.database, "database", "",
 		"run the workloads named spread* on the shards of a database; "+
 			"`MODE` is postgres, or a way to run shardkv: embedded, agent (as a separate process) or mixed")
+	fs.StringVar(&f.topology, "topology", "",
+		"give the database's shards a witness; `NAME` is 2+1 or 2+2+1, and further nodes are spares")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
 		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes during the run")
@@ -151,6 +157,14 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 		problems = append(problems,
 			fmt.Errorf("invalid --flaw %s: use no-module or local-commit, with --database postgres", f.flaw))
 	}
+	if t, ok := topologies[f.topology]; !ok {
+		problems = append(problems, fmt.Errorf("unknown --topology %s: use 2+1 or 2+2+1", f.topology))
+	} else if err := t.Validate(f.nodes, database); err != nil {
+		problems = append(problems, fmt.Errorf("--topology %s: %w", f.topology, err))
+	}
+	if f.topology != "" && slices.Equal(f.nemeses, []string{"all"}) {
+		f.nemeses = []string{string(jepsen.Witnesses)}
+	}
 	if f.busyAdmin && database != jepsen.Postgres {
 		problems = append(problems, errors.New("--busy-admin needs --database postgres"))
 	}
@@ -211,6 +225,7 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[j
 	if database != jepsen.Postgres {
 		missing[jepsen.PostgresServers] = "needs --database postgres"
 	}
+	maps.Copy(missing, topologies[f.topology].MissingCapabilities())
 	return missing
 }
 
@@ -279,6 +294,7 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 		Binary:    f.binary,
 		Loopback:  f.loopback,
 		Database:  jepsen.Database(f.database),
+		Topology:  topologies[f.topology],
 		Flaw:      jepsen.Flaw(f.flaw),
 		Endurance: f.endurance,
 		BusyAdmin: f.busyAdmin,
@@ -315,6 +331,9 @@ func printSummary(out io.Writer, dir string, r *jepsen.Report) error {
 			"  %d ranges at the end, %d splits, %d merges, %d moves, %d transfers, %d refused, %d without a response\n",
 			r.Ranges, r.Changes.Splits, r.Changes.Merges, r.Changes.Moves, r.Changes.Transfers,
 			r.Changes.Refused, r.Changes.Unanswered)
+	}
+	if r.Roles != nil {
+		fmt.Fprintf(&b, "  %v\n", r.Roles)
 	}
 	if a := r.Admin; a != nil {
 		fmt.Fprintf(&b, "  chores of the administrator: %v\n", strings.TrimPrefix(fmt.Sprint(a.Chores), "map"))

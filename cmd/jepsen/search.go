@@ -82,7 +82,7 @@ type searchFlags struct {
 	nodes, workers   int
 	length, cpu      time.Duration
 	twice, keepGoing bool
-	verbose          bool
+	verbose, witness bool
 }
 
 func newSearch(out io.Writer) *cobra.Command {
@@ -96,6 +96,7 @@ what the files do not specify.
 
 Run it in the source tree. The first run compiles every package again, which takes some minutes.`,
 		Example: `  jepsen search --seeds 100
+  jepsen search --seeds 1000 --witness
   jepsen search --first 5000 --for 1h --keep-going
   jepsen search --seeds 20 linearizability/jepsen/testdata/scenarios/*.json
   jepsen search --plant reading-late-unlock --cpu 5m`,
@@ -108,11 +109,14 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.DurationVar(&f.length, "for", 0, "stop starting new seeds after this `DURATION`")
 	fs.DurationVar(&f.cpu, "cpu", 0, "stop starting new seeds after this `DURATION` of CPU time")
 	fs.IntVar(&f.nodes, "nodes", jepsen.RandomSize, "number of nodes (default: 3 to 9)")
+	fs.BoolVar(&f.witness, "witness", false,
+		"draw only clusters whose shard group has a witness, such as 2+1 and 2+2+1")
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
 	fs.BoolVar(&f.twice, "twice", false, "run each seed twice, and fail if the runs differ")
 	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
 	fs.BoolVarP(&f.verbose, "verbose", "v", false, "print the hash of each seed")
 	f.register(c)
+	c.MarkFlagsMutuallyExclusive("nodes", "witness")
 	return c
 }
 
@@ -145,6 +149,9 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	sum, err := search.Run(ctx, scenarios)
 	fmt.Fprintf(out, "%d of %d seeds failed %v; %.1f virtual hours in %.1f CPU minutes\n",
 		len(sum.Failed), sum.Played, sum.Failed, sum.Virtual.Hours(), sum.CPU.Minutes())
+	if sum.Roles.Grows > 0 {
+		fmt.Fprintln(out, &sum.Roles)
+	}
 	if err == nil && f.cover {
 		err = printUnreached(out, sum)
 	}
@@ -189,6 +196,9 @@ func (f *searchFlags) scenarios(files []string) (iter.Seq[jepsen.Scenario], erro
 	return func(yield func(jepsen.Scenario) bool) {
 		for i := range count {
 			s := jepsen.Draw(f.first+i, f.nodes)
+			if f.witness {
+				s = jepsen.DrawWithWitness(f.first + i)
+			}
 			if len(given) > 0 {
 				s = given[i%uint64(len(given))]
 				s.Seed = f.first + i

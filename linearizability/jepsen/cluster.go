@@ -30,6 +30,7 @@ type Config struct {
 	// Loopback runs all nodes on the loopback interface. This needs no root privileges, but links cannot be cut.
 	Loopback bool
 	Database Database
+	Topology Topology
 	Flaw     Flaw
 	// BusyAdmin simulates a database administrator who locks catalogs and makes mistakes. Database must be Postgres.
 	BusyAdmin bool
@@ -65,6 +66,7 @@ type Cluster struct {
 	endurance      bool
 	rangeChanges   rangeChangeState
 	group          *shardGroup    // nil without a database
+	audit          *audit         // nil unless the group has a witness
 	sql            *sqlClient     // the group's client; nil without PostgreSQL
 	admin          *administrator // nil without Config.BusyAdmin
 	sockets        string         // directory with short links to the nodes' directories
@@ -83,7 +85,8 @@ type Cluster struct {
 
 	mu         sync.Mutex
 	operations operationCounts
-	violations []Failure // violated guarantees, see recordViolation
+	turns      map[string]int // see inTurn
+	violations []Failure      // violated guarantees, see recordViolation
 }
 
 const (
@@ -105,7 +108,7 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 		return nil, fmt.Errorf("cluster: %w", err)
 	}
 	c = &Cluster{config: cfg, binary: cfg.Binary, logger: cfg.Logger, endurance: cfg.Endurance}
-	c.roundTrip = cfg.RoundTrip
+	c.roundTrip, c.turns = cfg.RoundTrip, map[string]int{}
 	if c.binary == "" {
 		if c.binary, err = c.build(ctx, "cairn"); err != nil {
 			return nil, err
@@ -245,7 +248,7 @@ func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, erro
 	}
 	n.args = []string{
 		"start", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
-		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + zone(i), "--unsafe-testing",
+		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + c.zone(i), "--unsafe-testing",
 		"--split-qps", "0", // a load-based split could separate keys that a workload needs in one range
 	}
 	n.args = slices.Concat(n.args, c.securityFlags(), c.config.Flags)
@@ -433,6 +436,9 @@ func (c *Cluster) Close() error {
 	var errs []error
 	for _, n := range c.allNodes() {
 		errs = append(errs, n.end(syscall.SIGKILL))
+	}
+	if c.audit != nil {
+		c.audit.stop()
 	}
 	if c.group != nil {
 		errs = append(errs, c.group.close())

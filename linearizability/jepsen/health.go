@@ -8,7 +8,6 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 )
 
 // At the end the cluster must report itself as healthy: all nodes are active, every replica is a voter on an active
@@ -105,7 +104,7 @@ func (c *Cluster) replicasOnActiveNodes(ctx context.Context) error {
 			errs = append(errs, fmt.Errorf("range %d has %d replicas", d.GetRangeId(), len(d.GetReplicas())))
 		}
 		for _, x := range d.GetReplicas() {
-			if !slices.Contains(live, x.NodeId) || x.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			if !slices.Contains(live, x.NodeId) || !isSettled(x) {
 				errs = append(errs, fmt.Errorf("range %d: replica %d on n%d is %s; healthy nodes: %v",
 					d.GetRangeId(), x.ReplicaId, x.NodeId, x.Role, live))
 			}

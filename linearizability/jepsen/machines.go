@@ -74,7 +74,7 @@ func (v virtualLinks) mend(from, to int) error {
 }
 
 func (v virtualLinks) shape(from, to int, rule LinkRule) error {
-	if from != Clients && to != Clients && zone(from) != zone(to) {
+	if from != Clients && to != Clients && v.cluster.zone(from) != v.cluster.zone(to) {
 		rule.Delay += v.cluster.roundTrip / 2
 	}
 	l := v.link(from, to)

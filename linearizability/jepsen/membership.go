@@ -9,7 +9,6 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -38,12 +37,14 @@ func membershipNemeses() []Nemesis {
 			Name:  "replace-one",
 			Class: membershipClass,
 			About: "deletes a node's store; a new node joins in its place",
+			Needs: []Capability{EqualCopies},
 			Begin: replace(anyNode),
 		},
 		{
 			Name:  "replace-leader",
 			Class: membershipClass,
 			About: "deletes the store of the leader; a new node joins in its place",
+			Needs: []Capability{EqualCopies},
 			Begin: replace(leader),
 		},
 		{
@@ -134,14 +135,18 @@ func (c *Cluster) DestroyStore(i int) error {
 	if err := c.Kill(i); err != nil {
 		return err
 	}
-	n := c.Nodes[i]
+	c.Nodes[i].markLost()
+	return c.Nodes[i].removeFiles()
+}
+
+// markLost keeps a stopped node from starting, until startAsNewNode replaces it.
+func (n *Node) markLost() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !slices.Contains(n.args, replaceLost) {
 		n.args = append(n.args, replaceLost)
 	}
 	n.retired = true
-	return n.removeFiles()
 }
 
 // startAsNewNode starts a node whose store is empty.
@@ -195,7 +200,7 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 		for i := range c.Nodes { // some nodes may be down or have old information
 			st, err := c.status(ctx, i)
 			if err == nil {
-				err = errors.Join(checkReplicated(st, want), checkCopiesComplete(st))
+				err = errors.Join(checkReplicated(st, want), checkCopiesComplete(st), c.checkTopology(st))
 			}
 			if err == nil {
 				err = c.allVotersOnMembers(ctx, st)
@@ -223,7 +228,7 @@ func (c *Cluster) allVotersOnMembers(ctx context.Context, st *clusterpb.StatusRe
 	}
 	for _, r := range st.Ranges {
 		for _, rep := range r.Descriptor_.GetReplicas() {
-			if gone[rep.NodeId] || rep.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			if gone[rep.NodeId] || !isSettled(rep) {
 				return fmt.Errorf("range %d: replica %d on node %d is %s",
 					r.Descriptor_.GetRangeId(), rep.ReplicaId, rep.NodeId, rep.Role)
 			}

@@ -352,8 +352,5 @@ func (c *Cluster) takeViolations() []Failure {
 // available.
 func (c *Cluster) isOnlyNemesis() bool { return !c.faultsOverlap.Load() }
 
-// zone returns the locality of a node.
-func zone(i int) string { return fmt.Sprint("z", i%zones+1) }
-
 // zones equals the default number of replicas, so each replica of a range can be in its own zone.
 const zones = 3

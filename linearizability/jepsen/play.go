@@ -34,6 +34,7 @@ type Outcome struct {
 	Virtual  time.Duration `json:"virtual_ns"`
 	CPU      time.Duration `json:"cpu_ns"`
 	Reached  []string      `json:"reached"` // the messages that processes have logged
+	Roles    *Roles        `json:"roles,omitempty"`
 }
 
 // Play runs the scenario file of the working directory in this process. The binary must have been built by Build.
@@ -60,6 +61,7 @@ func Play() error {
 		var report *Report
 		if report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
 			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
+			out.Roles = report.Roles
 		}
 	})
 	if err = errors.Join(err, failure); err != nil {

@@ -90,7 +90,7 @@ func standby(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	route := c.group.routes.Route(0)
 	for _, i := range drawNodes(c, r, c.Len()) {
 		isStandby := func(m shard.Member) bool {
-			return m.Endpoint == c.Nodes[i].endpoint && m.Node != route.Leader.Node
+			return m.Endpoint == c.Nodes[i].endpoint && m.Node != route.Leader.Node && !m.Observer
 		}
 		if slices.ContainsFunc(route.Copies, isStandby) {
 			return []int{i}, nil

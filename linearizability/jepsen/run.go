@@ -213,6 +213,9 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 		r.checkOperations()
 		r.finishChores(ctx)
 	}
+	if r.cluster.audit != nil {
+		r.report.Roles = r.cluster.audit.report()
+	}
 	if r.cluster.admin != nil {
 		r.cluster.admin.finish(r.report)
 	}

@@ -348,6 +348,11 @@ func (r *run) waitRangesServe(limit context.Context, pool *clientPool) error {
 		if err := g.waitServing(limit, g.shards); err != nil {
 			return err
 		}
+		if a := r.cluster.audit; a != nil {
+			if err := eventually(limit, a.checkLedger); err != nil {
+				return err
+			}
+		}
 	}
 	for i, rg := range all {
 		d := rg.Descriptor_

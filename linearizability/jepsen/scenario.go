@@ -26,6 +26,7 @@ type Scenario struct {
 	Nodes           int      `json:"nodes"`
 	Secure          bool     `json:"secure,omitempty"`
 	Database        Database `json:"database,omitempty"`
+	Topology        Topology `json:"topology,omitzero"`
 	RoundTripMillis int64    `json:"round_trip_ms,omitempty"`     // latency between zones
 	Flags           []string `json:"flags,omitempty"`             // additional flags of cairn start
 	FailoverMillis  *uint64  `json:"failover_after_ms,omitempty"` // nil: the default
@@ -58,6 +59,9 @@ const RandomSize = 0
 // nemeses, workloads and chores, because a feature that is always on could mask the bugs of another feature (Groce et
 // al., Swarm Testing, 2012).
 func Draw(seed uint64, nodes int) Scenario {
+	if nodes == RandomSize && seed%witnessSeeds == 0 {
+		return DrawWithWitness(seed)
+	}
 	r := base.NewRand(seed)
 	s := Scenario{
 		Seed:            seed,
@@ -181,7 +185,8 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 // missingCapabilities returns the capabilities that the cluster of a scenario lacks.
 func (s *Scenario) missingCapabilities() map[Capability]string {
 	const why = "not in this scenario"
-	missing := map[Capability]string{PostgresServers: why}
+	missing := s.Topology.MissingCapabilities()
+	missing[PostgresServers] = why
 	for capability, has := range map[Capability]bool{
 		Secure:     s.Secure,
 		NoDatabase: s.Database == "",
@@ -229,11 +234,15 @@ func (s *Scenario) config() (cfg Config, err error) {
 		Nodes:          s.Nodes,
 		Dir:            "/cluster",
 		Database:       s.Database,
+		Topology:       s.Topology,
 		Secure:         s.Secure,
 		Flags:          s.Flags,
 		RoundTrip:      time.Duration(s.RoundTripMillis) * time.Millisecond,
 		failoverMillis: s.FailoverMillis,
 		formation:      round{Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond},
+	}
+	if err := s.Topology.Validate(s.Nodes, s.Database); err != nil {
+		return cfg, err
 	}
 	for _, name := range s.Formation.Nemeses {
 		if name != wrongClocks && !slices.Contains(formationNemeses, name) {
@@ -328,6 +337,9 @@ func (s Scenario) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "seed %d: %d nodes, secure %t, database %q, round trip %d ms, flags %v\n",
 		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags)
+	if s.Topology.hasWitness() {
+		fmt.Fprintf(&b, "topology %+v\n", s.Topology)
+	}
 	fmt.Fprintf(&b, "formation %v, first chores %v\n", s.Formation.Nemeses, s.FirstChores)
 	fmt.Fprintf(&b, "workloads %v, chores %v, finale %v\nrounds:", s.Workloads, s.Chores, s.Finale)
 	for _, rd := range s.Rounds {

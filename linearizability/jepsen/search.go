@@ -34,6 +34,7 @@ type Summary struct {
 	Played       int
 	Failed       []uint64 // seeds
 	Virtual, CPU time.Duration
+	Roles        Roles           // of the scenarios with a witness
 	reached      map[string]bool // log messages
 }
 
@@ -93,6 +94,9 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	sum.Played, sum.Virtual, sum.CPU = sum.Played+1, sum.Virtual+out.Virtual, sum.CPU+out.CPU
 	if len(out.Failures) > 0 {
 		sum.Failed = append(sum.Failed, s.Seed)
+	}
+	if out.Roles != nil {
+		sum.Roles.add(out.Roles)
 	}
 	for _, message := range out.Reached {
 		sum.reached[message] = true
@@ -165,6 +169,7 @@ func (s Scenario) reductions() (all []Scenario) {
 	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[half:] })
 	add(s.Nodes > zones, func(s *Scenario) { s.Nodes = zones })
 	add(s.Database != "", func(s *Scenario) { s.Database = "" })
+	add(s.Topology.Observers > 0, func(s *Scenario) { s.Nodes, s.Topology.Observers = s.Nodes-s.Topology.Observers, 0 })
 	add(s.Secure, func(s *Scenario) { s.Secure = false })
 	add(s.RoundTripMillis > 0, func(s *Scenario) { s.RoundTripMillis = 0 })
 	add(len(s.Flags) > 0, func(s *Scenario) { s.Flags = nil })

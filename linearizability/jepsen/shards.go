@@ -41,7 +41,7 @@ const (
 const (
 	groupName    = "orders"
 	groupShards  = 12 // few enough that each shard is busy, and enough that each node leads some shards
-	databasePort = "7500"
+	databasePort = 7500
 )
 
 // shardGroup is the shard group of a cluster, with a client.
@@ -65,15 +65,15 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if err != nil {
 		return err
 	}
-	addresses, err := c.otherAddresses(databasePort)
+	addresses, err := c.otherAddresses(fmt.Sprint(databasePort))
 	if err != nil {
 		return err
 	}
 	if c.sockets, err = os.MkdirTemp("", "jepsen"); err != nil { // cfg.Dir may be too long for a socket's path
 		return err
 	}
-	for i, n := range c.allNodes() {
-		c.addDatabase(n, cfg.Database, binary, addresses[i])
+	for _, n := range c.databaseNodes() {
+		c.addDatabase(n, cfg.Database, binary, addresses[n.Index])
 		// Link to the node's directory, so that the files next to the socket are deleted or moved with the node's data.
 		if err := os.Symlink(n.Dir, filepath.Join(c.sockets, n.Name)); err != nil {
 			return err
@@ -90,7 +90,7 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
 		n.binary = binary
 		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","),
-			"--locality", "zone="+zone(n.Index), "--unsafe-testing")
+			"--locality", "zone="+c.zone(n.Index), "--unsafe-testing")
 		n.args = append(n.args, c.securityFlags()...)
 		return
 	}
@@ -142,29 +142,55 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	g := &shardGroup{dialer: c.dialer, shards: shardIDs(groupShards), workloads: cfg.Database.Workloads()}
 	if cfg.Database == Postgres {
 		g.shards = shardIDs(postgresShards)
+	} else if cfg.Topology.hasWitness() {
+		g.shards = shardIDs(topologyShards)
 	}
 	if g.cairn, err = c.newClient(ctx, "" /* keyspace */, dialTimeout); err != nil {
 		return err
 	}
-	if c.machines != nil && rand.IntN(2) == 0 {
-		if err := c.createAndDropGroup(ctx, g.cairn, base.NewRand(rand.Uint64())); err != nil {
-			return errors.Join(err, g.cairn.Close())
-		}
-	}
-	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
+	id, err := c.createShards(ctx, g)
 	if err == nil {
 		g.routes, err = g.cairn.ShardMap(ctx, groupName, "" /* cache */)
 	}
 	if err != nil {
 		return errors.Join(err, g.cairn.Close())
 	}
-	g.id, c.group = base.KeyspaceID(record.ID), g
+	g.id, c.group = id, g
+	if cfg.Topology.hasWitness() {
+		c.audit = c.startAudit()
+	}
 	if cfg.Database != Postgres {
 		g.kv = newShardkvClient(g.routes)
 	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {
 		return err
 	}
 	return errors.Join(g.waitServing(ctx, g.shards), c.waitReplicated(ctx))
+}
+
+// createShards creates the group, and returns its ID.
+func (c *Cluster) createShards(ctx context.Context, g *shardGroup) (base.KeyspaceID, error) {
+	if c.config.Topology.hasWitness() {
+		if err := c.createWithWitness(ctx, len(g.shards)); err != nil {
+			return 0, err
+		}
+		return c.findGroup(ctx)
+	}
+	if c.machines != nil && rand.IntN(2) == 0 {
+		if err := c.createAndDropGroup(ctx, g.cairn, base.NewRand(rand.Uint64())); err != nil {
+			return 0, err
+		}
+	}
+	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
+	return base.KeyspaceID(record.ID), err
+}
+
+func (c *Cluster) findGroup(ctx context.Context) (id base.KeyspaceID, err error) {
+	err = c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: groupName})
+		id = base.KeyspaceID(resp.GetGroup().GetRecord().GetKeyspaceId())
+		return err
+	})
+	return id, err
 }
 
 func (g *shardGroup) close() error {
@@ -188,6 +214,7 @@ func (c *Cluster) leaderOfMostShards(candidates []int) int {
 	for _, id := range c.group.shards {
 		leads[c.group.routes.Route(id).Leader.Endpoint]++
 	}
+	leads[""] = -1 // a node without a database
 	return slices.MaxFunc(candidates, func(a, b int) int {
 		return leads[c.Nodes[a].endpoint] - leads[c.Nodes[b].endpoint]
 	})

@@ -21,7 +21,7 @@ import (
 // shardNemeses disturb a database and its Cairn node separately. The nemeses that destroy data have the same class as
 // replace-one. Nemeses of one class are never paired, so two copies are never destroyed at once.
 func shardNemeses() []Nemesis {
-	shards, agents := []Capability{Shards}, []Capability{Agents}
+	shards, agents := []Capability{Shards, EqualCopies}, []Capability{Agents}
 	return []Nemesis{
 		{Name: "kill-agent", Class: killClass, About: "kills a database while its node lives", Needs: agents,
 			Begin: disturbOneProcess("killed the agent of", func(n *Node) error {
@@ -95,6 +95,9 @@ func disturbOneProcess(verb string, do func(*Node) error) beginFunc {
 
 // checkFailover records a violation unless the shards serve soon.
 func (c *Cluster) checkFailover(ctx context.Context, after string, ids []shard.ID) {
+	if c.config.Topology.needsAllCopies() {
+		return
+	}
 	soon, cancel := c.withTimeout(ctx, failoverTimeout)
 	defer cancel()
 	if err := c.group.waitServing(soon, ids); err != nil {

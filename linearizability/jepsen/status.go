@@ -90,7 +90,8 @@ func (c *Cluster) stopsNodeOrLink(n Nemesis) bool {
 		return c.Len() <= base.MaxVoters
 	}
 	verb, _, _ := strings.Cut(n.Name, "-")
-	return slices.Contains([]string{"kill", "power", "pause", "isolate", "deaf", "mute", "halves", "stop"}, verb)
+	return slices.Contains([]string{"kill", "crash", "power", "pause", "isolate", "deaf", "mute", "halves", "stop"},
+		verb)
 }
 
 // checkProblemReported checks, before the heal of a lasting fault, that each node that answers reports a problem.

@@ -60,16 +60,11 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 	if err != nil {
 		return "", nil, err
 	}
-	z := zone(int(r.Int63n(zones)))
+	z := c.zone(int(r.Int63n(zones)))
 	if i, err := c.Leader(ctx, base.KeyspaceID(c.appKeyspace.Load())); err == nil {
-		z = zone(i)
+		z = c.zone(i)
 	}
-	var lost []int
-	for i := range c.Nodes {
-		if zone(i) == z {
-			lost = append(lost, i)
-		}
-	}
+	lost := c.nodesIn(z)
 	wait, cancel := c.withTimeout(ctx, operationTimeout)
 	err = c.waitMajorityOutside(wait, lost)
 	cancel()

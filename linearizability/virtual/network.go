@@ -19,9 +19,27 @@ type Link struct {
 	// Breaks is the percentage of writes after which the sender sees its connection break. The data still arrives, but
 	// late, as it may behind a proxy.
 	Breaks int64
+	Port   PortRule
 
 	busyUntil time.Time // time at which the backlog is sent
 }
+
+// PortRule disturbs only the connections with a certain port at either end, like a rule of a firewall.
+type PortRule struct {
+	Number uint16
+	Cut    bool
+	Delay  time.Duration // added to the delay of the link
+}
+
+// ruleFor returns the rule that applies to a connection on the link.
+func (l *Link) ruleFor(s *socket) PortRule {
+	if s.local.Port() == l.Port.Number || s.remote.Port() == l.Port.Number {
+		return l.Port
+	}
+	return PortRule{}
+}
+
+func (l *Link) drops(s *socket) bool { return l.Cut || l.ruleFor(s).Cut }
 
 // LinkTo returns the link from m to another machine.
 func (m *Machine) LinkTo(other *Machine) *Link {
@@ -103,7 +121,7 @@ func (s *socket) send(seg segment) {
 	}
 	s.machine.SentSegments++
 	s.machine.SentBytes += len(seg.payload)
-	delay := minDelay + l.Delay + rand.N(l.Jitter+k.timing.jitter)
+	delay := minDelay + l.Delay + l.ruleFor(s).Delay + rand.N(l.Jitter+k.timing.jitter)
 	for backoff := minRetransmission; l.Loss > 0 && backoff < maxRetransmission &&
 		rand.Int64N(100) < l.Loss; backoff *= 2 {
 		delay += backoff
@@ -125,8 +143,8 @@ func (s *socket) deliver() {
 			s.timer.Reset(wait)
 			return
 		}
-		ackDropped := to.LinkTo(from).Cut
-		if from.LinkTo(to).Cut || from.poweredOff || to.poweredOff ||
+		ackDropped := to.LinkTo(from).drops(s)
+		if from.LinkTo(to).drops(s) || from.poweredOff || to.poweredOff ||
 			ackDropped && (s.unacknowledged || seg.kind == syn) {
 			s.retransmit(seg)
 			return

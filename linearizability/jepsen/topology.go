@@ -1,0 +1,179 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// Topology gives the shard group a witness. The zero value means three equal copies.
+//
+// Each zone is a site. The sites z1 and z2 hold equally many copies, and the nodes of z3 are plain "cairn start". So
+// three nodes run 2+1, five nodes run 2+2+1, and further nodes are spares to which replicas can move.
+type Topology struct {
+	Copies    int `json:"copies"` // 2 or 4
+	MinCopies int `json:"min_copies,omitempty"`
+	Observers int `json:"observers,omitempty"` // they run on the last nodes, in a fourth site
+	// Convertible runs the database in z3 too. The group is created with three copies, and is then converted.
+	Convertible bool `json:"convertible,omitempty"`
+}
+
+// Capabilities that depend on the topology.
+const (
+	Witnesses   Capability = "witnesses"
+	EqualCopies Capability = "equal-copies" // there is no witness, so any node can replace any other
+	Convertible Capability = "convertible"
+	MinCopies   Capability = "min-copies" // a write needs all copies
+)
+
+const (
+	firstSite, secondSite     = "z1", "z2"
+	witnessSite, observerSite = "z3", "z4"
+	// topologyShards is the number of shards of shardkv in a Topology: enough that a fault hits leaders and standbys.
+	topologyShards = 3
+)
+
+// Validate returns an error unless the topology fits a cluster.
+func (t Topology) Validate(nodes int, database Database) error {
+	switch {
+	case t == Topology{}:
+	case database == "":
+		return errors.New("a topology needs a database")
+	case t.Copies != 2 && t.Copies != 4, t.MinCopies < 0, t.MinCopies > 2, t.Observers < 0:
+		return errors.New("a topology has 2 or 4 copies, and min_copies is at most 2")
+	case nodes < t.replicas():
+		return fmt.Errorf("the topology needs %d nodes", t.replicas())
+	case t.Convertible && (t.Copies != 2 || t.MinCopies > 0):
+		return errors.New("a convertible topology has 2 copies, and no min_copies")
+	}
+	return nil
+}
+
+// MissingCapabilities returns the capabilities that a cluster with this topology lacks, with the reasons.
+func (t Topology) MissingCapabilities() map[Capability]string {
+	missing := map[Capability]string{Witnesses: "needs a topology with a witness"}
+	if t.hasWitness() {
+		missing = map[Capability]string{EqualCopies: "needs a topology without a witness"}
+	}
+	if !t.Convertible {
+		missing[Convertible] = "needs a convertible topology"
+	}
+	if !t.needsAllCopies() {
+		missing[MinCopies] = "needs two copies with min_copies=2"
+	}
+	return missing
+}
+
+func (t Topology) hasWitness() bool     { return t.Copies > 0 }
+func (t Topology) needsAllCopies() bool { return t.hasWitness() && t.MinCopies == t.Copies }
+func (t Topology) replicas() int        { return t.Copies + 1 + t.Observers }
+
+// zone returns the zone of the node with an index.
+func (c *Cluster) zone(i int) string {
+	if cfg := &c.config; i < cfg.Nodes && i >= cfg.Nodes-cfg.Topology.Observers {
+		return observerSite
+	}
+	return fmt.Sprint("z", i%zones+1)
+}
+
+// nodesIn returns the indexes of the nodes in some zones.
+func (c *Cluster) nodesIn(names ...string) []int {
+	return slices.DeleteFunc(nodesExcept(c.Len(), nil), func(i int) bool { return !slices.Contains(names, c.zone(i)) })
+}
+
+// databaseNodes returns the nodes that run the database, including the spare node.
+func (c *Cluster) databaseNodes() []*Node {
+	t := c.config.Topology
+	return slices.DeleteFunc(slices.Clone(c.allNodes()), func(n *Node) bool {
+		return t.hasWitness() && !t.Convertible && c.zone(n.Index) == witnessSite
+	})
+}
+
+// createWithWitness creates the group as an operator would. It gives constraints only if the nodes leave a choice.
+func (c *Cluster) createWithWitness(ctx context.Context, shards int) error {
+	t, r := c.config.Topology, base.NewRand(1)
+	line := fmt.Sprintf("shard-group create %s --shards %d", groupName, shards)
+	if t.Observers > 0 {
+		line += fmt.Sprintf(" --observers %d --observer-constraint=+zone=%s --constraint=-zone=%[2]s",
+			t.Observers, observerSite)
+	}
+	if !t.Convertible {
+		line += fmt.Sprintf(" --replicas %d --witnesses 1 --min-copies %d", t.Copies, t.MinCopies)
+	}
+	if _, err := c.runCLI(ctx, r, "%s", line); err != nil || !t.Convertible {
+		return err
+	}
+	return c.setGroupPolicy(ctx, r, twoCopiesAndWitness)
+}
+
+// The policies between which a convertible group changes.
+const (
+	twoCopiesAndWitness = "replicas=2 witnesses=1 witness_constraints=+zone=" + witnessSite
+	threeCopies         = "replicas=3 witnesses=0"
+)
+
+func (c *Cluster) setGroupPolicy(ctx context.Context, r *base.Rand, settings string) error {
+	return c.retryCommand(ctx, r, "policy set --keyspace %s %s", groupName, settings)
+}
+
+// checkTopology returns an error unless each shard has the replicas of the topology at their sites, and all its
+// copies are in sync.
+func (c *Cluster) checkTopology(st *clusterpb.StatusResponse) error {
+	t := c.config.Topology
+	if !t.hasWitness() || c.group == nil {
+		return nil
+	}
+	want := slices.Concat(
+		slices.Repeat([]string{"in sync at " + firstSite, "in sync at " + secondSite}, t.Copies/2),
+		slices.Repeat([]string{"observer at " + observerSite}, t.Observers),
+		[]string{"witness at " + witnessSite},
+	)
+	slices.Sort(want)
+	indexes := c.nodeIndexes(st)
+	for id, d := range descriptorsOf(st, c.group.id) {
+		var got []string
+		for _, r := range d.Replicas {
+			got = append(got, roleName(r)+" at "+c.zone(indexes[r.NodeId]))
+		}
+		if slices.Sort(got); !slices.Equal(got, want) {
+			return fmt.Errorf("shard %d has the replicas %q, want %q", id, got, want)
+		}
+	}
+	return nil
+}
+
+// nodeIndexes maps the IDs of nodes to their indexes.
+func (c *Cluster) nodeIndexes(st *clusterpb.StatusResponse) map[uint64]int {
+	indexes := map[uint64]int{}
+	for _, entry := range st.Nodes {
+		indexes[entry.Node.GetNodeId()] = slices.IndexFunc(c.allNodes(), func(n *Node) bool {
+			return n.ClientAddr == entry.Node.GetAddress()
+		})
+	}
+	return indexes
+}
+
+func roleName(r *metapb.Replica) string {
+	switch {
+	case r.Kind == desc.Witness:
+		return "witness"
+	case r.Kind == desc.Observer:
+		return "observer"
+	case r.Sync == desc.InSync:
+		return "in sync"
+	case r.Sync == desc.Joining:
+		return "joining"
+	}
+	return "out"
+}
+
+// isSettled reports whether a replica takes no part in a change of members.
+func isSettled(r *metapb.Replica) bool {
+	return r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER || r.Kind == desc.Observer
+}
