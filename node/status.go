@@ -142,8 +142,12 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 		lagging, err := s.member.shards.Lagging(ctx, r.Descriptor_)
 		obstacles := s.member.shards.Obstacles(r.Descriptor_)
 		for _, p := range r.Progress {
+			replica := desc.Replica(r.Descriptor_, base.ReplicaID(p.ReplicaId))
+			if replica == nil || replica.Kind == desc.Witness || r.Descriptor_.Shard.GetUpstream() != "" {
+				continue // it gets no data from this node
+			}
 			p.Unfit = obstacles[base.ReplicaID(p.ReplicaId)] != ""
-			p.Copying = p.ReplicaId != r.ReplicaId &&
+			p.Copying = desc.OutOfSync(r.Descriptor_, replica) || p.ReplicaId != r.ReplicaId &&
 				(err != nil || slices.Contains(lagging, base.ReplicaID(p.ReplicaId)))
 		}
 	}

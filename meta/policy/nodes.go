@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // Admits reports whether a node passes the hard constraints that apply to every replica. It ignores preferences, and
@@ -44,6 +45,28 @@ func SharedZone(witness *metapb.NodeRecord, copies []*metapb.NodeRecord) (zone s
 		}
 	}
 	return "", nil
+}
+
+// MisplacedWitness returns the node of a voting witness that shares its zone with a voting copy of the shard, and that
+// zone. It returns 0 if there is none.
+func MisplacedWitness(d *metapb.RangeDescriptor, nodes []*metapb.NodeRecord) (witness uint64, zone string) {
+	voters := func(kind metapb.ReplicaKind) (out []*metapb.NodeRecord) {
+		for _, r := range d.GetReplicas() {
+			if stays, _ := desc.Votes(r.Role); !stays || r.Kind != kind {
+				continue
+			}
+			if i := slices.IndexFunc(nodes, func(n *metapb.NodeRecord) bool { return n.NodeId == r.NodeId }); i >= 0 {
+				out = append(out, nodes[i])
+			}
+		}
+		return out
+	}
+	for _, n := range voters(desc.Witness) {
+		if zone, with := SharedZone(n, voters(desc.Copy)); len(with) > 0 {
+			return n.NodeId, zone
+		}
+	}
+	return 0, ""
 }
 
 // namesNode reports whether a node has the locality tier or the attribute of a constraint.

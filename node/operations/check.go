@@ -94,14 +94,22 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 	for i := range c.ranges {
 		r := &c.ranges[i]
 		hasDrainedVoter, hasSuccessor := false, false
+		var excluded []string
 		for _, p := range r.Replicas {
 			switch {
 			case p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER && p.Role != metapb.ReplicaRole_REPLICA_ROLE_INCOMING:
 			case slices.Contains(op.Nodes, p.NodeId):
 				hasDrainedVoter = true
+			case whyCannotLead(r.RangeDescriptor, p) != "":
+				excluded = append(excluded, fmt.Sprint(base.NodeID(p.NodeId), " ", whyCannotLead(r.RangeDescriptor, p)))
 			case c.mayLead(p.NodeId) && !r.isUnfitSuccessor(p.NodeId, op.Nodes):
 				hasSuccessor = true
 			}
+		}
+		if hasDrainedVoter && !hasSuccessor && len(excluded) > 0 {
+			return refuse(fmt.Sprintf("no other copy of %s could take over: %s",
+				base.RangeID(r.RangeId), strings.Join(excluded, "; ")),
+				"drain fewer nodes at once, or wait until a copy that may lead is up and in sync")
 		}
 		if hasDrainedVoter && !hasSuccessor && len(r.unfit) > 0 {
 			return refuse(fmt.Sprintf("no other copy of %s/%d could take over",
@@ -159,7 +167,9 @@ func (c *cluster) checkRelocate(op *metapb.Operation) error {
 // given nodes.
 func (r *rangeState) lacksQuorum(without ...base.NodeID) bool {
 	return !desc.HasQuorum(r.RangeDescriptor, func(n base.NodeID) bool {
-		return !slices.Contains(r.behind, n) && !slices.Contains(without, n)
+		// With an in-sync set, the quorum is only that of Raft, in which a stale copy counts.
+		counts := !slices.Contains(r.behind, n) || desc.HasInSyncSet(r.RangeDescriptor) && slices.Contains(r.up, n)
+		return counts && !slices.Contains(without, n)
 	})
 }
 
@@ -176,7 +186,12 @@ func (c *cluster) checkRemove(n *metapb.NodeRecord, force bool) error {
 	}
 	for i := range c.ranges {
 		r := &c.ranges[i]
-		holds := slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return p.NodeId == n.NodeId })
+		if r.isLastInSync(n.NodeId) && !force {
+			return refuse(fmt.Sprintf("%s has the only copy of %s that is in sync", name, base.RangeID(r.RangeId)),
+				fmt.Sprintf("restart %s with its data. If that is gone for good, see cairn shard recover --help", name))
+		}
+		replica := desc.ReplicaOn(r.RangeDescriptor, name)
+		holds := replica != nil && replica.Kind != desc.Observer
 		if holds && r.lacksQuorum() {
 			return refuse(fmt.Sprintf("%s of %s has lost its quorum, and may need %s to recover it",
 				base.RangeID(r.RangeId), c.keyspaceName(base.KeyspaceID(r.KeyspaceId)), name),
@@ -304,10 +319,15 @@ func (m *Manager) CheckTransfer(ctx context.Context, id base.RangeID, to base.No
 		noun = "shard"
 	}
 	switch {
+	case desc.ReplicaOn(d, to).GetKind() == desc.Observer:
+		return nil, refuse(fmt.Sprintf("%s cannot lead %s: it is an observer", to, id), "choose a voting copy")
 	case !slices.Contains(voters, uint64(to)):
 		return nil, refuse(fmt.Sprintf("%s has no voter of %s", to, id),
 			fmt.Sprintf("choose one of %s, or move the %s there first (cairn %[2]s move)",
 				operation.FormatNodes(voters), noun))
+	case whyCannotLead(d, desc.ReplicaOn(d, to)) != "":
+		return nil, refuse(fmt.Sprintf("%s cannot lead %s: it %s", to, id, whyCannotLead(d, desc.ReplicaOn(d, to))),
+			"choose another copy from cairn shard show "+id.String())
 	case node.Draining:
 		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to),
 			fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))

@@ -7,12 +7,12 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -239,7 +239,7 @@ func (s *rolloutSurvey) collect(ctx context.Context, m *Manager, r *records) {
 // Began implements rollout.Survey.
 func (s *rolloutSurvey) Began() base.Instant { return s.began }
 
-// Unsafe implements rollout.Survey. It reports only the loss of a quorum, because the nodes return before their
+// Unsafe implements rollout.Survey. It reports only what would stop a range, because the nodes return before their
 // replicas would be replaced.
 func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	if s.failure != "" {
@@ -247,14 +247,17 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	}
 	c := *s.cluster
 	c.ranges = slices.DeleteFunc(slices.Clone(c.ranges), func(r rangeState) bool {
-		return !stop && len(change.Voters(r.RangeDescriptor)) < 3 ||
-			!slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return slices.Contains(nodes, p.NodeId) })
+		// New settings cannot harm a witness, which has no database.
+		return !stop && (len(change.Voters(r.RangeDescriptor)) < 3 || !r.hasOn(nodes, desc.Copy))
 	})
 	for i := 0; i < len(c.ranges) && !stop; i++ {
-		// Ignore copies that cannot take over: a change of settings never hands over to them.
-		c.ranges[i].unfit = nil
+		r := &c.ranges[i]
+		// A change of settings needs no successor: it never hands over to a copy that cannot take over.
+		r.leader, r.unfit = 0, nil
+		// Otherwise a shard whose writes need all its copies could never get new settings.
+		r.minCopies = min(r.minCopies, len(desc.NodesOfKind(r.RangeDescriptor, desc.Copy))-1)
 	}
-	for _, f := range allocator.SafeToStop(c.snapshot(), nodeIDs(nodes)) {
+	for _, f := range c.stopFindings(nodes) {
 		if f.Quorum {
 			return c.formatFinding(f) + c.describeMissingVoters(nodes, f.Range)
 		}
@@ -319,7 +322,9 @@ func (s *rolloutSurvey) Holders(group string) []uint64 {
 	for i := range s.ranges {
 		if r := &s.ranges[i]; r.Shard != nil && r.Shard.Group == group {
 			for _, p := range r.Replicas {
-				nodes[p.NodeId] = true
+				if p.Kind != desc.Witness {
+					nodes[p.NodeId] = true
+				}
 			}
 		}
 	}

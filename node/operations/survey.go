@@ -35,8 +35,11 @@ type rangeState struct {
 	leader uint64 // 0 if unknown
 	rate   float64
 	bytes  int64
+	up     []base.NodeID // nodes whose replicas have answered
 	behind []base.NodeID
 	unfit  []base.NodeID // copies of a shard that could not take over
+
+	minCopies int // number of copies that must stay in sync when nodes stop
 }
 
 // survey collects the state of the cluster. A healthy voter seems to be behind for a moment while a shard is handed
@@ -154,9 +157,16 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 			r.bytes = mean
 		}
 		e := reports[r.RangeId]
+		if r.Shard != nil && e.GetDescriptor_().GetGeneration() > r.Generation {
+			r.RangeDescriptor = e.Descriptor_ // the index may not have the latest in-sync set yet
+		}
+		r.minCopies = int(r.Shard.GetMinCopies())
 		r.leader, r.rate = e.GetLeaderNode(), e.GetRate()
 		var highestMatch uint64
 		for _, p := range e.GetReplicas() {
+			if p.Reachable {
+				r.up = append(r.up, base.NodeID(p.Node))
+			}
 			if highestMatch = max(highestMatch, p.Match); p.Unfit {
 				r.unfit = append(r.unfit, base.NodeID(p.Node))
 			}

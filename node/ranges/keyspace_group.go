@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/policy"
 )
 
 // groupSettings returns the settings of a new group with their defaults, or nil if g is nil.
@@ -34,7 +35,7 @@ func groupSettings(g *metapb.ShardGroup, p *metapb.PlacementPolicy) *metapb.Shar
 func needsRoles(req *clusterpb.CreateKeyspaceRequest) bool {
 	g, p := groupSettings(req.ShardGroup, req.Placement), req.Placement
 	return g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC || g.GetUpstream() != "" || g.GetDataless() ||
-		p.GetObservers() > 0 || len(p.GetNeverLead()) > 0
+		policy.RoleKey(p) != ""
 }
 
 // checkGroup returns an error if the settings of a new shard group contradict each other.
@@ -43,6 +44,9 @@ func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 	g, p := groupSettings(req.ShardGroup, req.Placement), req.Placement
 	elects := g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE
 	majority, inSync := g.Acks == metapb.ShardAcks_SHARD_ACKS_MAJORITY, g.Acks == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
+	if err := policy.CheckGroup(p, g); err != nil {
+		return err
+	}
 	switch {
 	case req.Single:
 		return invalid("a shard group cannot be a single keyspace")
@@ -50,22 +54,18 @@ func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 		return invalid("%d shards: want 1 to %d", g.Shards, maxShards)
 	case metapb.ShardAcks_name[int32(g.Acks)] == "":
 		return invalid("unknown value %d for acks", g.Acks)
-	case elects && (g.Witnesses > 0 || g.Upstream != "" || g.Dataless):
-		return invalid("--witnesses, --follow and --storage none need leaders that Cairn elects, " +
-			"but this database elects its own")
+	case elects && (g.Upstream != "" || g.Dataless):
+		return invalid("--follow and --storage none need leaders that Cairn elects, but this database elects its own")
 	case elects && !majority:
 		return invalid("a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
 	case elects && cmp.Or(p.GetReplicas(), defaultReplicas) < defaultReplicas:
 		return invalid(
 			"a database that elects its own leaders needs at least %d replicas to keep its quorum during a move",
 			defaultReplicas)
-	case g.Dataless && (!majority || g.Upstream != "" || p.GetObservers() > 0):
-		return invalid("a group without data has nothing to replicate: " +
-			"omit --acks, --witnesses, --observers and --follow")
+	case g.Dataless && (!majority || g.Upstream != ""):
+		return invalid("a group without data has nothing to replicate: omit --acks and --follow")
 	case g.Witnesses > 0 && !inSync:
 		return invalid("a witness cannot acknowledge writes, so a group with witnesses needs --acks in-sync")
-	case p.GetMinCopies() > 0 && !inSync:
-		return invalid("min_copies limits the in-sync set, which this group lacks: add --witnesses or --acks in-sync")
 	}
 	if g.Upstream != "" {
 		if host, port, err := net.SplitHostPort(g.Upstream); err != nil || host == "" || port == "" {
