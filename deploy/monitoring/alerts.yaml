@@ -90,7 +90,8 @@ groups:
       - alert: CairnShardsWithoutLeader
         expr: |
           max by (job, group) (cairn_shard_group_shards)
-            - (sum by (job, group) (cairn_shard_group_leaders) or 0 * max by (job, group) (cairn_shard_group_shards)) > 0
+            - (sum by (job, group) (cairn_shard_group_leaders) or 0 * max by (job, group) (cairn_shard_group_shards))
+            - (sum by (job, group) (cairn_shard_group_following_shards) or 0 * max by (job, group) (cairn_shard_group_shards)) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -110,6 +111,43 @@ groups:
         annotations:
           summary: "The next failover of {{ $labels.group }} would fail or do harm. cairn status names the cause on {{ $labels.instance }}."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/failover-at-risk.md
+      - alert: CairnWritesWaitForCopies
+        expr: sum by (job, group) (cairn_shard_group_blocked_shards) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.group }} take no writes, because fewer than min_copies copies answer."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/copy-out-of-sync.md
+      - alert: CairnOneCopyInSync
+        expr: sum by (job, group) (cairn_shard_group_single_copy_shards) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.group }} have only one copy in sync, and cannot fail over."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/copy-out-of-sync.md
+      - alert: CairnCopyOutOfSync
+        expr: sum by (job, group) (cairn_shard_group_out_of_sync_shards) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.group }} have a voting copy that is not in sync."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/copy-out-of-sync.md
+      - alert: CairnWitnessSharesZone
+        expr: sum by (job, group) (cairn_shard_group_shared_zone_shards) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.group }} have a witness in the zone of a copy."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/witness-shares-zone.md
+      - alert: CairnObserverBehind
+        expr: |
+          sum by (job, group) (cairn_shard_group_disconnected_observers) > 0
+            or max by (job, group) (cairn_shard_group_observer_lag_bytes) > 2 ^ 30
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "An observer of {{ $labels.group }} is disconnected, or lacks more than 1 GiB."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/observer-behind.md
       - alert: CairnLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[10m]) > 3
         labels: {severity: warning}

@@ -44,6 +44,20 @@ tests:
       - {series: 'cairn_shard_group_failed_copies{job="cairn-bad", group="users"}', values: 1x40}
       - {series: 'cairn_shard_group_at_risk_copies{job="cairn-ok", group="users"}', values: 0x40}
       - {series: 'cairn_shard_group_at_risk_copies{job="cairn-bad", group="users"}', values: 1x40}
+      - {series: 'cairn_shard_group_shards{job="cairn-ok", group="dr"}', values: 2x40}
+      - {series: 'cairn_shard_group_following_shards{job="cairn-ok", group="dr"}', values: 2x40}
+      - {series: 'cairn_shard_group_blocked_shards{job="cairn-ok", group="pg"}', values: 0x39 1}
+      - {series: 'cairn_shard_group_blocked_shards{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_single_copy_shards{job="cairn-ok", group="pg"}', values: 0x37 1x2}
+      - {series: 'cairn_shard_group_single_copy_shards{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_out_of_sync_shards{job="cairn-ok", group="pg"}', values: 0x30 1x9}
+      - {series: 'cairn_shard_group_out_of_sync_shards{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_shared_zone_shards{job="cairn-ok", group="pg"}', values: 0x40}
+      - {series: 'cairn_shard_group_shared_zone_shards{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_disconnected_observers{job="cairn-ok", group="pg"}', values: 0x30 1x9}
+      - {series: 'cairn_shard_group_disconnected_observers{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_observer_lag_bytes{job="cairn-ok", group="users"}', values: 50000000x40}
+      - {series: 'cairn_shard_group_observer_lag_bytes{job="cairn-bad", group="users"}', values: 2000000000x40}
       - {series: 'etcd_server_leader_changes_seen_total{job="cairn-ok"}', values: 0+0.2x40}
       - {series: 'etcd_server_leader_changes_seen_total{job="cairn-bad"}', values: 0+1x40}
       - {series: 'cairn_failovers_total{job="cairn-ok"}', values: 0+0.2x40}
@@ -91,6 +105,11 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnShardsWithoutLeader"}', value: 2}
           - {labels: '{job="cairn-bad", alertname="CairnStorageFailing"}', value: 2}
           - {labels: '{job="cairn-bad", alertname="CairnFailoverAtRisk"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnWritesWaitForCopies"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnOneCopyInSync"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnCopyOutOfSync"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnWitnessSharesZone"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnObserverBehind"}', value: 2}
           - {labels: '{job="cairn-bad", alertname="CairnLeaderChanges"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnFrequentFailovers"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnLeasesLost"}', value: 1}

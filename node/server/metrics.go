@@ -97,6 +97,10 @@ type Group struct {
 	AtRisk                  int
 	Bytes                   uint64
 	Rate                    float64
+
+	Following, OutOfSync, Alone, Blocked, SharedZone uint32
+	DisconnectedObservers                            uint32
+	ObserverLag                                      int64 // bytes
 }
 
 // MetricsHandler serves scrapes. It calls read for each, from any goroutine.

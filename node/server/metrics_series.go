@@ -89,7 +89,32 @@ func (s *sink) shardGroups(m *Member) {
 		s.gauge("cairn_shard_group_requests_per_second",
 			"Recent request rate of the copies of the group's shards on this node.",
 			g.Rate, "group", g.Group)
+		s.shardRoles(g)
 	}
+}
+
+func (s *sink) shardRoles(g Group) {
+	s.gauge("cairn_shard_group_following_shards",
+		"Shards that follow a foreign primary, and so have no leader. One node reports each shard.",
+		float64(g.Following), "group", g.Group)
+	s.gauge("cairn_shard_group_out_of_sync_shards",
+		"Shards with a voting copy that is not in sync. One node reports each shard.",
+		float64(g.OutOfSync), "group", g.Group)
+	s.gauge("cairn_shard_group_single_copy_shards",
+		"Shards that have only one copy in sync. One node reports each shard.",
+		float64(g.Alone), "group", g.Group)
+	s.gauge("cairn_shard_group_blocked_shards",
+		"Shards led by this node whose writes wait, because fewer than min_copies copies acknowledge them.",
+		float64(g.Blocked), "group", g.Group)
+	s.gauge("cairn_shard_group_shared_zone_shards",
+		"Shards with a witness in the zone of a copy. One node reports each shard.",
+		float64(g.SharedZone), "group", g.Group)
+	s.gauge("cairn_shard_group_disconnected_observers",
+		"Observers that do not replicate from the shards that this node leads.",
+		float64(g.DisconnectedObservers), "group", g.Group)
+	s.gauge("cairn_shard_group_observer_lag_bytes",
+		"The most data that a connected observer has not received from this node. A replay delay does not count.",
+		float64(g.ObserverLag), "group", g.Group)
 }
 
 func (s *sink) store(m *Member) {

@@ -49,7 +49,9 @@ type localCopy struct {
 	peerObstacles map[base.ReplicaID]obstacle // why other copies could not take over (obstacles.go)
 	failover      raftgroup.Failover          // the failover that ended the latest epoch, if this replica took part
 
-	hasLearner bool // cached, because the descriptor of a hibernated replica is only on disk
+	// These two fields are cached, because the descriptor of a hibernated replica is only on disk.
+	hasLearner bool
+	withRoles  *metapb.RangeDescriptor // see descriptorWithRoles
 
 	// The remaining fields describe the current step.
 	role     role
@@ -216,6 +218,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	defer c.mu.Unlock()
 	c.removed = c.removed || ch.Destroyed && !c.retired
 	c.hasLearner = slices.ContainsFunc(ch.Descriptor.GetReplicas(), isLearner)
+	c.withRoles = descriptorWithRoles(ch.Descriptor)
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
 		c.handOver.target = 0
 		c.setServing(nil)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -24,8 +25,10 @@ func (s *Shards) Inspect(
 		if err != nil {
 			a.Problem = reasonOf(err)
 		}
+		var roles GroupCounts
 		for _, c := range s.copiesOfGroup(g) {
-			if !s.store.Has(c.id) {
+			s.countRoles(&roles, c)
+			if !s.store.Has(c.id) || s.kindOf(c) == desc.Witness {
 				continue
 			}
 			st := s.inspectCopy(c, requested[c.shard], a.Problem)
@@ -33,17 +36,38 @@ func (s *Shards) Inspect(
 			if st.Serves {
 				a.Leaders++
 			}
-			if n := uint32(c.shard); n >= req.First && n-req.First < req.Limit {
+			if isRequested(c, req) {
 				shards = append(shards, &clusterpb.ShardStatus{
-					Shard:       n,
+					Shard:       uint32(c.shard),
 					Descriptor_: s.descriptorOf(c),
 					Copies:      []*clusterpb.CopyStatus{st},
 				})
 			}
 		}
+		a.Following, a.OutOfSync, a.Alone = roles.Following, roles.OutOfSync, roles.Alone
+		a.Blocked, a.SharedZone = roles.Blocked, roles.SharedZone
 		agents = append(agents, a)
 	}
-	return agents, shards
+	return agents, append(shards, s.inspectWitnesses(req)...)
+}
+
+// inspectWitnesses describes the node's witnesses of the requested shards. The node needs no agent for their groups.
+func (s *Shards) inspectWitnesses(req *clusterpb.ListShardsRequest) (out []*clusterpb.ShardStatus) {
+	for _, c := range s.allCopies() {
+		if isRequested(c, req) && s.store.Has(c.id) && s.kindOf(c) == desc.Witness {
+			out = append(out, &clusterpb.ShardStatus{
+				Shard:       uint32(c.shard),
+				Descriptor_: s.descriptorOf(c),
+				Copies:      []*clusterpb.CopyStatus{s.inspectCopy(c, nil /* status */, "" /* problem */)},
+			})
+		}
+	}
+	return out
+}
+
+func isRequested(c *localCopy, req *clusterpb.ListShardsRequest) bool {
+	n := uint32(c.shard)
+	return (req.Group == "" || req.Group == c.groupName) && n >= req.First && n-req.First < req.Limit
 }
 
 // Copying returns the progress of the new copies of the shards that this node leads.
@@ -96,12 +120,13 @@ func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string)
 		for _, f := range status.Followers {
 			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{
 				ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0)),
-				BytesUnapplied: uint64(max(f.BytesUnapplied, 0)),
+				BytesUnapplied: uint64(max(f.BytesUnapplied, 0)), Stalled: f.Stalled,
 			})
 		}
 	}
 	if status != nil {
 		out.Warnings = status.Warnings
+		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
 	}
 	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
 	if v := c.serving.Load(); v != nil {
@@ -121,43 +146,4 @@ func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
 		return view.Descriptor
 	}
 	return nil
-}
-
-// GroupCounts sums up this node's copies of a shard group, as of the latest status of each.
-type GroupCounts struct {
-	Group                   string
-	Attached                bool // the storage is in this process, or its agent is connected
-	Copies, Leaders, Failed int
-	AtRisk                  int // copies that could not take over, or that report a risk to the next failover
-	Bytes                   uint64
-	Rate                    float64 // requests per second
-}
-
-// Counts returns the counts of the groups for which this node has storage. It visits every copy, but does not call the
-// storage.
-func (s *Shards) Counts() (out []GroupCounts) {
-	for i := range s.cfg.Groups {
-		g := &s.cfg.Groups[i]
-		a, remote := g.Storage.(*agent)
-		n := GroupCounts{Group: g.Name, Attached: !remote || a.session.Load() != nil}
-		for _, c := range s.copiesOfGroup(g) {
-			if !s.store.Has(c.id) {
-				continue
-			}
-			st := s.inspectCopy(c, nil /* status */, "" /* problem */)
-			n.Copies, n.Bytes, n.Rate = n.Copies+1, n.Bytes+st.Bytes, n.Rate+st.Rate
-			if st.Serves && n.Attached {
-				n.Leaders++
-			}
-			latest := s.latestStatus(c.id)
-			if latest.Failure != "" {
-				n.Failed++
-			}
-			if latest.AtRisk || latest.Obstacle != "" {
-				n.AtRisk++
-			}
-		}
-		out = append(out, n)
-	}
-	return out
 }
