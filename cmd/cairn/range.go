@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -168,7 +167,7 @@ func (v *indexedRangeView) state() string {
 type replicaPlace struct {
 	Node    uint64 `json:"node"`
 	Replica uint64 `json:"replica"`
-	Role    string `json:"role"`
+	roleView
 }
 
 func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
@@ -192,13 +191,9 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 		}
 		var places []string
 		for _, rep := range d.GetReplicas() {
-			role := enumString("REPLICA_ROLE_", rep.Role.String())
-			v.Replicas = append(v.Replicas, replicaPlace{Node: rep.NodeId, Replica: rep.ReplicaId, Role: role})
-			place := p.nodes.name(rep.NodeId)
-			if rep.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
-				place += "(" + role + ")"
-			}
-			places = append(places, place)
+			role := toRoleView(d, rep)
+			v.Replicas = append(v.Replicas, replicaPlace{Node: rep.NodeId, Replica: rep.ReplicaId, roleView: role})
+			places = append(places, p.nodes.name(rep.NodeId)+role.suffix())
 		}
 		views = append(views, v)
 		rows = append(rows, []string{

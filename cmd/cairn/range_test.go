@@ -149,7 +149,7 @@ func TestShardGolden(t *testing.T) {
 		{"events --kind boom", "valid: leader-changed, possible-loss", exitUsage},
 		{"shard why r100", "want GROUP/NUMBER", exitUsage},
 		{"range why orders/x", "want GROUP/NUMBER", exitUsage},
-		{"shard-group create orders --shards 3 --acks some", "valid: majority, async", exitUsage},
+		{"shard-group create orders --shards 3 --acks some", "valid: majority, in-sync, async", exitUsage},
 		{"shard-group drop orders", "--yes-delete-all-of orders", exitUsage},
 	} {
 		if _, stderr, code := cairn(t, map[string]string{hostEnv: address},

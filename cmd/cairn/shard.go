@@ -3,7 +3,8 @@ package main
 import (
 	"context"
 	"fmt"
-	"strings"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -39,7 +40,7 @@ func newShardGroupLs(e env) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return out.shardGroups(groups)
+		return out.shardGroups(describeGroups(ctx, cl, groups)...)
 	}
 	runWithClient(c, e, statusTimeout, action)
 	return c
@@ -86,26 +87,60 @@ type shardGroupView struct {
 	Shards uint32 `json:"shards"`
 	Acks   string `json:"acks"`  // majority, in-sync or async
 	State  string `json:"state"` // creating, active or dropping
+
+	// The numbers that the group's policy asks for. All are 0 if the policy could not be read.
+	Replicas  uint32 `json:"replicas,omitempty"`
+	Witnesses uint32 `json:"witnesses,omitempty"`
+	Observers uint32 `json:"observers,omitempty"`
 }
 
-func (p printer) shardGroups(recs []*metapb.KeyspaceRecord) error {
-	views := []shardGroupView{}
+// describeGroups adds to the records what the cluster can tell within directoryTimeout.
+func describeGroups(ctx context.Context, cl clusterpb.ClusterClient, recs []*metapb.KeyspaceRecord) []shardGroupView {
+	ctx, cancel := context.WithTimeout(context.WithValue(ctx, noNotice{}, true), directoryTimeout)
+	defer cancel()
+	views := make([]shardGroupView, len(recs))
+	var wg sync.WaitGroup
+	for i, r := range recs {
+		wg.Go(func() {
+			p, _ := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: r.Name})
+			views[i] = toShardGroupView(r, p.GetEffective().GetPlacement())
+			if views[i].Witnesses > 0 || r.ShardGroup.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC {
+				list, _ := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: r.Name, Limit: 1})
+				views[i].Acks = currentAcks(r, list)
+			}
+		})
+	}
+	wg.Wait()
+	return views
+}
+
+func toShardGroupView(r *metapb.KeyspaceRecord, p *metapb.PlacementPolicy) shardGroupView {
+	return shardGroupView{
+		Name:      r.Name,
+		Shards:    r.ShardGroup.GetShards(),
+		Acks:      currentAcks(r, nil /* list */),
+		State:     enumString("KEYSPACE_STATE_", r.State.String()),
+		Replicas:  p.GetReplicas(),
+		Witnesses: p.GetWitnesses(),
+		Observers: p.GetObservers(),
+	}
+}
+
+// shardGroups prints groups. The table has columns for the roles only if a group uses them.
+func (p printer) shardGroups(views ...shardGroupView) error {
+	hasRoles := slices.ContainsFunc(views, func(v shardGroupView) bool { return v.Witnesses+v.Observers > 0 })
 	rows := [][]string{{"GROUP", "SHARDS", "ACKS", "STATE"}}
-	for _, r := range recs {
-		v := shardGroupView{
-			Name:   r.Name,
-			Shards: r.ShardGroup.GetShards(),
-			Acks:   acksString(r.ShardGroup.GetAcks()),
-			State:  enumString("KEYSPACE_STATE_", r.State.String()),
+	if hasRoles {
+		rows[0] = append(rows[0], "REPLICAS", "WITNESSES", "OBSERVERS")
+	}
+	for _, v := range views {
+		row := []string{v.Name, fmt.Sprint(v.Shards), v.Acks, v.State}
+		if hasRoles {
+			row = append(row, fmt.Sprint(v.Replicas), fmt.Sprint(v.Witnesses), fmt.Sprint(v.Observers))
 		}
-		views = append(views, v)
-		rows = append(rows, []string{v.Name, fmt.Sprint(v.Shards), v.Acks, v.State})
+		rows = append(rows, row)
 	}
 	return p.rows(views, rows)
-}
-
-func acksString(acks metapb.ShardAcks) string {
-	return strings.ReplaceAll(enumString("SHARD_ACKS_", acks.String()), "_", "-")
 }
 
 // newShard returns the commands for shards.

@@ -76,7 +76,7 @@ func newShardGroupCreate(e env) *cobra.Command {
 				return err
 			}
 		}
-		return out.shardGroups([]*metapb.KeyspaceRecord{resp.Keyspace})
+		return out.shardGroups(toShardGroupView(resp.Keyspace, placement))
 	}
 	runWithClient(c, e, groupTimeout, action)
 	return c

@@ -4,10 +4,13 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -18,6 +21,13 @@ type groupStatusView struct {
 	Leaderless uint32            `json:"leaderless"`
 	Agents     []agentView       `json:"agents"`
 	Settings   map[string]string `json:"settings,omitempty"` // only in cairn shard-group show
+
+	// Numbers of shards, as in clusterpb.AgentStatus.
+	Following  uint32 `json:"following,omitempty"`
+	OutOfSync  uint32 `json:"out_of_sync,omitempty"`
+	Alone      uint32 `json:"alone,omitempty"`
+	Blocked    uint32 `json:"blocked,omitempty"`
+	SharedZone uint32 `json:"shared_zone,omitempty"`
 }
 
 type agentView struct {
@@ -40,7 +50,7 @@ func newShardGroupShow(e env) *cobra.Command {
 	}
 	completeArgs(c, e, listShardGroups)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0]})
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0], Limit: 1})
 		if err != nil {
 			return err
 		}
@@ -55,13 +65,19 @@ func newShardGroupShow(e env) *cobra.Command {
 		}
 		add("state", enumString("KEYSPACE_STATE_", rec.GetState().String()))
 		add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
-		add("acks", enumString("SHARD_ACKS_", rec.GetShardGroup().GetAcks().String()))
+		add("acks", currentAcks(rec, resp))
+		if v.Following > 0 {
+			add("follows", rec.GetShardGroup().GetUpstream())
+		}
 		policyCtx, cancel := context.WithTimeout(ctx, directoryTimeout)
 		defer cancel()
 		p, err := cl.GetPolicy(policyCtx, &clusterpb.GetPolicyRequest{Keyspace: v.Name})
 		for _, k := range policy.Keys() {
 			switch {
 			case k.Name != "replicas" && k.Name != "constraints" && k.Name != "leaders":
+				if err == nil && isRoleKey(k.Name) && k.Get(p.Effective) != k.Get(&metapb.PolicyRecord{}) {
+					add(k.Name, k.Get(p.Effective))
+				}
 			case err != nil: // without a quorum, still show everything but the policy
 				add(k.Name, "unknown")
 			default:
@@ -82,12 +98,33 @@ func newShardGroupShow(e env) *cobra.Command {
 	return c
 }
 
+func isRoleKey(name string) bool {
+	return slices.Contains([]string{
+		"witnesses", "witness_constraints", "min_copies", "observers", "observer_constraints", "never_lead",
+	}, name)
+}
+
+// currentAcks returns how the first listed shard acknowledges writes. The record of its group has only the initial
+// mode, which a change of the witnesses may have replaced. The list may be nil.
+func currentAcks(rec *metapb.KeyspaceRecord, list *clusterpb.ListShardsResponse) string {
+	acks := rec.GetShardGroup().GetAcks()
+	if shards := list.GetShards(); len(shards) > 0 {
+		acks = cmp.Or(shards[0].Descriptor_.GetShard().GetAcks(), acks)
+	}
+	return strings.ReplaceAll(enumString("SHARD_ACKS_", acks.String()), "_", "-")
+}
+
 func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
 	shards := g.GetRecord().GetShardGroup().GetShards()
 	v := groupStatusView{Name: g.GetRecord().GetName(), Shards: shards, Leaderless: shards, Agents: []agentView{}}
 	for _, a := range g.GetAgents() {
 		// The nodes answer at different times, so two may claim to lead the same shard. Do not count below zero.
-		v.Leaderless -= min(v.Leaderless, a.Leaders)
+		v.Leaderless -= min(v.Leaderless, a.Leaders+a.Following)
+		v.Following += a.Following
+		v.OutOfSync += a.OutOfSync
+		v.Alone += a.Alone
+		v.Blocked += a.Blocked
+		v.SharedZone += a.SharedZone
 		v.Agents = append(v.Agents, agentView{
 			Node:     a.NodeId,
 			Endpoint: a.Endpoint,

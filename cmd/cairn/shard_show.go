@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // shownEvents is the number of events in cairn shard show.
@@ -19,6 +20,8 @@ const shownEvents = 10
 
 // shardView is the output for a shard. Scripts rely on its JSON: fields may only be added.
 type shardView struct {
+	descriptor *metapb.RangeDescriptor
+
 	Shard    uint32   `json:"shard"`
 	Range    uint64   `json:"range"`
 	State    string   `json:"state"`
@@ -28,16 +31,22 @@ type shardView struct {
 	Epoch    uint64   `json:"epoch"`
 	Bytes    uint64   `json:"bytes"` // size of the largest copy
 	QPS      float64  `json:"rate"`
-	Copies   []uint64 `json:"copies"` // the nodes that have a copy
+	Copies   []uint64 `json:"copies"` // the nodes that have a copy, apart from observers
+
+	Witnesses []uint64 `json:"witnesses,omitempty"`
+	Observers []uint64 `json:"observers,omitempty"`
+	InSync    []uint64 `json:"in_sync,omitempty"`  // only for a shard with an in-sync set
+	Upstream  string   `json:"upstream,omitempty"` // the foreign primary that the shard follows
 
 	// Only in cairn shard show.
-	Members []copyView  `json:"members,omitempty"`
-	Events  []eventView `json:"events,omitempty"`
+	Members  []copyView  `json:"members,omitempty"`
+	Warnings []string    `json:"warnings,omitempty"`
+	Events   []eventView `json:"events,omitempty"`
 }
 
 type copyView struct {
-	Node     uint64   `json:"node"`
-	Role     string   `json:"role"`
+	Node uint64 `json:"node"`
+	roleView
 	State    string   `json:"state"`
 	Position string   `json:"position"` // EPOCH:OFFSET; empty: unknown
 	Bytes    uint64   `json:"bytes"`
@@ -56,6 +65,7 @@ func newShardLs(e env) *cobra.Command {
 STATE:
   led           a copy serves clients
   handing over  the leader has stopped, and another copy is about to lead
+  following     the copies follow a foreign primary, until cairn shard promote
   no leader     the node at --host cannot reach a serving copy: see cairn shard show`,
 		Example: `  cairn shard ls orders
   cairn shard ls orders -o json | jq '.[] | select(.leader == 0)'`,
@@ -91,7 +101,10 @@ func newShardShow(e env) *cobra.Command {
 		Short: "Show the copies and the latest events of a shard",
 		Long: `Show the copies and the latest events of a shard.
 
-  STATE     leading, caught up, behind, copying, no data or unreachable;
+  ROLE      a voter has data and votes; a witness only votes; an observer only has data; a learner is being added
+  SYNC      only for a shard with an in-sync set. A copy that is in sync has every acknowledged write, and may lead.
+            Writes also wait for a copy that is joining, but not for one that is out
+  STATE     leading, caught up, behind, stalled, copying, no data, voting (a witness) or unreachable;
             complete means that the copy has data, but no leader reports how current it is
   POSITION  EPOCH:OFFSET of the last record that the copy has synced
   LAG       data that the copy lacks, according to the leader
@@ -140,7 +153,13 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 		State:  "no leader",
 		Paused: d.GetShard().GetPaused(),
 		Epoch:  l.GetEpoch(),
-		Copies: replicaNodes(d),
+		Copies: desc.NodesOfKind(d, desc.Copy),
+
+		Witnesses:  desc.NodesOfKind(d, desc.Witness),
+		Observers:  desc.NodesOfKind(d, desc.Observer),
+		InSync:     desc.InSyncNodes(d),
+		Upstream:   d.GetShard().GetUpstream(),
+		descriptor: d,
 	}
 	for _, c := range st.Copies {
 		v.Bytes = max(v.Bytes, c.Bytes)
@@ -148,6 +167,8 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 	switch c := copyOn(st, l.GetNodeId()); {
 	case c.GetServes():
 		v.State, v.Leader, v.Endpoint, v.QPS = "led", l.NodeId, l.Endpoint, c.Rate
+	case v.Upstream != "":
+		v.State = "following"
 	case c != nil && l.Closed:
 		v.State = "handing over"
 	}
@@ -162,10 +183,10 @@ func copyOn(st *clusterpb.ShardStatus, node uint64) *clusterpb.CopyStatus {
 	return nil
 }
 
-func toCopyView(r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
+func toCopyView(d *metapb.RangeDescriptor, r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
 	v := copyView{
 		Node:     r.NodeId,
-		Role:     enumString("REPLICA_ROLE_", r.Role.String()),
+		roleView: toRoleView(d, r),
 		State:    "complete",
 		Bytes:    c.GetBytes(),
 		Waiting:  c.GetWaiting(),
@@ -174,12 +195,17 @@ func toCopyView(r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
 	for _, f := range leader.GetFollowers() {
 		if f.ReplicaId == r.ReplicaId {
 			v.Replay = new(f.BytesLeft + f.BytesUnapplied)
-			if v.State, v.Lag = "behind", &f.BytesLeft; f.CaughtUp {
+			if v.State, v.Lag = "behind", &f.BytesLeft; f.Stalled {
+				v.State = "stalled"
+			} else if f.CaughtUp {
 				v.State = "caught up"
 			}
 		}
 	}
 	switch {
+	case r.Kind == desc.Witness && c != nil:
+		v.State = "voting"
+		return v
 	case c.GetPosition() == nil:
 		v.State = "no data"
 		return v
@@ -204,7 +230,7 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 		}
 		rows = append(rows, []string{
 			shardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes),
-			fmt.Sprintf("%.0f", v.QPS), orDash(p.nodes.list(v.Copies)),
+			fmt.Sprintf("%.0f", v.QPS), orDash(p.replicaList(v.descriptor)),
 		})
 	}
 	return rows
@@ -212,18 +238,26 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 
 func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterpb.ListEventsResponse) error {
 	v := toShardView(st)
-	header := []string{"NODE", "ROLE", "STATE", "POSITION", "SIZE", "LAG", "REPLAY", "WAITING"}
-	rows := append(p.shardRows(group, v), nil, header)
+	v.Warnings = p.roleWarnings(st.Descriptor_)
+	rows := append(p.shardRows(group, v), nil)
+	addRow := func(node, role, sync string, rest ...string) {
+		row := []string{node, role}
+		if desc.HasInSyncSet(st.Descriptor_) {
+			row = append(row, sync)
+		}
+		rows = append(rows, append(row, rest...))
+	}
+	addRow("NODE", "ROLE", "SYNC", "STATE", "POSITION", "SIZE", "LAG", "REPLAY", "WAITING")
 	for _, r := range st.Descriptor_.GetReplicas() {
-		c, size, lag, replay := toCopyView(r, copyOn(st, r.NodeId), copyOn(st, v.Leader)), "-", "-", "-"
+		c := toCopyView(st.Descriptor_, r, copyOn(st, r.NodeId), copyOn(st, v.Leader))
+		size, lag, replay := "-", "-", "-"
 		if slices.Contains(events.Unreachable, r.NodeId) {
 			c.State = "unreachable"
 			if l := st.Descriptor_.GetShardLeader(); v.Leader == 0 && l.GetNodeId() == r.NodeId && !l.GetClosed() {
 				c.Waiting = "last known leader: if only a link is broken, it still serves. Ask another node with --host"
 			}
-		} else if v.Leader == 0 && 2*len(st.Copies) <= len(v.Copies) {
-			c.Waiting = cmp.Or(c.Waiting, fmt.Sprintf("no majority: %d of %d copies are reachable",
-				len(st.Copies), len(v.Copies)))
+		} else if v.Leader == 0 {
+			c.Waiting = cmp.Or(c.Waiting, missingMajority(st))
 		}
 		if c.Position != "" {
 			size = byteCount(c.Bytes)
@@ -232,10 +266,8 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 			lag, replay = byteCount(*c.Lag), byteCount(*c.Replay)
 		}
 		v.Members = append(v.Members, c)
-		rows = append(rows, []string{
-			p.nodes.name(c.Node), c.Role, c.State, orDash(c.Position), size, lag, replay,
-			orDash(oneLine(p.nodes.withNames(c.Waiting))),
-		})
+		addRow(p.nodes.name(c.Node), c.title(), orDash(c.Sync), c.State, orDash(c.Position), size, lag, replay,
+			orDash(oneLine(p.nodes.withNames(c.Waiting))))
 	}
 	for _, e := range events.Events {
 		v.Events = append(v.Events, p.eventView(e))
@@ -244,6 +276,10 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 		return err
 	}
 	gap := "\n"
+	for _, w := range v.Warnings {
+		fmt.Fprintf(p.writer, "%swarning: %s\n", gap, w)
+		gap = ""
+	}
 	for _, c := range v.Members {
 		for _, w := range c.Warnings {
 			fmt.Fprintf(p.writer, "%swarning: %s: %s\n", gap, p.nodes.name(c.Node), oneLine(w))

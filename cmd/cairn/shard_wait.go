@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 const (
@@ -124,27 +125,31 @@ func (w *shardWait) poll(
 }
 
 // whyNotReady returns why a shard does not serve, or why one of its copies has not caught up. It returns "" if the
-// shard serves and all copies have caught up. The text refers to nodes by ID, such as n3.
+// shard serves and all copies have caught up. It ignores observers. The text refers to nodes by ID, such as n3.
 func whyNotReady(st *clusterpb.ShardStatus) string {
 	v := toShardView(st)
 	var reasons, silent []string
 	switch {
 	case st.Descriptor_ == nil:
 		return "no node reports a copy"
-	case v.Leader == 0 && 2*len(st.Copies) <= len(v.Copies):
-		reasons = append(reasons,
-			fmt.Sprintf("no majority: %d of %d copies are reachable", len(st.Copies), len(v.Copies)))
-	case v.Leader == 0:
+	case v.Leader == 0 && missingMajority(st) != "":
+		reasons = append(reasons, missingMajority(st))
+	case v.Leader == 0 && v.Upstream == "":
 		reasons = append(reasons, v.State)
 	}
 	for _, r := range st.Descriptor_.Replicas {
 		report := copyOn(st, r.NodeId)
-		switch c := toCopyView(r, report, copyOn(st, v.Leader)); {
+		switch c := toCopyView(st.Descriptor_, r, report, copyOn(st, v.Leader)); {
+		case r.Kind == desc.Observer, c.State == "voting", v.Upstream != "" && c.State == "complete":
+		case c.State == "caught up" && desc.OutOfSync(st.Descriptor_, r):
+			reasons = append(reasons, fmt.Sprintf("n%d is not in sync yet", c.Node))
 		case c.Node == v.Leader && c.Waiting == "", c.State == "caught up":
 		case report == nil:
 			silent = append(silent, fmt.Sprint("n", c.Node))
 		case c.Waiting != "":
 			reasons = append(reasons, fmt.Sprintf("n%d: %s", c.Node, oneLine(c.Waiting)))
+		case v.Upstream != "":
+			reasons = append(reasons, fmt.Sprintf("n%d has not copied %s yet", c.Node, v.Upstream))
 		case v.Leader != 0 && c.Lag != nil:
 			reasons = append(reasons, fmt.Sprintf("n%d lacks %s", c.Node, byteCount(*c.Lag)))
 		case v.Leader != 0:

@@ -15,6 +15,8 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/membership"
 )
@@ -38,7 +40,8 @@ them now. It queries all other nodes. The last lines name each problem that it f
              quiescent: the range is idle, so its leader sends no messages
   QPS        requests per second at the leader
   REPLICAS   NODE:INDEX, where INDEX is the last log entry that the replica has applied; ?: the node did not respond
-             (learner), (incoming), (outgoing): the replica is being added or removed`,
+             (learner), (incoming), (outgoing): the replica is being added or removed
+             (witness), (observer), (out), (joining): see cairn shard show --help`,
 		Example: `  cairn status
   cairn status --ranges --host 10.0.0.2:7400 --certs alice
   cairn status --ranges -o json | jq '.ranges[].leader.node'`,
@@ -184,7 +187,7 @@ type leaseView struct {
 type replicaView struct {
 	Node    uint64 `json:"node"`
 	Replica uint64 `json:"replica"`
-	Role    string `json:"role"`
+	roleView
 	Match   uint64 `json:"match"`   // 0 if the leader did not respond
 	Applied uint64 `json:"applied"` // 0 if its node did not respond
 }
@@ -228,8 +231,9 @@ func toStatusView(s *clusterpb.StatusResponse) *statusView {
 			QPS: math.Round(r.Rate*10) / 10,
 		}
 		for _, p := range r.Replicas {
+			replica := cmp.Or(desc.Replica(d, base.ReplicaID(p.Replica)), &metapb.Replica{Role: p.Role})
 			rv.Replicas = append(rv.Replicas, replicaView{Node: p.Node, Replica: p.Replica,
-				Role: enumString("REPLICA_ROLE_", p.Role.String()), Match: p.Match, Applied: p.Applied})
+				roleView: toRoleView(d, replica), Match: p.Match, Applied: p.Applied})
 		}
 		v.Ranges = append(v.Ranges, rv)
 	}
@@ -340,7 +344,7 @@ func qpsString(r rangeView) string {
 	return strconv.FormatFloat(r.QPS, 'f', 0, 64)
 }
 
-// replicas formats the replicas as node:applied, with the role of non-voters.
+// replicas formats the replicas as node:applied, with their roles.
 func (p printer) replicas(rs []replicaView) string {
 	var parts []string
 	for _, r := range rs {
@@ -348,10 +352,7 @@ func (p printer) replicas(rs []replicaView) string {
 		if r.Applied == 0 {
 			s = p.nodes.name(r.Node) + ":?" // its node did not respond
 		}
-		if r.Role != "voter" {
-			s += "(" + r.Role + ")"
-		}
-		parts = append(parts, s)
+		parts = append(parts, s+r.suffix())
 	}
 	return strings.Join(parts, " ")
 }

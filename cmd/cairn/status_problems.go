@@ -148,6 +148,7 @@ func (d *diagnosis) checkDatabases() {
 			}
 			d.add(next, "no reachable leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
 		}
+		d.checkInSync(v)
 		var detached []uint64
 		for _, a := range v.Agents {
 			if a.Problem != "" && d.reachable[a.Node] {
@@ -167,6 +168,22 @@ func (d *diagnosis) checkDatabases() {
 				"the database on %s is not healthy: %s", d.names.name(n.Node.NodeId), problem)
 		}
 	}
+}
+
+// checkInSync reports the shards of a group that are less safe than their number of voters suggests.
+func (d *diagnosis) checkInSync(v groupStatusView) {
+	add := func(n uint32, cause, next string) {
+		if n > 0 {
+			d.add(next, "%s for %d of %d shards of %s", cause, n, v.Shards, v.Name)
+		}
+	}
+	inspect := "cairn shard ls " + v.Name + " marks the copies that are out"
+	add(v.Blocked, "writes wait, because fewer than min_copies copies answer",
+		"start the missing copies, or accept fewer: cairn policy set --keyspace "+v.Name+" min_copies=1")
+	add(v.Alone, "only one copy is in sync", "do not stop that copy, because no other can take over. "+inspect)
+	add(v.OutOfSync-min(v.OutOfSync, v.Alone), "a copy is not in sync", inspect)
+	add(v.SharedZone, "a witness shares its zone with a copy",
+		"one failure could stop both. Start a node in a zone without a copy, and check witness_constraints")
 }
 
 func (d *diagnosis) isDetached(node uint64) bool {
