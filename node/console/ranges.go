@@ -47,12 +47,17 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 // is set.
 func (s *sample) addRanges(r *records, refreshUsage bool) {
 	keyspaces := s.addKeyspaces(r)
+	var nodes []*metapb.NodeRecord
+	for _, n := range s.members.Nodes {
+		nodes = append(nodes, n.Record)
+	}
 	for _, d := range r.ranges {
 		k, ok := keyspaces[d.KeyspaceId]
 		if !ok {
 			continue // its keyspace was dropped
 		}
 		e := s.describeRange(d, k)
+		_, e.SharedZone = policy.MisplacedWitness(d, nodes)
 		if s.misplaced(&e) {
 			s.toExplain = append(s.toExplain, d.RangeId)
 			before, _ := s.previous[key("range", d.RangeId)].(rangeEntry)
@@ -78,11 +83,17 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 		Paused:   d.Shard.GetPaused(),
 		Epoch:    d.ShardLeader.GetEpoch(),
 		Voters:   make([]uint64, 0, len(d.Replicas)),
+
+		Witnesses: desc.NodesOfKind(d, desc.Witness),
+		Observers: desc.NodesOfKind(d, desc.Observer),
+		InSync:    desc.InSyncNodes(d),
+		MinCopies: d.Shard.GetMinCopies(),
+		Upstream:  d.Shard.GetUpstream(),
 	}
 	for _, r := range d.Replicas {
 		if _, votes := desc.Votes(r.Role); votes {
 			e.Voters = append(e.Voters, r.NodeId)
-		} else {
+		} else if r.Kind != desc.Observer {
 			e.Learners = append(e.Learners, r.NodeId)
 		}
 	}
@@ -104,7 +115,11 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 	if own := k.shardConstraints[d.RangeId]; len(own) > 0 {
 		e.Constraints, constraints = formatConstraints(own), own
 	}
-	if i := slices.IndexFunc(constraints, func(c *metapb.Constraint) bool { return s.violates(e.Voters, c) }); i >= 0 {
+	copies := e.Voters
+	if len(e.Witnesses) > 0 { // they have separate constraints
+		copies = slices.DeleteFunc(slices.Clone(copies), func(n uint64) bool { return slices.Contains(e.Witnesses, n) })
+	}
+	if i := slices.IndexFunc(constraints, func(c *metapb.Constraint) bool { return s.violates(copies, c) }); i >= 0 {
 		e.Violates = formatConstraints(constraints[i : i+1])
 	}
 	return e

@@ -73,7 +73,7 @@ type keyspaceEntry struct {
 	Constraints string `json:"constraints,omitempty"`
 }
 
-// rangeEntry has the key "range/ID". Voters, Learners and Leader hold node IDs.
+// rangeEntry has the key "range/ID". Its lists and Leader hold node IDs.
 type rangeEntry struct {
 	Keyspace    string   `json:"keyspace"`
 	Shard       *uint32  `json:"shard,omitempty"`
@@ -86,6 +86,13 @@ type rangeEntry struct {
 	Constraints string   `json:"constraints,omitempty"` // constraints that apply only to this shard
 	Violates    string   `json:"violates,omitempty"`    // a constraint that the voters violate
 	Stuck       string   `json:"stuck,omitempty"`       // why the planner cannot move it
+
+	Witnesses  []uint64 `json:"witnesses,omitempty"` // those of Voters and Learners that have no data
+	Observers  []uint64 `json:"observers,omitempty"` // not among Learners
+	InSync     []uint64 `json:"inSync,omitempty"`    // empty unless the shard has an in-sync set
+	MinCopies  uint32   `json:"minCopies,omitempty"`
+	SharedZone string   `json:"sharedZone,omitempty"` // a zone with both a witness and a copy
+	Upstream   string   `json:"upstream,omitempty"`   // the foreign primary that the shard follows
 }
 
 // usageEntry has the key "usage/RANGE". Its numbers have two significant digits.

@@ -68,6 +68,16 @@ export const noun = (kind: Kind) => (kind === 'shards' ? 'shard' : 'metadata ran
 /** mainKind is what the picture shows unless the operator chooses. */
 export const mainKind = (): Kind => (cluster().shards.length > 0 ? 'shards' : 'ranges')
 
+/** holders returns the nodes of all replicas of a range. */
+export const holders = (r: Range) => (r.learners || r.observers ? [...r.voters, ...(r.learners ?? []), ...(r.observers ?? [])] : r.voters)
+export const roleOf = (r: Range, node: number) => (r.witnesses?.includes(node) ? 'witness' : r.observers?.includes(node) ? 'observer' : undefined)
+/** outOfSync returns the nodes of the voting copies that are missing from the shard's in-sync set. */
+export const outOfSync = (r: Range) => (r.inSync ? r.voters.filter(id => !r.inSync!.includes(id) && !roleOf(r, id)) : [])
+export const isAlone = (r: Range) => r.inSync?.length === 1 && r.voters.length > 1
+/** lacksCopies reports whether too few in-sync copies are up for a write. A majority of the voters does not help then. */
+export const lacksCopies = (r: Entries['range'], isUp = (id: number) => cluster().node.get(id)?.up) =>
+  r.inSync !== undefined && r.inSync.filter(isUp).length < (r.minCopies ?? 1)
+
 /** pileOf returns the state of a range's copy on a node. */
 export function pileOf(range: Range, node?: Node): Pile {
   if (!node?.up) return 'cut'
@@ -122,18 +132,22 @@ function addRange(c: Cluster, id: number, entry: Entries['range']) {
   const quorum = (entry.voters.length >> 1) + 1
   // A shard needs its recorded leader. The leader of another range may only be unknown here, and one that a what-if stops would be replaced.
   const leader = c.node.get(entry.leader ?? 0)
-  const served = live >= quorum && (kind === 'ranges' || (leader !== undefined && !leader.down))
+  const served = live >= quorum && !lacksCopies(entry, node => c.node.get(node)?.up)
+    && (kind === 'ranges' || entry.upstream !== undefined || (leader !== undefined && !leader.down))
   const range: Range = {
     keyspace: entry.keyspace, shard: entry.shard, start: entry.start, voters: entry.voters, learners: entry.learners, epoch: entry.epoch,
     paused: entry.paused, constraints: entry.constraints, violates: entry.violates, stuck: entry.stuck, // not spread, which is ten times slower
+    witnesses: entry.witnesses, observers: entry.observers, inSync: entry.inSync, minCopies: entry.minCopies,
+    sharedZone: entry.sharedZone, upstream: entry.upstream,
     id, kind, live, quorum, served,
     name: kind === 'shards' ? `${entry.keyspace}/${entry.shard}` : `r${id}`,
     leader: served && leader?.up ? leader.id : undefined,
   }
   c.range.set(id, range)
   c[kind].push(range)
-  if (!served || live < entry.voters.length || entry.stuck || entry.violates || entry.learners || entry.paused) c.troubled.push(range)
-  for (const holder of entry.learners ? [...entry.voters, ...entry.learners] : entry.voters) {
+  const exposed = entry.sharedZone || isAlone(range) || outOfSync(range).length > 0
+  if (!served || exposed || live < entry.voters.length || entry.stuck || entry.violates || entry.learners || entry.paused) c.troubled.push(range)
+  for (const holder of holders(range)) {
     const node = c.node.get(holder)
     node?.piles[kind][pileOf(range, node)].push(range)
   }

@@ -1,6 +1,6 @@
 // What needs a person. Each problem says since when, why, what Cairn does next, and where to look.
 import type { ComponentChildren } from 'preact'
-import { cluster, held, loadOf, noun, type Node, type Range } from './cluster'
+import { cluster, held, isAlone, lacksCopies, loadOf, noun, outOfSync, type Node, type Range } from './cluster'
 import { clock, count, duration, number, sentence, sum } from './format'
 import { Action } from './parts/Action'
 import { Command } from './parts/common'
@@ -30,7 +30,8 @@ const subject = (ranges: Range[]) => (ranges.length === 1 ? `r${ranges[0].id}` :
 export function problems(): Problem[] {
   const { nodes, info } = cluster()
   if (!info?.reporter && nodes.some(n => n.down)) return [noMajority()]
-  return [...unserved(), ...alarms(), ...downNodes(), ...nodes.flatMap(sickNode), ...cutLinks(), ...misplaced(), ...operations(), ...drift(), ...wrongClocks()]
+  return [...unserved(), ...alarms(), ...exposed(), ...downNodes(), ...nodes.flatMap(sickNode),
+    ...cutLinks(), ...misplaced(), ...operations(), ...drift(), ...wrongClocks()]
 }
 
 function noMajority(): Problem {
@@ -51,17 +52,39 @@ function noMajority(): Problem {
 }
 
 function unserved(): Problem[] {
-  const groups = Map.groupBy(cluster().troubled.filter(r => !r.served), r => `${r.kind} ${r.live < r.quorum}`)
+  const groups = Map.groupBy(cluster().troubled.filter(r => !r.served), r => `${r.kind} ${r.live < r.quorum} ${lacksCopies(r)}`)
   return [...groups.values()].map(ranges => {
     const [first] = ranges
     const missing = [...new Set(ranges.flatMap(r => r.voters))].filter(id => !cluster().node.get(id)?.up)
     return {
       mark: 'dead',
       title: `${subject(ranges)} ${isOrAre(ranges.length)} not served`,
-      text: first.live < first.quorum ? `Too few copies answer. Bring back ${nodeList(missing)}.` : 'No copy leads. An election usually takes less than a second.',
+      text: first.live < first.quorum ? `Too few copies answer. Bring back ${nodeList(missing)}.`
+        : lacksCopies(first) ? `Too few of the copies that are in sync answer. Bring back ${nodeList(missing)}.`
+        : 'No copy leads. An election usually takes less than a second.',
       actions: link(rangePath(first), ranges.length > 1 ? 'Show one' : 'Show why'),
     }
   })
+}
+
+/** exposed finds the shards that are served, but are less safe than their number of voters suggests. */
+function exposed(): Problem[] {
+  const report = (applies: (r: Range) => boolean, what: string, text: (first: Range) => string): Problem[] => {
+    const ranges = cluster().troubled.filter(r => r.served && applies(r))
+    if (ranges.length === 0) return []
+    const one = ranges.length === 1
+    return [{
+      mark: 'stuck',
+      title: `${subject(ranges)} ${verb(one ? 'has' : 'have')} ${what}`,
+      text: text(ranges[0]),
+      actions: link(rangePath(ranges[0]), one ? 'Show its copies' : 'Show one'),
+    }]
+  }
+  return [
+    ...report(isAlone, 'only one copy in sync', r => `Do not stop ${nodeList(r.inSync!)}: no other copy can take over.`),
+    ...report(r => !isAlone(r) && outOfSync(r).length > 0, 'a copy that is not in sync', () => 'It cannot take over until it has caught up.'),
+    ...report(r => r.sharedZone !== undefined, 'a witness in the zone of a copy', r => `A failure of ${r.sharedZone} would stop both.`),
+  ]
 }
 
 function alarms(): Problem[] {

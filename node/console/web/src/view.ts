@@ -38,6 +38,12 @@ export interface Entries {
     constraints?: string
     violates?: string
     stuck?: string
+    witnesses?: number[]
+    observers?: number[]
+    inSync?: number[]
+    minCopies?: number
+    sharedZone?: string
+    upstream?: string
   }
   usage: { rate: number; bytes?: number }
   operation: {

@@ -1,5 +1,5 @@
 import { call, useAnswer, type Explanation } from '../api'
-import { cluster, isLeaving, nodeName, pileOf, usageOf, type Node, type Range } from '../cluster'
+import { cluster, holders, isAlone, isLeaving, lacksCopies, nodeName, outOfSync, pileOf, roleOf, usageOf, type Node, type Range } from '../cluster'
 import { bytes, number, sentence } from '../format'
 import { Facts, Missing, Page, Pending, Verdict } from '../parts/common'
 import { Mark } from '../parts/Mark'
@@ -50,13 +50,18 @@ function condition(r: Range) {
   const down = r.voters.filter(id => !node.get(id)?.up)
   const leaving = r.voters.filter(id => isLeaving(node.get(id)))
   if (r.live < r.quorum) return `${verb('is')} not served: ${r.live} of ${r.voters.length} copies answer, and ${r.quorum} are needed`
+  if (lacksCopies(r)) return `${verb('is')} not served: too few of the copies that are in sync answer`
+  if (r.upstream) return `${verb('is')} following ${r.upstream}, until it is promoted`
   if (!r.served) return `${verb('is')} not served: no copy leads it`
   const served = `${verb('is')} served${r.leader ? ` by n${r.leader}` : ''}`
+  if (isAlone(r)) return `${served}, but no other copy ${verb('is')} in sync`
   if (r.learners) return `${served}, while a copy arrives on ${nodeList(r.learners)}`
   if (r.violates) return `${served}, but ${verb('does')} not meet the constraint ${r.violates}`
   if (r.stuck && down.length > 0) return `${served}, but its copy on ${nodeList(down)} ${verb('cannot')} be replaced`
   if (r.stuck) return `${served}, but ${verb('cannot')} ${leaving.length > 0 ? `leave ${nodeList(leaving)}` : 'move'}`
   if (down.length > 0) return `${served}; its copy on ${nodeList(down)} ${verb('does')} not answer`
+  if (outOfSync(r).length > 0) return `${served}; its copy on ${nodeList(outOfSync(r))} ${verb('is')} not in sync`
+  if (r.sharedZone) return `${served}, but ${verb('has')} a witness and a copy in ${r.sharedZone}`
   if (leaving.length > 0) return `${served}, and ${verb('has')} to leave ${nodeList(leaving)}`
   return `${served}, and ${verb('is')} ${r.paused ? 'paused' : 'where it should be'}`
 }
@@ -65,6 +70,8 @@ const constraintsOf = (range: Range) => range.constraints ?? state.timeline.get(
 
 /** hereBecause returns the strongest of the planner's goals that a copy serves. */
 function hereBecause(range: Range, node: Node) {
+  if (roleOf(range, node.id) === 'witness') return 'it votes, and needs no data'
+  if (roleOf(range, node.id) === 'observer') return 'the policy asks for an observer'
   const has = (constraint: string) => [...(node.locality ?? []), ...(node.attributes ?? [])].includes(constraint.slice(1).replace(/:\d+$/, ''))
   const met = constraintsOf(range)?.split(',').find(c => c[0] !== '-' && has(c))
   if (met) return `its node meets ${met}`
@@ -72,28 +79,56 @@ function hereBecause(range: Range, node: Node) {
   return alone ? `it is the only copy in ${node.zone}` : 'it takes its share of the copies'
 }
 
+function describeRole(range: Range, id: number) {
+  const role = roleOf(range, id)
+  const silent = !cluster().node.get(id)?.up
+  if (role) return silent ? `${role}, silent` : role
+  const activity = silent ? 'silent' : id === range.leader ? 'leads' : range.voters.includes(id) ? 'follows' : 'arrives'
+  return range.inSync ? `${activity}, ${range.inSync.includes(id) ? 'in sync' : 'not in sync'}` : activity
+}
+
+/** ShardStatus is a part of the message of that name in the REST API. */
+interface ShardStatus {
+  descriptor?: { replicas: { replica_id: string; node_id: string }[] }
+  copies: {
+    node_id: string
+    serves: boolean
+    waiting: string
+    warnings: string[]
+    followers: { replica_id: string; caught_up: boolean; bytes_left: string; bytes_unapplied: string }[]
+  }[]
+}
+
+/** describeLag says how far the copy on a node is behind, according to the leader. */
+function describeLag(status: ShardStatus, node: number) {
+  const replica = status.descriptor?.replicas.find(r => r.node_id === `${node}`)
+  const follower = status.copies.find(c => c.serves)?.followers.find(f => f.replica_id === replica?.replica_id)
+  if (!follower || (!follower.caught_up && follower.bytes_left === '0')) return 'its lag is unknown'
+  return `it lags by ${bytes(Number(follower.bytes_left) + Number(follower.bytes_unapplied))}`
+}
+
 function Copies({ range, explanation }: { range: Range; explanation?: Explanation }) {
-  type Shards = { shards: { copies: { node_id: string; waiting: string; warnings: string[] }[] }[] }
   const path = range.kind === 'shards' && !isPast() ? `shard-groups/${range.keyspace}/shards?first=${range.shard}&limit=1` : ''
-  const copies = useAnswer(async () => (path ? (await call<Shards>(path)).shards[0].copies : []), path, state.timeline.version).value
+  const status = useAnswer(async () => (path ? (await call<{ shards: ShardStatus[] }>(path)).shards[0] : undefined), path, state.timeline.version).value
   return (
     <section>
       <h2 class="sr">Copies</h2>
       <table class="own">
         <thead><tr><th>Copy on</th><th>Role</th><th>Here because</th></tr></thead>
         <tbody>
-          {[...range.voters, ...(range.learners ?? [])].map(id => {
+          {holders(range).map(id => {
             const node = cluster().node.get(id)
             const chosen = explanation?.from_node === `${id}`
-            const copy = copies?.find(c => c.node_id === `${id}`)
-            const remarks = [node && hereBecause(range, node), copy?.waiting, copy?.warnings].flat().filter(Boolean)
+            const copy = status?.copies.find(c => c.node_id === `${id}`)
+            const lag = status && roleOf(range, id) === 'observer' && describeLag(status, id)
+            const remarks = [node && hereBecause(range, node), lag, copy?.waiting, copy?.warnings].flat().filter(Boolean)
             return (
               <tr key={id} class={chosen ? 'on' : ''}>
                 <td>
                   <button aria-pressed={chosen} title="Ask where this copy could go" onClick={() => setParams({ from: `${id}` })}><Mark kind={pileOf(range, node)} /> <b>{nodeName(id)}</b></button>
                   {' '}<span class="soft x">{node?.zone}</span>
                 </td>
-                <td>{!node?.up ? 'silent' : id === range.leader ? 'leads' : range.voters.includes(id) ? 'follows' : 'arrives'}</td>
+                <td>{describeRole(range, id)}</td>
                 <td><Linked text={remarks.join('; ')} /></td>
               </tr>
             )
@@ -106,8 +141,9 @@ function Copies({ range, explanation }: { range: Range; explanation?: Explanatio
 
 function IfStopped({ range }: { range: Range }) {
   const off = idsParam('off')
-  const left = range.voters.filter(id => !off.includes(id) && cluster().node.get(id)?.up).length
-  const remain = `${left} of ${range.voters.length} copies would be left`
+  const staysUp = (id: number) => !off.includes(id) && cluster().node.get(id)?.up
+  const left = range.voters.filter(staysUp).length
+  const remain = `${left} of ${range.voters.length} ${range.witnesses ? 'voters' : 'copies'} would be left`
   return (
     <section>
       <h2>What if its nodes stopped?</h2>
@@ -116,6 +152,7 @@ function IfStopped({ range }: { range: Range }) {
       </div>
       {off.length === 0 ? <p class="foot">Choose the nodes that would stop.</p>
         : left < range.quorum ? <Verdict mark="dead" text={`It would stop: ${remain}, and ${range.quorum} are needed.`} />
+        : lacksCopies(range, staysUp) ? <Verdict mark="dead" text="It would stop: too few copies that are in sync would be left." />
         : <Verdict mark="lead" text={`${remain}. ${off.includes(range.leader ?? 0) ? 'They would elect a new leader.' : 'Its leader would continue.'}`} />}
     </section>
   )

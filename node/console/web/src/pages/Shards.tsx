@@ -1,5 +1,5 @@
 import { useLayoutEffect, useMemo, useRef } from 'preact/hooks'
-import { cluster, isLeaving, mainKind, pileOf, usageOf, type Kind, type Range } from '../cluster'
+import { cluster, holders, isAlone, isLeaving, lacksCopies, outOfSync, roleOf, mainKind, pileOf, usageOf, type Kind, type Range } from '../cluster'
 import { bytes, clock, count, list, number, sentence, word } from '../format'
 import { Choice, OnlyRack, Page } from '../parts/common'
 import { Mark } from '../parts/Mark'
@@ -13,7 +13,7 @@ import { servedText } from './Overview'
 
 const PAGE = 50 // rows of the table
 
-const trouble = (r: Range) => (!r.served ? 5 : r.stuck ? 4 : r.learners ? 3 : r.violates ? 2 : r.live < r.voters.length || r.paused ? 1 : 0)
+const trouble = (r: Range) => (!r.served ? 5 : r.stuck || isAlone(r) ? 4 : r.learners ? 3 : r.violates ? 2 : r.live < r.voters.length || r.paused ? 1 : 0)
 const ORDERS: Record<string, (range: Range) => number> = { load: lensValue('load'), size: lensValue('size'), epoch: r => r.epoch ?? 0 }
 
 /** Shards answers: where is each shard or range, and which are not as they should be? */
@@ -71,7 +71,7 @@ export function Shards() {
 function matcher(filter: string) {
   const tests = filter.split(/\s+/).filter(Boolean).map((term): ((range: Range) => boolean) => {
     const node = cluster().nodes.find(n => term === n.name || term === `leader:${n.name}`)
-    if (node) return r => (term === node.name ? r.voters.includes(node.id) : r.leader === node.id)
+    if (node) return r => (term === node.name ? holders(r).includes(node.id) : r.leader === node.id)
     if (term === 'moving') return r => r.learners !== undefined
     if (term === 'stuck') return r => r.stuck !== undefined
     return r => r.name.includes(term) || r.keyspace.includes(term)
@@ -81,12 +81,16 @@ function matcher(filter: string) {
 
 function note(r: Range) {
   const { node } = cluster()
-  if (!r.served) return r.live < r.quorum ? 'No majority' : 'No leader'
+  if (!r.served) return r.live < r.quorum ? 'No majority' : lacksCopies(r) ? 'Too few copies in sync' : 'No leader'
+  if (isAlone(r)) return `Only ${nodeList(r.inSync!)} is in sync`
   if (r.stuck) return sentence(r.stuck)
   if (r.learners) return `A copy is arriving on ${nodeList(r.learners)}`
   if (r.violates) return `Does not meet ${r.violates}`
   if (r.paused) return 'Paused'
   if (r.live < r.voters.length) return `No answer from ${nodeList(r.voters.filter(id => !node.get(id)?.up))}`
+  if (outOfSync(r).length > 0) return `Not in sync on ${nodeList(outOfSync(r))}`
+  if (r.sharedZone) return `A witness shares ${r.sharedZone} with a copy`
+  if (r.upstream) return `Follows ${r.upstream}`
   return r.voters.some(id => isLeaving(node.get(id))) ? 'Waits for its turn to move' : ''
 }
 
@@ -96,7 +100,12 @@ function Line({ range }: { range: Range }) {
     <tr>
       <td><a href={href(rangePath(range))}><b>{range.name}</b></a> {range.kind === 'ranges' && <span class="soft long">{range.keyspace} {range.start}</span>}</td>
       <td class="copies">
-        {[...range.voters, ...(range.learners ?? [])].map(id => <span><Mark kind={pileOf(range, cluster().node.get(id))} /><Linked text={`n${id}`} /></span>)}
+        {holders(range).map(id => (
+          <span>
+            <Mark kind={pileOf(range, cluster().node.get(id))} /><Linked text={`n${id}`} />
+            {roleOf(range, id) && <small class="soft"> {roleOf(range, id)}</small>}
+          </span>
+        ))}
       </td>
       {range.kind === 'shards' && <><td class="r x">{range.epoch}</td><td class="r x">{usage ? bytes(usage.bytes ?? 0) : '–'}</td></>}
       <td class="r x">{usage ? number(usage.rate) : '–'}</td>

@@ -165,7 +165,7 @@ function Tip({ stone: { range, pile }, grid, index, width }: { stone: Stone; gri
   return (
     <p class="tip" role="status" style={{ left: `${Math.max(0, Math.min(x - 12, width - 260))}px`, top: `${y + grid.pitch + 6}px` }}>
       {grid.unit > 1 && `Up to ${grid.unit} copies, such as `}<b>{range.name}</b>{range.kind === 'ranges' && ` of ${range.keyspace}`}: {LEGEND[pile]}<br />
-      {named(`${range.leader ? `led by n${range.leader}; ` : ''}copies on ${nodeList(range.voters)}`)}<br />
+      {named(`${range.leader ? `led by n${range.leader}; ` : ''}${range.witnesses ? 'voters' : 'copies'} on ${nodeList(range.voters)}`)}<br />
       {usage && `${usage.bytes ? bytes(usage.bytes) + ', ' : ''}${number(usage.rate)} requests/s`}
     </p>
   )
