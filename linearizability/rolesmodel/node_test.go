@@ -7,6 +7,9 @@ import "math/bits"
 func (w *world) mayLead(i int) bool {
 	r := &w.r[i]
 	d := r.view()
+	if d.majority {
+		return r.ended < r.term && !r.lost && (r.opened() || w.reachable(i)&w.ahead(i) == 0)
+	}
 	eligible := d.inSync.has(i) || without("joining-waits") && d.joining.has(i) ||
 		without("in-sync-leads") && d.copies().has(i)
 	return eligible && r.ended < r.term && (!r.lost || without("lost-waits"))
@@ -29,7 +32,7 @@ func (w *world) propose(i int, change func(*descriptor)) bool {
 // open fences only the local copy.
 func (w *world) open(i, _ int) bool {
 	l := &w.r[i]
-	if !l.ready() || l.log.last().epoch == l.term || !w.mayLead(i) {
+	if !l.ready() || l.log.last().epoch == l.term || l.view().majority || !w.mayLead(i) {
 		return false
 	}
 	if !w.propose(i, func(d *descriptor) { d.epoch, d.leader, d.inSync = l.term, uint8(i), d.inSync|only(i) }) {
@@ -45,7 +48,8 @@ func (w *world) enough(counted set) bool {
 
 func (w *world) remove(i, j int) bool {
 	l := &w.r[i]
-	if !l.opened() || i == j || !l.view().counted().has(j) || !w.enough(l.view().counted()&^only(j)) ||
+	if !l.opened() || l.view().majority || i == j || !l.view().counted().has(j) ||
+		!w.enough(l.view().counted()&^only(j)) ||
 		without("interrupt") && !l.settled() {
 		return false
 	}
@@ -58,7 +62,7 @@ func (w *world) remove(i, j int) bool {
 func (w *world) join(i, j int) bool {
 	l := &w.r[i]
 	d := l.view()
-	if !l.opened() || !(d.copies() &^ d.observers &^ d.counted()).has(j) {
+	if !l.opened() || d.majority || !(d.copies() &^ d.observers &^ d.counted()).has(j) {
 		return false
 	}
 	caughtUp, needed := l.open && l.match[j].holds(l.acked), (d.counted()&w.reachable(i)).size() < w.minCopies
@@ -68,7 +72,7 @@ func (w *world) join(i, j int) bool {
 
 func (w *world) admit(i, j int) bool {
 	l := &w.r[i]
-	if !l.opened() || !l.view().joining.has(j) ||
+	if !l.opened() || l.view().majority || !l.view().joining.has(j) ||
 		!l.settled() && !(without("confirm-first") && l.open && l.match[j].holds(l.acked)) {
 		return false
 	}
@@ -78,7 +82,7 @@ func (w *world) admit(i, j int) bool {
 // change changes the replicas. Unlike in a group with majorities, it does not wait for Confirm.
 func (w *world) change(i int, f func(*descriptor)) bool {
 	l := &w.r[i]
-	if !l.opened() && !(without("opened-changes") && l.ready()) ||
+	if l.view().majority || !l.opened() && !(without("opened-changes") && l.ready()) ||
 		l.log != l.applied || without("repair") && !l.settled() {
 		return false
 	}

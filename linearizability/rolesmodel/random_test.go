@@ -67,6 +67,9 @@ func (r *run) exploit() {
 			r.transfer(i, to)
 		}
 	}
+	if r.committed.last().majority {
+		r.network(^r.exposed, 0, 0)
+	}
 	r.weigh(0)
 	r.play(10_000, 0, nil)
 }
@@ -113,9 +116,12 @@ func (r *run) acknowledged() func() bool {
 	}
 }
 
-// needsRecovery reports whether all in-sync voters have lost their disks.
+// needsRecovery reports whether too many voters have lost their disks: all that are in sync, or a majority.
 func (r *run) needsRecovery() bool {
 	d := r.committed.last()
+	if d.majority {
+		return !d.quorum(r.those(func(_ int, x *replica) bool { return !x.lost }))
+	}
 	return r.those(func(j int, x *replica) bool { return (d.inSync & (d.voters | d.old)).has(j) && !x.lost }) == 0 &&
 		r.losses > 0
 }
@@ -171,7 +177,8 @@ func (r *run) injectFaults() {
 // copies must return to the set.
 func (r *run) chaos() {
 	r.injectFaults()
-	if r.network(0, 0, 0); !r.reshape && r.rand.IntN(2) == 0 {
+	// With majorities, a lost disk and a cut link together can leave the Raft leader with too few answers to Fence.
+	if r.network(0, 0, 0); !r.reshape && !(converting && r.losses > 0) && r.rand.IntN(2) == 0 {
 		r.network(0, r.at(0), r.at(1))
 	}
 	written := r.acknowledged()
@@ -215,7 +222,7 @@ func random(seed uint64, trace bool) *run {
 	r.moves = r.rand.IntN(3) > 0
 	r.weigh(4)
 	switch k := r.rand.IntN(26); {
-	case k >= 20:
+	case k >= 20 && !converting:
 		r.secondSite()
 	case k == 0:
 		r.shortFault()

@@ -73,6 +73,7 @@ type descriptor struct {
 	voters, old, learners     set // old: the other half of a joint configuration
 	witnesses, observers      set // observers are permanent learners, and are not in learners
 	inSync, joining           set
+	majority                  bool // there is no in-sync set; if the voters are joining, the conversion has begun
 }
 
 func (d descriptor) members() set { return d.voters | d.old | d.learners | d.observers }
@@ -130,9 +131,19 @@ type replica struct {
 	// The storage.
 	data, need        records // need: what a lost copy must reach
 	lost              bool
-	accepted, follows uint8 // epochs
-	rule, inForce     set   // whose acknowledgements count: as stored, and as the server has loaded it
+	accepted, follows uint8   // epochs
+	rule, inForce     ackRule // whose acknowledgements count: as stored, and as the server has loaded it
 	leading
+}
+
+// ackRule says whose acknowledgements a write needs.
+type ackRule struct {
+	voters   set
+	majority bool // instead of all
+}
+
+func (a ackRule) metBy(s set) bool {
+	return a.voters&^s == 0 || a.majority && 2*(a.voters&s).size() > a.voters.size()
 }
 
 type leading struct {
@@ -199,8 +210,11 @@ func start(b bounds) *world {
 		l.match[i] = 1
 	}
 	w.site[b.copies], w.r[b.copies].term = 2, 1
-	l.leads, l.confirmed, l.follows, l.rule, l.inForce = true, 1, 0, d.inSync, d.inSync
+	l.leads, l.confirmed, l.follows, l.rule.voters, l.inForce.voters = true, 1, 0, d.inSync, d.inSync
 	l.epoch, l.generation, l.open, l.acked = 1, 1, true, 1
+	if converting {
+		w.startWithMajorities()
+	}
 	return w
 }
 

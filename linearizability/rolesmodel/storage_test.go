@@ -24,9 +24,12 @@ func (w *world) call(i, age int) bool {
 	case d.generation == r.generation, d.generation < r.generation && !without("late-call"):
 		return false
 	}
-	r.generation, r.rule = d.generation, d.counted()
+	r.generation, r.rule = d.generation, ackRule{voters: d.counted()}
+	if d.majority {
+		r.rule = ackRule{voters: d.voters, majority: d.joining == 0 || without("convert-all")}
+	}
 	if without("observer-ignored") {
-		r.rule |= d.observers
+		r.rule.voters |= d.observers
 	}
 	return true
 }
@@ -49,7 +52,7 @@ func (w *world) finish(i, _ int) bool {
 	if r.inForce != r.rule && !(r.open && without("confirm-reloads")) && !(!r.open && without("lead-reloads")) {
 		return false
 	}
-	if r.rule&^w.holders(i, r.acked) != 0 && !(r.open && without("confirm-covers")) {
+	if !r.rule.metBy(w.holders(i, r.acked)) && !(r.open && without("confirm-covers")) {
 		return false
 	}
 	r.open, r.confirmed = true, r.generation
@@ -73,9 +76,10 @@ func (w *world) acknowledge(i, _ int) bool {
 		return false
 	}
 	next := waiting & -waiting
-	have := w.holders(i, next)
-	replaced := without("observer-silent") && (have&(r.inForce|r.view().observers)).size() >= r.inForce.size()
-	if r.inForce&^have != 0 && !replaced && !(without("unanimity") && 2*(r.inForce&have).size() > r.inForce.size()) {
+	have, rule := w.holders(i, next), r.inForce
+	rule.majority = rule.majority || without("unanimity")
+	replaced := without("observer-silent") && (have&(rule.voters|r.view().observers)).size() >= rule.voters.size()
+	if !rule.metBy(have) && !replaced {
 		return false
 	}
 	if have.size() < w.minCopies {
@@ -159,7 +163,7 @@ func (w *world) loseDisk(i, _ int) bool {
 // must cause real harm.
 func (w *world) check() {
 	servers := 0
-	w.exposed = 0
+	w.exposed = w.staleMajority()
 	for i := range int(w.n) {
 		r := &w.r[i]
 		if w.leases && w.serves(i) {
