@@ -7,9 +7,11 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -38,7 +40,7 @@ If a lost node can still start with its store, start it instead: then nothing is
 
   1. cairn recover plan   compares the surviving replicas, shows which writes may be lost, and writes a plan. It
                           changes nothing.
-  2. cairn recover apply  applies the plan to the store of a stopped node. Run it on each node that the plan names.
+  2. cairn recover apply  applies the plan to the store of a stopped node. Run it on each surviving node.
   3. cairn node rm        removes each lost node. Until then, its disk still has the rights of a member.`,
 	}
 	c.AddCommand(newRecoverPlan(e), newRecoverApply(e))
@@ -47,6 +49,10 @@ If a lost node can still start with its store, start it instead: then nothing is
 
 // surveyTimeout is how long a node may take to list its replicas. To do so, it reads every descriptor in the store.
 const surveyTimeout = time.Minute
+
+// lostProbeTimeout is how long the nodes that are declared lost get to answer. It allows for a connection over a long
+// link that loses a packet.
+const lostProbeTimeout = 5 * time.Second
 
 func newRecoverPlan(e env) *cobra.Command {
 	c := &cobra.Command{
@@ -60,7 +66,13 @@ optional. In a secure cluster, run the command on the machine of a running survi
 needs no certificate.
 
 For each range without a quorum, the plan names the node from whose replica it is rebuilt (RECOVER ON), and the time
-of the last write in that replica. Later writes may be lost.`,
+of the last write in that replica. Later writes may be lost.
+
+For a shard, the plan lists all surviving copies, and chooses the most advanced one. Only a running node can report the
+position of its copy, so keep the survivors and their databases running.
+
+The plan is refused if a lost node answers. A node behind a broken link cannot answer, so make sure yourself that the
+lost nodes are down, and that they stay down.`,
 		Example: `  cairn recover plan plan.json --lost n2,n3 --host /var/lib/cairn    # the node is running
   cairn recover plan plan.json --lost n2,n3 --store /var/lib/cairn   # the node is stopped`,
 		Args: cobra.ExactArgs(1),
@@ -96,6 +108,10 @@ of the last write in that replica. Later writes may be lost.`,
 			return err
 		}
 		s.surveyKnown(c.Context(), host)
+		if running := s.probeLost(c.Context(), host); len(running) > 0 {
+			return fmt.Errorf("recover plan: declared lost, but still running: %s: a recovery now would allow two "+
+				"leaders; repair the network, or stop these nodes and their databases", out.nodes.list(running))
+		}
 		plan, err := s.plan()
 		if err != nil {
 			return fmt.Errorf("recover plan: %w", err)
@@ -176,6 +192,27 @@ func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 	}
 }
 
+// probeLost returns the lost nodes that answer. A new node at the address of a lost one does not count.
+func (s *surveyor) probeLost(ctx context.Context, host *hostFlag) []uint64 {
+	ctx, cancel := context.WithTimeout(ctx, lostProbeTimeout)
+	defer cancel()
+	probes := map[uint64]*surveyor{}
+	var wg sync.WaitGroup
+	for _, survey := range s.surveys {
+		for _, n := range survey.Nodes {
+			if slices.Contains(s.lost, n.NodeId) && probes[n.NodeId] == nil {
+				probe := &surveyor{relayed: s.relayed}
+				probes[n.NodeId] = probe
+				wg.Go(func() { _ = probe.surveyOther(ctx, host, n.Address) }) // an error is the expected result
+			}
+		}
+	}
+	wg.Wait()
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(probes)), func(id uint64) bool {
+		return !probes[id].hasSurveyed(id) || probes[id].surveys[0].ClusterId != s.surveys[0].ClusterId
+	})
+}
+
 // surveyOther adds the survey of a node other than the one at --host.
 func (s *surveyor) surveyOther(ctx context.Context, host *hostFlag, address string) error {
 	if s.relayed {
@@ -229,11 +266,16 @@ type stepView struct {
 	Survivors uint64 `json:"survivors"`  // number of surviving replicas; 0: the range restarts empty
 	Index     uint64 `json:"index"`      // last log entry of that replica
 	LastWrite string `json:"last_write"` // later writes may be lost
+
+	// Only for a shard.
+	Candidates []survivorView `json:"candidates,omitempty"`
+	Loss       string         `json:"loss,omitempty"`
 }
 
 func (p printer) plan(plan *recoverypb.Plan) error {
 	views := []stepView{}
 	rows := [][]string{{"RANGE", "KEYSPACE", "START", "END", "RECOVER ON", "SURVIVORS", "INDEX", "LAST WRITE"}}
+	var candidates [][]string
 	for _, s := range plan.Steps {
 		d := s.Descriptor_
 		v := stepView{
@@ -245,6 +287,10 @@ func (p printer) plan(plan *recoverypb.Plan) error {
 			Survivors: s.Survivors,
 			Index:     s.Source.GetLastIndex(),
 			LastWrite: timeString(s.Source.GetLastWriteUnixMicros()),
+		}
+		if d.Shard != nil { // the log of its range has none of its writes
+			v.Candidates, v.Loss, v.LastWrite = toSurvivorViews(s), describeLoss(s), ""
+			candidates = append(candidates, p.candidateRows(rangeName(d), &v)...)
 		}
 		views = append(views, v)
 		write := cmp.Or(v.LastWrite, "unknown")
@@ -260,6 +306,9 @@ func (p printer) plan(plan *recoverypb.Plan) error {
 	if len(views) == 0 && !p.json {
 		_, err := fmt.Fprintln(p.writer, "nothing to recover: every range has a quorum")
 		return err
+	}
+	if len(candidates) > 0 {
+		rows = slices.Concat(rows, [][]string{nil, {"SHARD", "CANDIDATE", "ROLE", "POSITION", "LOSS"}}, candidates)
 	}
 	return p.rows(views, rows)
 }
@@ -291,6 +340,7 @@ func writePlan(notices io.Writer, path string, plan *recoverypb.Plan, names *nod
 	fmt.Fprintf(&b, "\nWrites after LAST WRITE may be lost. To apply the plan, do this on each of %s:\n",
 		names.list(planNodes(plan)))
 	fmt.Fprintf(&b, "  1. stop the node\n  2. cairn recover apply %s --store DIR\n  3. start the node\n", path)
+	b.WriteString("Do the same on any other survivor, so that it refuses the lost nodes too.\n")
 	emptiesIndex := func(s *recoverypb.Step) bool {
 		return s.Source == nil && s.Descriptor_.KeyspaceId == uint64(base.KeyspaceMeta)
 	}

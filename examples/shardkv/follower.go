@@ -106,6 +106,9 @@ func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
 	}
 	r.fetchQueue.add(r.id)
 	switch {
+	case r.predatesRecovery() && (b.Snapshot || b.Truncate != nil):
+		r.setTailAside(0) // the leader may lack even committed records
+		r.startSnapshot(conn)
 	case b.Truncate != nil && *b.Truncate < r.meta.Committed:
 		r.fail(fmt.Errorf("the leader lacks the committed record %d", r.meta.Committed))
 	case b.Snapshot, b.Truncate != nil && *b.Truncate < r.meta.Applied:
@@ -120,6 +123,11 @@ func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
 	default:
 		r.appendFetched(b)
 	}
+}
+
+// predatesRecovery reports whether the shard was recovered from another copy since this copy's last record.
+func (r *replica) predatesRecovery() bool {
+	return shard.Epoch(r.meta.Last.Epoch).Recoveries() < shard.Epoch(r.meta.Epoch).Recoveries()
 }
 
 func (r *replica) appendFetched(b *kvpb.Batch) {
@@ -149,10 +157,10 @@ func (r *replica) fail(err error) {
 }
 
 // setTailAside saves the transactions after an offset to a file before they are discarded. It does so only with
-// asynchronous replication, where a former leader may have acknowledged them to clients.
+// asynchronous replication or after a recovery, where a former leader may have acknowledged them to clients.
 func (r *replica) setTailAside(offset uint64) {
 	offset = max(offset, r.meta.Start.Offset)
-	if !r.assignment.Async || offset >= r.meta.Last.Offset {
+	if !r.assignment.Async && !r.predatesRecovery() || offset >= r.meta.Last.Offset {
 		return
 	}
 	name := fmt.Sprintf("set-aside-%d-%d-%d.json", r.id, r.meta.Last.Epoch, r.meta.Last.Offset)

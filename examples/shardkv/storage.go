@@ -16,7 +16,7 @@ import (
 var errNotLeader = errors.New("the copy does not lead at this epoch")
 
 // Supports implements shard.Capable.
-func (d *DB) Supports(c shard.Capability) bool { return c == shard.InSync }
+func (d *DB) Supports(c shard.Capability) bool { return c == shard.InSync || c == shard.Recovery }
 
 // Fence implements shard.Storage.
 func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {

@@ -35,8 +35,17 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 	id := d.GetNextReplicaId() + RecoveryStep
 	next.Replicas = []*metapb.Replica{{ReplicaId: id, NodeId: uint64(node), Role: voter}}
 	next.NextReplicaId = id + 1
+	if HasInSyncSet(next) && next.ShardLeader != nil {
+		next.Replicas[0].Sync = InSync
+	}
+	if next.Shard != nil {
+		next.Shard.PromotedAt = nil // the surviving copy must lead, however little it has
+	}
 	return next, nil
 }
+
+// RecoveriesBefore returns how often the range of a shard had been recovered when it assigned a replica ID.
+func RecoveriesBefore(id base.ReplicaID) uint64 { return uint64(id) / RecoveryStep }
 
 // HasQuorum reports whether the replicas on live nodes can elect a leader. That takes a majority of the voters, in both
 // halves of a joint configuration.

@@ -3,7 +3,8 @@
 // A plan is made from surveys, which list the contents of each surviving store. For each range without a quorum, the
 // plan picks the surviving replica with the most up-to-date log, as a Raft election would. That log holds every
 // committed entry that any survivor holds. The replica becomes the only voter (desc.Recover). The range's other
-// survivors are then removed like any replica that the range no longer lists, and the allocator adds new replicas.
+// survivors are then removed like any replica that the range no longer lists, and the allocator adds new replicas. For
+// a shard, the plan compares the copies of the data instead of the logs.
 //
 // Survivors may have seen different splits and merges. Where two ranges claim the same keys, the higher generation
 // wins, as it does in the index. Keys that no survivor holds go to an empty range. So the ranges tile each keyspace
@@ -98,6 +99,8 @@ type candidate struct {
 	best      *recoverypb.Replica     // the replica with the most up-to-date log; nil if none survived
 	node      base.NodeID             // the node of that replica
 	survivors uint64
+	observers uint64     // among the survivors
+	copies    []survivor // of a shard, in the order of their nodes
 	hasQuorum bool
 }
 
@@ -119,7 +122,7 @@ func (c *candidate) mayLoseQuorum() bool {
 			voters++
 		}
 	}
-	return c.best.GetChanging() && 2*(c.survivors-1) < voters
+	return c.best.GetChanging() && 2*(c.survivors-c.observers) < voters+2
 }
 
 // collect merges the surveys, and checks that none is missing.
@@ -206,11 +209,20 @@ func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
 
 func (c *candidate) addSurvivor(node base.NodeID, r *recoverypb.Replica) {
 	c.survivors++
-	if b := c.best; b == nil ||
-		cmp.Or(cmp.Compare(r.LastTerm, b.LastTerm), cmp.Compare(r.LastIndex, b.LastIndex),
-			cmp.Compare(r.AppliedIndex, b.AppliedIndex)) > 0 {
+	if desc.ReplicaOn(r.Descriptor_, node).GetKind() == desc.Observer {
+		c.observers++
+	}
+	if r.Descriptor_.Shard != nil {
+		c.copies = append(c.copies, survivor{&recoverypb.Candidate{NodeId: uint64(node), Copy: r.Copy}, r})
+	}
+	if c.best == nil || compareLogs(r, c.best) > 0 {
 		c.best, c.node = r, node
 	}
+}
+
+func compareLogs(a, b *recoverypb.Replica) int {
+	return cmp.Or(cmp.Compare(a.LastTerm, b.LastTerm), cmp.Compare(a.LastIndex, b.LastIndex),
+		cmp.Compare(a.AppliedIndex, b.AppliedIndex))
 }
 
 // firstRanges returns the ranges with which keyspaces were created, according to the best replica of sys. It omits
@@ -262,6 +274,9 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 		c.hasQuorum = desc.HasQuorum(c.newest, p.surveyed) && (len(p.lost) == 0 || !c.mayLoseQuorum())
 		if !c.hasQuorum {
 			broken++
+			if c.newest.Shard != nil {
+				c.chooseCopy()
+			}
 		}
 		switch {
 		case c.best != nil:
@@ -284,6 +299,9 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 			continue
 		}
 		old := c.best.Descriptor_
+		if old.Shard != nil { // its span never changes, and another survivor may know later settings and leaders
+			old = c.newest
+		}
 		end, ok := taken.uncoveredPrefix(old.Start, old.End)
 		if !ok {
 			continue // merged into a newer range, which holds its first key
@@ -293,6 +311,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 			return nil, err
 		}
 		step := &recoverypb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors}
+		c.describeCopies(step)
 		if !bytes.Equal(end, old.End) {
 			step.Cut = end
 		}
@@ -344,9 +363,11 @@ func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.S
 }
 
 // chooseHost chooses the node for a new empty range: the first node on which no replica overlaps d after the planned
-// steps.
+// steps. For a shard, the nodes with its storage come first.
 func (p *planner) chooseHost(d *metapb.RangeDescriptor) (base.NodeID, error) {
-	for _, s := range p.surveys {
+	for _, s := range slices.SortedStableFunc(slices.Values(p.surveys), func(a, b *recoverypb.Survey) int {
+		return compareBools(p.lacksStorage(a.NodeId, d), p.lacksStorage(b.NodeId, d))
+	}) {
 		overlaps := slices.ContainsFunc(s.Replicas, func(r *recoverypb.Replica) bool {
 			held := r.Descriptor_
 			if next := p.planned[replicaKey{s.NodeId, held.RangeId}]; next != nil {
@@ -357,6 +378,10 @@ func (p *planner) chooseHost(d *metapb.RangeDescriptor) (base.NodeID, error) {
 		if !overlaps {
 			return base.NodeID(s.NodeId), nil
 		}
+	}
+	if d.Shard != nil {
+		return 0, fmt.Errorf("only witnesses of %s/%d have survived, and they have no data: restore a backup",
+			d.Shard.Group, desc.ShardNumber(d))
 	}
 	return 0, fmt.Errorf("every survivor holds an outdated replica over the keys from %q: restore a snapshot", d.Start)
 }

@@ -153,6 +153,7 @@ type Store interface {
 
 // Shards reports on this node's copies of shards. shards.Shards implements it.
 type Shards interface {
+	SurveyCopies(context.Context, *recoverypb.Survey)
 	Inspect(context.Context, *clusterpb.ListShardsRequest) ([]*clusterpb.AgentStatus, []*clusterpb.ShardStatus)
 	Copying() []*clusterpb.ShardCopying
 }

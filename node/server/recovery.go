@@ -32,6 +32,7 @@ func (s *recoveryService) Survey(
 	if err != nil {
 		return err
 	}
+	s.services.node().Shards.SurveyCopies(out.Context(), survey)
 	for _, part := range maintenance.SplitSurvey(survey) {
 		if err := out.Send(&recoverypb.SurveyResponse{Part: part}); err != nil {
 			return err

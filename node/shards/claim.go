@@ -97,6 +97,9 @@ func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 		return err
 	}
 	defer c.recordLock.Release(1)
+	if err := s.keepIfSuperseded(ctx, c); err != nil {
+		return err
+	}
 	if c.record != nil && c.group != nil {
 		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
 			return err

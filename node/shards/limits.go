@@ -4,6 +4,9 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// observerContactWait is how long after its start a node waits for a shard's observers before its copy leads. It
+	// covers several attempts to connect over a long link. If the observers are down, it prolongs an outage once.
+	observerContactWait = 5 * time.Second
 	// fenceTimeout limits one call of Fence on another node. A copy answers after one sync.
 	fenceTimeout = 2 * time.Second
 	// ownFenceGrace is how long a new leader waits for its own storage once the other answers suffice to choose another

@@ -11,6 +11,7 @@
 //	obstacles.go which copies could not take over
 //	failover.go  how long to wait for an unresponsive leader
 //	claim.go     which range owns the data of a shard, and its deletion
+//	recovery.go  before and after cairn recover
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
 //	inspect.go   answers for operators
@@ -106,6 +107,8 @@ type Shards struct {
 	policies   atomic.Pointer[[]*metapb.PolicyRecord]
 	bytes      atomic.Int64 // total size of all copies
 
+	startedAt time.Time
+
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
@@ -170,6 +173,7 @@ func (s *Shards) Observe(o Observer) { s.observer = o }
 // Start starts the copies of the local replicas, and deletes those whose replica was removed before the node stopped.
 // The store must have started.
 func (s *Shards) Start() {
+	s.startedAt = time.Now()
 	for _, v := range s.store.Views() {
 		s.getOrCreateCopy(v.Descriptor)
 	}

@@ -2,6 +2,7 @@ package shards
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -109,7 +110,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) error {
 	goal, err := s.desiredCopy(c, f)
 	if err == nil {
-		err = s.awaitSettings(ctx, c.group)
+		err = errors.Join(s.awaitSettings(ctx, c.group), s.checkObserversReached(f.Descriptor))
 	}
 	if err != nil {
 		return err

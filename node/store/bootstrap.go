@@ -149,6 +149,12 @@ func (s *Store) RemoveReplica(id base.RangeID) {
 	}
 }
 
+// Tombstone returns the ID below which all replicas of a range on this node have been removed, or 0.
+func (s *Store) Tombstone(id base.RangeID) (base.ReplicaID, error) {
+	below, err := readUint(s.eng, keys.RaftTombstone(id))
+	return base.ReplicaID(below), err
+}
+
 // SyncRemovals waits until the deletion of every replica that has disappeared from the store is durable.
 func (s *Store) SyncRemovals(ctx context.Context) error {
 	durable := make(chan struct{})

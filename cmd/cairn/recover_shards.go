@@ -1,0 +1,76 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// survivorView is the output for a surviving replica of a shard. Scripts rely on its JSON: fields may only be added.
+type survivorView struct {
+	Node     uint64 `json:"node"`
+	Kind     string `json:"kind"` // copy, observer or witness
+	InSync   bool   `json:"in_sync"`
+	Position string `json:"position"` // EPOCH:OFFSET, unknown or incomplete; empty for a witness
+}
+
+func toSurvivorViews(s *recoverypb.Step) (views []survivorView) {
+	for _, c := range s.Candidates {
+		v := survivorView{Node: c.NodeId, Kind: "copy", InSync: c.InSync}
+		if c.Kind != desc.Copy {
+			v.Kind = enumString("REPLICA_KIND_", c.Kind.String())
+		}
+		switch {
+		case c.Kind == desc.Witness:
+		case c.Copy == nil:
+			v.Position = "unknown"
+		case !c.Copy.Whole:
+			v.Position = "incomplete"
+		default:
+			v.Position = positionString(c.Copy.Position)
+		}
+		views = append(views, v)
+	}
+	return views
+}
+
+func positionString(p *metapb.ShardPosition) string {
+	return fmt.Sprintf("%d:%d", p.GetEpoch(), p.GetOffset())
+}
+
+// describeLoss describes the writes that a shard loses. It never says "none", which no survivor can know.
+func describeLoss(s *recoverypb.Step) string {
+	switch held := s.Source.GetCopy(); {
+	case s.Descriptor_.Shard.Dataless:
+		return "the shard has no data"
+	case s.Source == nil || held != nil && !held.Whole:
+		return "ALL DATA LOST: no complete copy has survived"
+	case held == nil:
+		return "unknown: the copy does not report its position"
+	case s.Reached != nil:
+		return fmt.Sprintf("at least the writes from %s to %s",
+			positionString(held.Position), positionString(s.Reached))
+	default:
+		return "unknown: any write after " + positionString(held.Position)
+	}
+}
+
+// candidateRows returns the rows for the step of a shard.
+func (p printer) candidateRows(name string, v *stepView) (rows [][]string) {
+	for _, c := range v.Candidates {
+		kind, loss := c.Kind, ""
+		if c.InSync {
+			kind += ", in sync"
+		}
+		if c.Node == v.Node {
+			loss = v.Loss
+		}
+		rows = append(rows, []string{
+			name, p.nodes.name(c.Node), kind, orDash(c.Position), cmp.Or(loss, "(not chosen)"),
+		})
+	}
+	return rows
+}

@@ -1,0 +1,97 @@
+package recovery
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
+)
+
+// The data of a shard is replicated by the database, so the log of its range says little about which copy is best.
+
+// survivor is a surviving replica of a shard.
+type survivor struct {
+	*recoverypb.Candidate
+	replica *recoverypb.Replica
+}
+
+// chooseCopy replaces c.best by the replica with the best copy of a shard, or by nil if only witnesses have survived.
+//
+// A copy that is in sync has every acknowledged write. But all survivors may have missed that it left the set. So it
+// is preferred only until the positions show that another copy is ahead of it.
+func (c *candidate) chooseCopy() {
+	var copies []survivor
+	for _, s := range c.copies {
+		current := desc.Replica(c.newest, base.ReplicaID(s.replica.ReplicaId))
+		s.Kind = cmp.Or(current, desc.Replica(s.replica.Descriptor_, base.ReplicaID(s.replica.ReplicaId))).GetKind()
+		if s.InSync = current.GetSync() == desc.InSync; s.Kind != desc.Witness {
+			copies = append(copies, s)
+		}
+	}
+	if c.best = nil; len(copies) == 0 {
+		return
+	}
+	best := slices.MaxFunc(copies, func(a, b survivor) int { // the lowest node wins a tie
+		return cmp.Or(
+			compareBools(a.mayBeWhole(), b.mayBeWhole()),
+			compareBools(a.InSync, b.InSync),
+			a.position().Compare(b.position()),
+			compareBools(a.Kind == desc.Copy, b.Kind == desc.Copy),
+			compareLogs(a.replica, b.replica))
+	})
+	for _, s := range copies {
+		if best.Copy != nil && s.Copy.GetWhole() && s.position().Compare(best.position()) > 0 {
+			best = s
+		}
+	}
+	c.best, c.node = best.replica, base.NodeID(best.NodeId)
+}
+
+// describeCopies adds the candidates of a shard to its step, and the evidence of a loss. The survivors can never show
+// that nothing is lost, because the lost nodes may have continued without them.
+func (c *candidate) describeCopies(step *recoverypb.Step) {
+	known := []*metapb.ShardPosition{c.newest.ShardLeader.GetPosition()}
+	for _, s := range c.copies {
+		step.Candidates = append(step.Candidates, s.Candidate)
+		known = append(known, s.Copy.GetPosition(), s.Copy.GetHeard())
+	}
+	compare := func(a, b *metapb.ShardPosition) int {
+		return leadership.PositionOf(a).Compare(leadership.PositionOf(b))
+	}
+	chosen, highest := step.Source.GetCopy(), slices.MaxFunc(known, compare)
+	if chosen.GetWhole() && compare(highest, chosen.Position) > 0 {
+		step.Reached = highest
+	}
+}
+
+func (s survivor) mayBeWhole() bool              { return s.Copy == nil || s.Copy.Whole }
+func (s survivor) position() leadership.Position { return leadership.PositionOf(s.Copy.GetPosition()) }
+
+// compareBools orders false before true.
+func compareBools(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return 1
+	}
+	return -1
+}
+
+// lacksStorage reports whether a node is known to have no storage for the shard of a range.
+func (p *planner) lacksStorage(node uint64, d *metapb.RangeDescriptor) bool {
+	for _, s := range p.surveys {
+		for _, n := range s.Nodes {
+			if d.Shard != nil && n.NodeId == node {
+				return !slices.ContainsFunc(n.Agents, func(a *metapb.StorageAgent) bool {
+					return a.Group == d.Shard.Group
+				})
+			}
+		}
+	}
+	return false
+}

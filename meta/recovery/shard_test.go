@@ -1,0 +1,70 @@
+package recovery
+
+import (
+	"testing"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+func TestPlanChoosesCopyOfShard(t *testing.T) {
+	const standby, witness, observer, otherObserver = 2, 3, 4, 5
+	at := func(epoch, offset uint64) *recoverypb.Copy {
+		return &recoverypb.Copy{Whole: true, Position: &metapb.ShardPosition{Epoch: epoch, Offset: offset}}
+	}
+	behind := at(6, 10)
+	behind.Heard = at(6, 25).Position
+	type copies map[uint64]*recoverypb.Copy // of the survivors; nil: the position is unknown
+	for name, c := range map[string]struct {
+		copies        copies
+		want, reached uint64
+	}{
+		"a witness has the longest log":   {copies{witness: nil, observer: nil}, observer, 0},
+		"the higher offset":               {copies{observer: at(6, 10), otherObserver: at(6, 11)}, otherObserver, 0},
+		"the higher epoch":                {copies{observer: at(6, 90), otherObserver: at(7, 11)}, otherObserver, 0},
+		"in sync, at an unknown position": {copies{standby: nil, observer: at(6, 10)}, standby, 0},
+		"in sync, at an equal position":   {copies{standby: at(6, 10), observer: at(6, 10)}, standby, 0},
+		"in sync, but behind":             {copies{standby: at(6, 9), observer: at(6, 10)}, observer, 0},
+		"in sync, but without data":       {copies{standby: {}, observer: nil}, observer, 0},
+		"another copy has heard of more":  {copies{observer: behind, otherObserver: at(6, 11)}, otherObserver, 25},
+		"an incomplete copy is ahead": {
+			copies{observer: {Position: at(6, 30).Position}, otherObserver: at(6, 11)}, otherObserver, 30,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := parse(t, "r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4(learner) 5@n5(learner) next 6")
+			d.Shard = &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_IN_SYNC}
+			d.ShardLeader = &metapb.ShardLeader{Epoch: 6, ReplicaId: 1, NodeId: 1}
+			d.Replicas[0].Sync, d.Replicas[1].Sync = desc.InSync, desc.InSync
+			d.Replicas[2].Kind, d.Replicas[3].Kind, d.Replicas[4].Kind = desc.Witness, desc.Observer, desc.Observer
+			lastIndex := map[uint64]uint64{witness: 30, observer: 20}
+			var surveys []*recoverypb.Survey
+			var lost []base.NodeID
+			for _, r := range d.Replicas {
+				held, survives := c.copies[r.NodeId]
+				if !survives {
+					lost = append(lost, base.NodeID(r.NodeId))
+					continue
+				}
+				s := survey(t, r.NodeId)
+				s.Replicas = append(s.Replicas, &recoverypb.Replica{
+					Descriptor_: d, ReplicaId: r.ReplicaId, LastIndex: lastIndex[r.NodeId], Copy: held,
+				})
+				surveys = append(surveys, s)
+			}
+			plan, err := Plan(surveys, lost)
+			if err != nil {
+				t.Fatal(err)
+			}
+			step := plan.Steps[0]
+			if step.NodeId != c.want || step.Reached.GetOffset() != c.reached || len(step.Candidates) != len(c.copies) {
+				t.Errorf("got %v; want n%d, a loss up to %d, and all candidates", step, c.want, c.reached)
+			}
+			if next := step.Descriptor_; !desc.CanLead(next, next.Replicas[0]) {
+				t.Errorf("the copy in %s cannot lead", desc.Format(next))
+			}
+		})
+	}
+}

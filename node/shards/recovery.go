@@ -1,0 +1,92 @@
+package shards
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/shard"
+)
+
+// SurveyCopies adds the positions of this node's copies to a survey. It leaves out those of a storage that does not
+// answer.
+func (s *Shards) SurveyCopies(ctx context.Context, survey *recoverypb.Survey) {
+	held := map[*Group]map[shard.ID]shard.Held{}
+	for g, m := range s.monitors {
+		if all, err := m.read(ctx); err == nil {
+			held[g] = make(map[shard.ID]shard.Held, len(all))
+			for i := range all {
+				held[g][all[i].ID] = all[i].Held
+			}
+		}
+	}
+	for _, r := range survey.Replicas {
+		c := s.findCopy(base.RangeID(r.Descriptor_.RangeId))
+		if c == nil || held[c.group] == nil {
+			continue
+		}
+		h := held[c.group][c.shard]
+		if whole := h.Whole && !h.Missing; !whole || h.Position != (shard.Position{}) { // else it is still starting
+			r.Copy = &recoverypb.Copy{
+				Whole:    whole,
+				Position: positionOf(h.Position).Proto(),
+				Heard:    positionOf(h.Heard).Proto(),
+			}
+		}
+	}
+}
+
+// keepIfSuperseded releases the claim on a removed copy without deleting its data, if a recovery has removed it. Such a
+// copy may have writes that the recovered shard lacks. c.recordLock is held.
+func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
+	if c.group == nil || c.record.GetReplicaId() == 0 {
+		return nil
+	}
+	tombstone, err := s.store.Tombstone(c.id)
+	recoveries := desc.RecoveriesBefore(tombstone)
+	if err != nil || tombstone == store.MergedTombstone ||
+		recoveries <= desc.RecoveriesBefore(base.ReplicaID(c.record.ReplicaId)) {
+		return err
+	}
+	if err := c.require(shard.Recovery); errors.Is(err, errDetached) {
+		return err
+	} else if err != nil {
+		return nil
+	}
+	// The copy must not replicate with the lost nodes if they return. A damaged copy may never answer Fence, and
+	// waiting for it would keep the node from getting a new copy.
+	epoch := leadership.Epoch(&metapb.RangeDescriptor{Recovery: recoveries}, 0 /* term */)
+	if _, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch)); err != nil {
+		s.cfg.Logger.Warn("cannot fence a copy from before a recovery", "shard", c.shardName, "error", err)
+	}
+	if err := s.store.SetShardCopy(c.id, nil); err != nil {
+		return err
+	}
+	c.record = nil
+	s.recordEvent(c.shardName, &eventpb.Event{
+		Kind:    eventpb.Kind_KIND_COPY_UNKNOWN,
+		Message: "the shard was recovered from another copy; this one is kept",
+	})
+	return nil
+}
+
+// checkObserversReached returns an error if the node has just started, and has not heard from the observers of a shard.
+// Their site may have taken over meanwhile. In that case they refuse this node, and it exits. Without this check, a
+// site that returns could elect a second leader in less time than a connection to the other site takes.
+func (s *Shards) checkObserversReached(d *metapb.RangeDescriptor) error {
+	for _, r := range d.Replicas {
+		node := base.NodeID(r.NodeId)
+		if r.Kind == desc.Observer && time.Since(s.startedAt) < observerContactWait && !s.store.SupportedBy(node) {
+			return fmt.Errorf("the node has just started, and has not reached the observer on %s", node)
+		}
+	}
+	return nil
+}
