@@ -28,6 +28,7 @@
 //	primary.go    watch a primary and its lease
 //	health.go     tell a server that hangs from one that is busy or locked
 //	standby.go    keep a standby streaming
+//	upstream.go   follow a foreign primary
 //	rebuild.go    initdb, clone, rewind
 //	backoff.go    pauses between clones and restarts
 //	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
@@ -184,7 +185,9 @@ func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (held sha
 
 // Follow implements shard.Storage.
 func (a *Agent) Follow(ctx context.Context, c shard.Copy) error {
-	if c.History == 0 {
+	if c.Upstream != "" {
+		c.Leader.Endpoint = c.Upstream
+	} else if c.History == 0 {
 		return errors.New("PostgreSQL does not elect its leaders: create the group with --storage postgres")
 	}
 	return a.call(ctx, c.ID, c.Epoch, func(in *instance) error { return in.follow(ctx, c) })

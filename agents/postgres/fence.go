@@ -44,7 +44,10 @@ func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
 			return err
 		}
 	}
-	return in.update(func(s *state) { s.Epoch = e })
+	return in.update(func(s *state) {
+		s.Superseded = s.Superseded || s.hasData() && e.Recoveries() > s.Epoch.Recoveries()
+		s.Epoch = e
+	})
 }
 
 // disconnect stops a standby's WAL receiver, and keeps it from reconnecting. Configuring the zero role clears the

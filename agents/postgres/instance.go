@@ -79,6 +79,8 @@ type observation struct {
 	lag       int64  // bytes that such a standby has not replayed
 	stuckAt   uint64 // the LSN at which replay is stuck (see replayProgress), or 0
 
+	shutDownAt uint64 // the LSN at which the shutdown record of a foreign primary ends, or 0
+
 	healthyAt time.Time // when the copy last led or streamed
 	starts    int       // the server's starts since healthyAt; a planned stop or new settings reset the count
 }
@@ -373,6 +375,9 @@ func (in *instance) drop(ctx context.Context) error {
 			return err
 		}
 	}
+	if st := in.state.Load(); st.Upstream != "" && !st.Released {
+		in.dropUpstreamSlot(ctx, st.Upstream)
+	}
 	if err := errors.Join(in.removeNewData(), os.RemoveAll(filepath.Join(in.dir, "state.json"))); err != nil {
 		return err
 	}
@@ -387,14 +392,15 @@ func (in *instance) drop(ctx context.Context) error {
 }
 
 // deleteData stops the server, and deletes its data directory. A directory that may have commits that no other copy has
-// is renamed instead. That is the case if it holds another database cluster, if the server was promoted by hand, or if
-// it was an asynchronous primary.
+// is renamed instead. That is the case if it holds another database cluster, if the server was promoted by hand, if a
+// recovery has superseded it, or if it was an asynchronous primary.
 func (in *instance) deleteData(ctx context.Context, st *state) error {
 	if err := in.server.stop(ctx); err != nil {
 		return err
 	}
 	dir, id := in.server.realPath(), in.server.systemID()
-	if id != 0 && (id != st.SystemID || in.promotedByHand() || st.Async && st.Unverified && !st.Primary) {
+	if id != 0 &&
+		(id != st.SystemID || in.promotedByHand() || st.Superseded || st.Async && st.Unverified && !st.Primary) {
 		suffix := keptSuffix()
 		in.log.Warn("keeping the data of a dropped copy, because it may have commits that no other copy has",
 			"path", dir+suffix)
@@ -457,6 +463,7 @@ func (in *instance) status() shard.Status {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	st := in.observed.Status
+	st.UpstreamShutDown = in.observed.shutDownAt != 0 && in.observed.shutDownAt == st.Held.Position.Offset
 	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent || s.Phase == lost || gone
 	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
 		st.Warnings = append(st.Warnings, in.warnings[t])

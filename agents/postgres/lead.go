@@ -94,7 +94,10 @@ func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn,
 
 // markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see quorumRule).
 func (in *instance) markPrimary(c shard.Copy) error {
-	err := in.update(func(s *state) { s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch })
+	err := in.update(func(s *state) {
+		s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch
+		s.Superseded, s.Upstream = false, ""
+	})
 	if err != nil {
 		return err
 	}

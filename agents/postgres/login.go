@@ -19,6 +19,7 @@ const (
 	noPermission         = "42501"
 	tooManyConnections   = "53300"
 	closedDatabase       = "55000"
+	objectInUse          = "55006"
 	undefinedFile        = "58P01"
 )
 

@@ -98,6 +98,9 @@ func (s *standby) awaitResume(ctx context.Context) error {
 		s.neededSince = time.Time{}
 		return nil
 	}
+	if s.copy.Upstream != "" { // no commit waits for this copy
+		return errReplayPaused
+	}
 	senders, err := querySenders(ctx, s.leader.conn)
 	if err != nil {
 		return err

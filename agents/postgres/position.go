@@ -123,6 +123,21 @@ func (in *instance) position(ctx context.Context) (shard.Position, error) {
 	return shard.Position{Epoch: shard.Epoch(timeline), Offset: parseLSN(string(row[2]))}, err
 }
 
+// observePosition updates the position in the status of a whole copy that does not stream. Cairn compares these
+// positions before a recovery or a promotion.
+func (in *instance) observePosition(ctx context.Context) (at shard.Position, ok bool) {
+	if in.state.Load().Phase != whole {
+		return at, false
+	}
+	ctx, cancel := in.withTimeoutOrLockWait(ctx, positionQueryTimeout)
+	defer cancel()
+	at, err := in.position(ctx)
+	if err == nil {
+		in.updateObserved(func(o *observation) { o.Held.Position = at })
+	}
+	return at, err == nil
+}
+
 // unblockReplay resumes a paused replay, and ends the clients' sessions if replay waits for one of them. A failover
 // must not wait for a long query.
 func unblockReplay(ctx context.Context, conn *pgx.Conn) error {

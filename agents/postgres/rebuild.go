@@ -95,6 +95,16 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	return inProgress("starting the clone")
 }
 
+// retireSuperseded stops the server on data from before a recovery, so that the next step clones the leader. The copy
+// is a new member of the shard, which has acknowledged nothing.
+func (s *standby) retireSuperseded(ctx context.Context) error {
+	if err := s.stop(ctx, "the shard was recovered from another copy"); err != nil {
+		return err
+	}
+	err := s.update(func(s *state) { s.Phase, s.Floor = partial, shard.Position{} })
+	return errors.Join(inProgress("cloning"), err)
+}
+
 // freezeFloor returns the value for state.Floor: a position that covers everything that the copy has acknowledged. It
 // also stops a whole copy from acknowledging more.
 func (s *standby) freezeFloor(ctx context.Context) (shard.Position, error) {
@@ -162,7 +172,7 @@ func (s *standby) baseBackup(ctx context.Context, to server, tablespaces []table
 		return err
 	}
 	args = append(args, "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast",
-		"--no-manifest", "--wal-method=stream", "--slot", slotName(s.copy.Replica),
+		"--no-manifest", "--wal-method=stream", "--slot", s.slot(),
 		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
 	if err := s.runTool(ctx, "pg_basebackup", args...); err != nil {
 		return err
@@ -232,7 +242,7 @@ func (in *instance) install(next server, p phase) error {
 	}
 	dir := in.server.realPath()
 	suffix := oldSuffix
-	if previous := in.server.systemID(); previous != 0 && previous != id {
+	if previous := in.server.systemID(); previous != 0 && (previous != id || in.state.Load().Superseded) {
 		suffix = keptSuffix()
 		in.updateObserved(func(o *observation) {
 			o.SetAside = "a database that the leader does not have is in " + dir + suffix
@@ -254,7 +264,9 @@ func (in *instance) install(next server, p phase) error {
 		return err
 	}
 	in.forgetWritten()
-	return in.update(func(s *state) { s.Phase, s.SystemID, s.Attached, s.Rewinds, s.WasWhole = p, id, 0, 0, false })
+	return in.update(func(s *state) {
+		s.Phase, s.SystemID, s.Attached, s.Rewinds, s.WasWhole, s.Superseded = p, id, 0, 0, false, false
+	})
 }
 
 func (in *instance) removeOldData() error { return in.removeSibling(oldSuffix) }
@@ -386,7 +398,7 @@ func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 // setAside saves the WAL that a rewind discards, if it may contain acknowledged commits. That WAL runs from the LSN of
 // the fork to the copy's position, and may span several timelines.
 func (s *standby) setAside(from uint64, at shard.Position) error {
-	if !s.copy.Async {
+	if !s.copy.Async && s.state.Load().Upstream == "" {
 		return nil
 	}
 	dir := filepath.Join(s.dir, "set-aside", fmt.Sprintf("%d-%X", at.Epoch, at.Offset))

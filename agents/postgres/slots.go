@@ -205,7 +205,8 @@ func followPhysicalSlots(ctx context.Context, local, leader *pgx.Conn) (missing 
 	var originals map[string]string
 	err = leader.QueryRow(ctx, `
 		select coalesce(jsonb_object_agg(slot_name, coalesce(restart_lsn, '0/0')), '{}') from pg_replication_slots
-		where slot_type = 'physical' and not temporary and slot_name !~ $1`, slotPattern).Scan(&originals)
+		where slot_type = 'physical' and not temporary and slot_name !~ $1 and not starts_with(slot_name, $2)`,
+		slotPattern, upstreamSlotPrefix).Scan(&originals)
 	if err != nil || len(originals) == 0 {
 		return nil, err
 	}

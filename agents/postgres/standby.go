@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"syscall"
 	"time"
 
@@ -64,6 +65,9 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 		} else if s.Phase == absent {
 			s.Phase = empty
 		}
+		if c.Upstream != "" {
+			s.Upstream, s.Superseded = c.Upstream, false
+		}
 	})
 	if err != nil {
 		return err
@@ -71,6 +75,7 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 	s := &standby{instance: in, copy: c, started: time.Now(), afterFailover: fenced}
 	s.local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
 	s.leader.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connectPeer(ctx, c.Leader.Endpoint) }
+	in.updateObserved(func(o *observation) { o.UpstreamRunning = c.Upstream != "" })
 	in.startTask(c, s.run)
 	return nil
 }
@@ -78,6 +83,13 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 func (s *standby) run(ctx context.Context) error {
 	defer s.local.close()
 	defer s.leader.close()
+	if s.copy.Upstream != "" {
+		var watcher sync.WaitGroup
+		defer watcher.Wait()
+		watch, cancel := context.WithCancel(ctx)
+		defer cancel()
+		watcher.Go(func() { s.watchUpstream(watch, s.copy.Upstream) })
+	}
 	for since, previous := time.Now(), inProgress(""); ; {
 		err := s.step(ctx)
 		if _, refused := errors.AsType[refusal](err); refused || ctx.Err() != nil {
@@ -108,6 +120,9 @@ func (s *standby) step(ctx context.Context) error {
 		return err
 	}
 	st := s.state.Load()
+	if st.hasData() && st.Superseded {
+		return s.retireSuperseded(ctx)
+	}
 	if st.hasData() {
 		if err := s.runServer(ctx, st); err != nil {
 			return err
@@ -122,6 +137,9 @@ func (s *standby) step(ctx context.Context) error {
 	}
 	if err := s.inspectSource(ctx); err != nil {
 		s.stuckSince = time.Time{}
+		if time.Since(s.started) > stuckAfter { // before that, a new leader may be waiting for this copy
+			s.observePosition(ctx)
+		}
 		return err
 	}
 	if err := s.awaitResume(ctx); err != nil {
@@ -130,7 +148,8 @@ func (s *standby) step(ctx context.Context) error {
 	switch {
 	case !st.hasData():
 		return s.create(ctx)
-	case st.SystemID != s.source.SystemID && st.Adopted == 0: // two copies have run initdb, and the other one has won
+	case st.SystemID != s.source.SystemID && st.Adopted == 0 && s.copy.Upstream == "":
+		// Two copies have run initdb, and the other one has won.
 		return s.clone(ctx, "the leader has created another database")
 	case st.SystemID != s.source.SystemID:
 		return s.refuseOtherCluster(st.SystemID)
@@ -144,7 +163,7 @@ func (s *standby) step(ctx context.Context) error {
 func (s *standby) runServer(ctx context.Context, st *state) error {
 	var r role
 	if st.Attached == s.copy.Epoch {
-		r = role{primary: s.copy.Leader.Endpoint, name: nonVoterName(s.copy.Replica), slot: slotName(s.copy.Replica)}
+		r = role{primary: s.copy.Leader.Endpoint, name: nonVoterName(s.copy.Replica), slot: s.slot()}
 		if st.Phase == whole {
 			r.name = voterName(s.copy.Replica, s.copy.Epoch)
 		}
@@ -189,7 +208,7 @@ func (s *standby) observeStreaming(ctx context.Context) bool {
 			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false),
 			       coalesce(strpos(conninfo, 'application_name=' || $2) > 0, false)
 			from (select) one left join pg_stat_wal_receiver on true`,
-			slotName(s.copy.Replica), nonVoterName(s.copy.Replica),
+			s.slot(), nonVoterName(s.copy.Replica),
 		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.IsNonVoter)
 	}
 	// A suspended receiver cannot enforce its timeout, and says "streaming" after its leader has given up on it.
@@ -231,21 +250,27 @@ func (s *standby) inspectSource(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+	foreign := s.copy.Upstream != ""
+	if foreign {
+		if err := s.prepareUpstream(ctx, conn); err != nil {
+			return err
+		}
+	}
 	// "offset 0" keeps the subquery separate, so that its functions, which fail during recovery, run only on a primary.
 	s.source, err = queryOne[source](ctx, conn, `
 		select system_identifier, timeline, flushed,
 		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history',
 		                             0, 1 << 24, true), ''),
-		       epoch <> '',
+		       epoch <> '' or $3,
 		       coalesce(current_setting('`+groupParameter+`', true), '')
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
-		where epoch in ($1, '') and exists (select from pg_replication_slots where slot_name = $2)`,
-		fmt.Sprint(s.copy.Epoch), slotName(s.copy.Replica))
+		where (epoch in ($1, '') or $3) and exists (select from pg_replication_slots where slot_name = $2)`,
+		fmt.Sprint(s.copy.Epoch), s.slot(), foreign)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return inProgress("the leader is not ready")
 	}
-	if s.source.Group != "" && s.source.Group != fmt.Sprint(s.copy.GroupID) {
+	if !foreign && s.source.Group != "" && s.source.Group != fmt.Sprint(s.copy.GroupID) {
 		s.source = source{}
 		return errors.New("the group of this copy was dropped, and that server belongs to a new one: " +
 			"start this machine's Cairn node, which deletes the copy")
@@ -396,8 +421,9 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		return errors.Join(inProgress("connecting"), err, s.removeOldData())
 	}
 	s.clearWarning(topicProblem)
-	if s.state.Load().Unverified {
-		if err := errors.Join(s.update(func(s *state) { s.Unverified = false }), s.reconfigure()); err != nil {
+	if st := s.state.Load(); st.Unverified || st.Upstream != s.copy.Upstream {
+		err := s.update(func(st *state) { st.Unverified, st.Upstream = false, s.copy.Upstream })
+		if err := errors.Join(err, s.reconfigure()); err != nil {
 			return refusal{err}
 		}
 	}
@@ -491,8 +517,8 @@ func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool
 		_, err = leader.Exec(ctx, "select pg_advisory_unlock_all()")
 		return false, err
 	}
-	if !wanted {
-		return false, nil
+	if !wanted || s.copy.Upstream != "" { // no commit of a foreign primary waits for this standby
+		return wanted, nil
 	}
 	if err := leader.QueryRow(ctx, "select pg_try_advisory_lock(hashtext('cairn-postgres restart'))").
 		Scan(&s.restarting); err != nil || !s.restarting {

@@ -48,6 +48,13 @@ type state struct {
 	WasWhole bool
 	Rewinds  int // the number of rewinds since the copy was last cloned or whole
 
+	// Superseded is set if the shard was recovered without a quorum, and this data has not led since. It may have
+	// acknowledged commits that the leader lacks, even on a timeline with the same number. So it is never rewound or
+	// deleted: the copy is cloned, and this data is kept beside the clone.
+	Superseded bool `json:",omitempty"`
+	// Upstream is the foreign primary that the copy has followed, until the copy leads or streams from a leader.
+	Upstream string `json:",omitempty"`
+
 	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see ownedDirs
 
 	Primary    bool // the server may be running as a primary

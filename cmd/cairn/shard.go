@@ -148,6 +148,6 @@ func newShard(e env) *cobra.Command {
 	c := &cobra.Command{Use: "shard", Short: "List, inspect and move the shards of a database"}
 	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject),
 		newMove(e, shardSubject), newTransfer(e, shardSubject),
-		newShardPause(e), newShardResume(e), newShardRecover(e))
+		newShardPause(e), newShardResume(e), newShardRecover(e), newShardPromote(e))
 	return c
 }

@@ -24,6 +24,7 @@ type groupStatusView struct {
 
 	// Numbers of shards, as in clusterpb.AgentStatus.
 	Following  uint32 `json:"following,omitempty"`
+	Upstream   string `json:"upstream,omitempty"` // that primary
 	OutOfSync  uint32 `json:"out_of_sync,omitempty"`
 	Alone      uint32 `json:"alone,omitempty"`
 	Blocked    uint32 `json:"blocked,omitempty"`
@@ -67,7 +68,7 @@ func newShardGroupShow(e env) *cobra.Command {
 		add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
 		add("acks", currentAcks(rec, resp))
 		if v.Following > 0 {
-			add("follows", rec.GetShardGroup().GetUpstream())
+			add("follows", v.Upstream)
 		}
 		policyCtx, cancel := context.WithTimeout(ctx, directoryTimeout)
 		defer cancel()
@@ -135,6 +136,9 @@ func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
 			QPS:      a.Rate,
 		})
 	}
+	if v.Following > 0 {
+		v.Upstream = g.Record.ShardGroup.Upstream
+	}
 	return v
 }
 
@@ -145,6 +149,9 @@ func (p printer) groupRows(groups []groupStatusView) [][]string {
 	}
 	rows := [][]string{nil, {"SHARD GROUP", "SHARDS", "WITHOUT LEADER", "AGENTS", "DETACHED"}}
 	for _, g := range groups {
+		if g.Upstream != "" {
+			g.Name += " (follows " + g.Upstream + ")"
+		}
 		var detached []uint64
 		for _, a := range g.Agents {
 			if a.Problem != "" {

@@ -150,6 +150,7 @@ func whyNotReady(st *clusterpb.ShardStatus) string {
 			reasons = append(reasons, fmt.Sprintf("n%d: %s", c.Node, oneLine(c.Waiting)))
 		case v.Upstream != "":
 			reasons = append(reasons, fmt.Sprintf("n%d has not copied %s yet", c.Node, v.Upstream))
+			reasons = append(reasons, c.Warnings...) // such as a rejected password
 		case v.Leader != 0 && c.Lag != nil:
 			reasons = append(reasons, fmt.Sprintf("n%d lacks %s", c.Node, byteCount(*c.Lag)))
 		case v.Leader != 0:

@@ -37,10 +37,13 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	if c.Paused != nil {
 		next.Paused = *c.Paused
 	}
+	if c.PromotedAt != nil && next.Upstream != "" {
+		next.Upstream, next.PromotedAt = "", c.PromotedAt
+	}
 	// Data loss can be accepted only while the current epoch has no leader. Otherwise the setting would apply to some
 	// future failover.
 	if c.AcceptLoss != nil {
-		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) &&
+		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) && next.Upstream == "" &&
 			p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
 	}
 	if !proto.Equal(next, p.desc.Shard) {

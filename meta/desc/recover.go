@@ -39,7 +39,7 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 		next.Replicas[0].Sync = InSync
 	}
 	if next.Shard != nil {
-		next.Shard.PromotedAt = nil // the surviving copy must lead, however little it has
+		next.Shard.PromotedAt, next.Shard.MinCopies = nil, 0 // the surviving copy must lead, alone and with what it has
 	}
 	return next, nil
 }

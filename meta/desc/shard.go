@@ -20,8 +20,8 @@ func ShardNumber(d *metapb.RangeDescriptor) uint32 {
 func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.RangeDescriptor {
 	next := successor(d)
 	next.ShardLeader = l
-	if next.Shard != nil {
-		next.Shard.AcceptLoss = false
+	if next.Shard.GetAcceptLoss() { // this leader may be below the position of the promotion
+		next.Shard.AcceptLoss, next.Shard.PromotedAt = false, nil
 	}
 	return next
 }

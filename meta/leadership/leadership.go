@@ -71,6 +71,7 @@ type Held struct {
 func (h Held) Check(d *metapb.RangeDescriptor) error {
 	switch last := d.GetShardLeader(); {
 	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
+	case last == nil && d.GetShard().GetPromotedAt() != nil && h.Position.Epoch <= h.History: // of a foreign primary
 	case last == nil && h.Position.Epoch == h.History+1:
 		// The shard adopts an existing primary, which reports its timeline as the epoch, and one less as History.
 	case h.Position.Epoch > max(last.GetEpoch(), last.GetHistory()):
@@ -164,8 +165,12 @@ func (c *Copy) Next(f Facts) Step {
 	switch {
 	case DatabaseElects(f.Descriptor):
 		return c.nextIfDatabaseElects(f, last)
+	case FollowsUpstream(f.Descriptor):
+		return c.followUpstream(f)
 	case !f.Leads:
 		return c.follow(f, last)
+	case last == nil && f.Descriptor.GetShard().GetPromotedAt() != nil:
+		return c.succeedUpstream(f)
 	case last.GetEpoch() < epoch && pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
 		return c.transfer(f, pinnedLeader(f.Descriptor), desc.ShardPaused)
 	case last.GetEpoch() < epoch:
@@ -247,7 +252,7 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	for _, r := range f.Descriptor.Replicas { // in the order of their ids
 		id := base.ReplicaID(r.ReplicaId)
 		h := c.answers[id]
-		if order := h.Position.Compare(highest); c.voterHasAnswered(f, id) && h.Whole &&
+		if order := h.Position.Compare(highest); c.voterHasAnswered(f, id) && isComplete(f.Descriptor, h) &&
 			(best == 0 || order > 0 || order == 0 && id == f.Replica) {
 			best, highest = id, h.Position
 		}

@@ -142,7 +142,8 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 		switch {
 		case ok && st.LeaderNode == to:
 			// For a shard, also wait for the database's copy, which takes over after the Raft replica.
-			if st.Descriptor.GetShard() == nil || st.Descriptor.ShardLeader.GetNodeId() == uint64(to) {
+			if st.Descriptor.GetShard() == nil || st.Descriptor.Shard.Upstream != "" ||
+				st.Descriptor.ShardLeader.GetNodeId() == uint64(to) {
 				return nil
 			}
 		case st.Descriptor.GetShard() != nil && st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:

@@ -38,3 +38,16 @@ func (m *Keyspaces) ChangeShard(
 	}
 	return d, nil
 }
+
+// PromoteShard lets a shard that follows a foreign primary elect a leader among the copies that have reached a
+// position. It returns the descriptor afterwards, and is idempotent.
+func (m *Keyspaces) PromoteShard(
+	ctx context.Context, d *metapb.RangeDescriptor, at *metapb.ShardPosition,
+) (*metapb.RangeDescriptor, error) {
+	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{PromotedAt: at}}}
+	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(d.KeyspaceId), desc.ShardKey(desc.ShardNumber(d)), cmd)
+	if err != nil {
+		return nil, err
+	}
+	return resp.(*kvpb.ChangeShardResponse).Descriptor_, nil
+}

@@ -255,6 +255,12 @@ func (n *fakeNode) Ranges(context.Context, string) ([]*clusterpb.IndexedRange, e
 func (n *fakeNode) Split(context.Context, string, []byte, bool) (left, right *metapb.RangeDescriptor, err error) {
 	return nil, nil, n.err
 }
+func (n *fakeNode) PromoteShard(
+	_ context.Context, d *metapb.RangeDescriptor, _ *metapb.ShardPosition,
+) (*metapb.RangeDescriptor, error) {
+	return d, nil
+}
+
 func (n *fakeNode) ChangeShard(context.Context, *clusterpb.ChangeShardRequest) (*metapb.RangeDescriptor, error) {
 	return nil, nil
 }

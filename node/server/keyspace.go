@@ -4,8 +4,10 @@ import (
 	"context"
 	"net"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -151,6 +153,11 @@ func (s *clusterService) SplitRange(
 func (s *clusterService) ChangeShard(
 	ctx context.Context, req *clusterpb.ChangeShardRequest,
 ) (*clusterpb.ChangeShardResponse, error) {
+	if req.Promote {
+		return s.promoteShard(ctx, req)
+	} else if req.DryRun {
+		return nil, status.Error(codes.InvalidArgument, "only a promotion has a dry run")
+	}
 	d, err := s.services.node().Keyspaces.ChangeShard(ctx, req)
 	return &clusterpb.ChangeShardResponse{Descriptor_: d}, err
 }

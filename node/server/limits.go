@@ -113,6 +113,10 @@ const (
 	// maxHealthAge is the age after which the health report from the leader of `sys` counts as outdated. The report
 	// comes with the response to each heartbeat.
 	maxHealthAge = 5 * time.Second
+	// promotionGrace is how long the copies of a shard get to notice that a foreign primary has just stopped, before
+	// the promotion is refused. They are asked every promotionPoll.
+	promotionGrace = 3 * time.Second
+	promotionPoll  = 100 * time.Millisecond
 	// MaxLeaderlessChecks is the number of election timeouts without a leader after which streams that require a leader
 	// end, as in etcd. watchLeaderKeys limits the watches per stream whose ranges are checked.
 	MaxLeaderlessChecks = 3

@@ -5,13 +5,17 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -67,6 +71,49 @@ func (s *clusterService) ListShards(
 		}
 	}
 	return resp, ctx.Err()
+}
+
+// promoteShard ends the replication from a foreign primary. It is idempotent.
+func (s *clusterService) promoteShard(
+	ctx context.Context, req *clusterpb.ChangeShardRequest,
+) (*clusterpb.ChangeShardResponse, error) {
+	resp, err := s.checkPromotion(ctx, req)
+	for deadline := time.Now().Add(promotionGrace); resp != nil && err != nil && time.Now().Before(deadline); {
+		select {
+		case <-time.After(promotionPoll):
+		case <-ctx.Done():
+			return nil, err
+		}
+		resp, err = s.checkPromotion(ctx, req)
+	}
+	if err == nil && resp.Promoted != nil && !req.DryRun {
+		resp.Descriptor_, err = s.services.node().Keyspaces.PromoteShard(ctx, resp.Descriptor_, resp.Promoted.Position)
+	}
+	return resp, err
+}
+
+// checkPromotion asks the copies of a shard. If their state prevents the promotion, it returns a response and an error.
+func (s *clusterService) checkPromotion(
+	ctx context.Context, req *clusterpb.ChangeShardRequest,
+) (*clusterpb.ChangeShardResponse, error) {
+	listed, err := s.ListShards(ctx, &clusterpb.ListShardsRequest{Group: req.Group, First: req.Shard, Limit: 1})
+	if err != nil {
+		return nil, err
+	}
+	resp := &clusterpb.ChangeShardResponse{Descriptor_: listed.Shards[0].Descriptor_}
+	switch {
+	case listed.Group.Record.ShardGroup.Upstream == "":
+		return nil, &base.Refused{
+			For:     base.RefusedState,
+			Reason:  req.Group + " does not follow a foreign primary",
+			Instead: "change the leader with cairn shard transfer, or take over from a lost site with cairn recover",
+		}
+	case resp.Descriptor_ == nil:
+		return nil, status.Errorf(codes.Unavailable, "no node reports a copy of %s/%d", req.Group, req.Shard)
+	case leadership.FollowsUpstream(resp.Descriptor_):
+		resp.Promoted, err = leadership.CheckPromotion(listed.Shards[0], req.GetAcceptLoss())
+	}
+	return resp, err
 }
 
 // shardGroups returns the records of all shard groups. Without a quorum of `sys` they may be stale.

@@ -60,7 +60,7 @@ func (s *Shards) PreparesHandOver(id base.RangeID) bool {
 
 func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool) bool {
 	c := s.findCopy(id)
-	if c == nil {
+	if c == nil || leadership.FollowsUpstream(s.descriptorOf(c)) {
 		return false
 	}
 	c.mu.Lock()

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -21,6 +22,9 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 	c := s.findCopy(st.Range)
 	if c == nil {
 		return nil, notReady
+	}
+	if leadership.FollowsUpstream(st.Descriptor) {
+		return nil, "copies do not move while the shard follows a foreign primary (see cairn shard promote)"
 	}
 	c.mu.Lock()
 	confirmed, waiting := c.core.Confirmed(s.facts(c, st.Descriptor, st.Replica, role{term: st.Term, leads: true})),

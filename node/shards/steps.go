@@ -66,7 +66,7 @@ func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) e
 	}
 	c.updateUnlessRestarted(func() {
 		c.started, c.creating = true, false
-		c.core.OnFollowing(f.Descriptor.ShardLeader.GetEpoch())
+		c.core.OnFollowing(leadership.CurrentEpoch(f.Descriptor))
 		c.core.OnMember(f.Descriptor.Generation)
 	})
 	s.notify(c.group, c.shard)
@@ -224,7 +224,8 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 		Group:         c.groupName,
 		ID:            c.shard,
 		Replica:       uint64(f.Replica),
-		Epoch:         shard.Epoch(leader.GetEpoch()),
+		Epoch:         shard.Epoch(leadership.CurrentEpoch(d)),
+		Upstream:      d.Shard.Upstream,
 		History:       leader.GetHistory(),
 		Generation:    d.Generation,
 		GroupID:       d.KeyspaceId,

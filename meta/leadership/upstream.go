@@ -1,0 +1,103 @@
+package leadership
+
+import (
+	"fmt"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// Following a foreign primary
+//
+// While a shard has an upstream, it has no leader, and all its copies follow that primary. The promotion records the
+// position of the most advanced copy. Perhaps no other copy has that data, so no majority vouches for it. Instead, no
+// copy below that position may lead, in the first election or in a later one.
+
+// upstreamTerm is below the term of any elected leader, so the first Fence ends the replication from the upstream.
+const upstreamTerm = 1
+
+// FollowsUpstream reports whether a shard follows a foreign primary.
+func FollowsUpstream(d *metapb.RangeDescriptor) bool { return d.GetShard().GetUpstream() != "" }
+
+// CurrentEpoch returns the epoch at which the copies of a shard lead or follow, or 0 if there is none yet.
+func CurrentEpoch(d *metapb.RangeDescriptor) uint64 {
+	if FollowsUpstream(d) {
+		return Epoch(d, upstreamTerm)
+	}
+	return d.GetShardLeader().GetEpoch()
+}
+
+// CheckPromotion returns the most advanced copy of a shard that follows a foreign primary. It returns *base.Refused if
+// the promotion could give two primaries, or could lose writes without the operator's consent.
+func CheckPromotion(st *clusterpb.ShardStatus, acceptLoss bool) (best *clusterpb.CopyStatus, _ error) {
+	upstream := st.Descriptor_.Shard.Upstream
+	refuse := func(reason, instead string) error {
+		return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf(reason, upstream), Instead: instead}
+	}
+	for _, c := range st.Copies {
+		if c.UpstreamRunning {
+			return nil, refuse("the primary at %s still answers, and Cairn cannot fence it",
+				"shut it down, and make sure that it does not start again")
+		}
+		r := desc.ReplicaOn(st.Descriptor_, base.NodeID(c.NodeId))
+		if r == nil || !isVoter(r) || !c.Whole || c.Waiting != "" {
+			continue
+		}
+		// A copy at the same position may have seen the primary run again after its shutdown record.
+		order := PositionOf(c.Position).Compare(PositionOf(best.GetPosition()))
+		if order > 0 || order == 0 && best != nil && !c.UpstreamShutDown {
+			best = c
+		}
+	}
+	switch {
+	case best == nil:
+		return nil, refuse("no reachable copy has completed its clone of %s", "see cairn shard show")
+	case !best.UpstreamShutDown && !acceptLoss:
+		return nil, refuse("the copies do not end with an orderly shutdown of %s, so they may lack its last writes",
+			"start it and shut it down again; if it is lost, make sure that it stays down, and add --accept-data-loss")
+	}
+	return best, nil
+}
+
+func (c *Copy) followUpstream(f Facts) Step {
+	epoch := CurrentEpoch(f.Descriptor)
+	if c.followedEpoch >= epoch || desc.Replica(f.Descriptor, f.Replica).GetKind() == desc.Witness {
+		return Step{}
+	}
+	return Step{Action: Follow, Epoch: epoch}
+}
+
+// succeedUpstream chooses the first leader after a promotion. The shard has acknowledged no write of its own yet, so
+// one copy that has reached the position of the promotion is enough.
+func (c *Copy) succeedUpstream(f Facts) Step {
+	var best base.ReplicaID
+	var missing []base.ReplicaID
+	for _, r := range f.Descriptor.Replicas {
+		id := base.ReplicaID(r.ReplicaId)
+		h, answered := c.answers[id]
+		switch order := h.Position.Compare(c.answers[best].Position); {
+		case !desc.CanLead(f.Descriptor, r):
+		case !answered:
+			missing = append(missing, id)
+		case isComplete(f.Descriptor, h) && (order > 0 || order == 0 && best != 0 && id == f.Replica):
+			best = id
+		}
+	}
+	const wait = "no copy that answers has the data with which the shard was promoted"
+	switch {
+	case best == f.Replica:
+		return c.openEpoch(f, c.answers[best])
+	case best != 0:
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
+	case len(missing) == 0:
+		return Step{Reason: wait}
+	}
+	return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: wait}
+}
+
+// isComplete reports whether a copy is whole, and has all that the shard has taken over from a foreign primary.
+func isComplete(d *metapb.RangeDescriptor, h Held) bool {
+	return h.Whole && (d.Shard.GetAcceptLoss() || h.Position.Compare(PositionOf(d.Shard.GetPromotedAt())) >= 0)
+}
