@@ -143,7 +143,7 @@ func (in *instance) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 	if err := in.update(func(s *state) { f.record(s, whole, c.Epoch); s.Primary = true }); err != nil {
 		return nil, err
 	}
-	return in.setRule(ctx, c, "" /* previous */)
+	return in.setRule(ctx, c, false /* commitsWait */)
 }
 
 // adoptStandby takes over a running standby. The next call of step points the standby at the leader.
@@ -203,12 +203,16 @@ func (in *instance) release() error {
 	if err := in.update(func(s *state) { s.Released = true }); err != nil || !st.hasData() {
 		return err
 	}
+	defer in.self.stop()
 	in.server.signalAll(anyTitle, syscall.SIGCONT)
 	in.warn(topicProblem, "%v", errReleased)
 	if st.Primary {
 		if err := os.RemoveAll(in.server.path("standby.signal")); err != nil {
 			return err
 		}
+	}
+	if c := in.latestCopy.Load(); c != nil && st.Delayed { // the server has to receive its WAL itself from now on
+		return in.configure(role{primary: c.Leader.Endpoint, name: nonVoterName(c.Replica), slot: slotName(c.Replica)})
 	}
 	return in.reconfigure()
 }

@@ -20,7 +20,10 @@
 //	process.go    the server's processes, as the kernel shows them
 //	fence.go      stop replication
 //	position.go   find the position, with or without a session
-//	lead.go       lead, and change the members
+//	lead.go       lead
+//	confirm.go    change the members
+//	alone.go      commit while no standby is in sync
+//	stall.go      find the standbys that hold up commits
 //	promote.go    end the recovery of a standby
 //	timeline.go   give each leader a unique timeline
 //	quorum.go     the rule for acknowledgements: synchronous_standby_names
@@ -29,6 +32,8 @@
 //	health.go     tell a server that hangs from one that is busy or locked
 //	standby.go    keep a standby streaming
 //	upstream.go   follow a foreign primary
+//	delay.go      receive the WAL for a delayed observer; segments.go writes it
+//	stream.go     the replication protocol
 //	rebuild.go    initdb, clone, rewind
 //	backoff.go    pauses between clones and restarts
 //	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
@@ -167,10 +172,16 @@ func (a *Agent) Close(ctx context.Context) error {
 	errs := make([]error, len(all))
 	var wg sync.WaitGroup
 	for i, in := range all {
+		in.interruptPromotion(afterAllEpochs)
 		wg.Go(func() { errs[i] = in.runExclusive(ctx, func() error { return in.close(ctx) }) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)
+}
+
+// Supports implements shard.Capable.
+func (a *Agent) Supports(c shard.Capability) bool {
+	return c == shard.InSync || c == shard.Upstream || c == shard.Recovery
 }
 
 // Fence implements shard.Storage. To find its position, a copy may have to start its server and replay WAL. If the call
@@ -233,6 +244,7 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 	if err != nil {
 		return err
 	}
+	in.interruptPromotion(afterAllEpochs)
 	return in.runExclusive(ctx, func() error { return in.drop(ctx) })
 }
 
@@ -264,6 +276,7 @@ func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(*in
 	if err != nil {
 		return err
 	}
+	in.interruptPromotion(e)
 	return in.runExclusive(ctx, func() error {
 		switch st := in.state.Load(); {
 		case st.Released:

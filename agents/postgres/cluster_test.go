@@ -98,6 +98,8 @@ type machine struct {
 	parameters    map[string]any
 	flags         []string  // additional flags of cairn start
 	cairn         *exec.Cmd // nil while it is down
+	port          int       // of shard 0
+	withoutAgent  bool      // it runs only a Cairn node
 	mount         string    // a path at which only this machine sees its directory "volume"
 }
 
@@ -137,6 +139,10 @@ func (c *cluster) keepLogs() {
 			fmt.Fprintf(&logs, "== %s: %s\n%s\n", m.name, name, m.read(name))
 		}
 	}
+	if os.Getenv(toolsVariable) != "" { // this user cannot write to the repository
+		c.Log(&logs)
+		return
+	}
 	path, err := filepath.Abs(filepath.Join("../../out/servers", c.Name()+".log"))
 	c.must(errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, logs.Bytes(), 0o644)))
 	c.Log("the logs are in", path)
@@ -162,13 +168,14 @@ func (c *cluster) add() *machine {
 	m := &machine{
 		cluster:    c,
 		name:       "db" + n,
+		port:       6432,
 		ip:         c.subnet + n,
 		dir:        filepath.Join(c.dir, "db"+n),
 		parameters: map[string]any{"shared_buffers": "16MB"},
 	}
 	m.config = map[string]any{
 		"directory":          "pg",
-		"listen":             m.ip + ":6432",
+		"listen":             fmt.Sprint(m.ip, ":", m.port),
 		"bin_dir":            *binDir,
 		"module":             filepath.Join(tools, "cairn.so"),
 		"password_file":      "password",
@@ -352,8 +359,10 @@ func (m *machine) start() {
 	}
 	m.cairn = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name,
 		"--store", m.path("cairn"), "--listen", m.ip+":7400",
-		"--join", strings.Join(join, ","), "--postgres", m.path("postgres.yaml"),
-		"--support-interval", "200ms", "--support-duration", "1s")
+		"--join", strings.Join(join, ","), "--support-interval", "200ms", "--support-duration", "1s")
+	if !m.withoutAgent {
+		m.cairn.Args = append(m.cairn.Args, "--postgres", m.path("postgres.yaml"))
+	}
 	if slices.Index(m.cluster.machines, m) < m.cluster.founders {
 		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.cluster.founders))
 	}
@@ -468,7 +477,7 @@ func superuser() string {
 func (m *machine) dial(shard int) (*pgx.Conn, error) {
 	return pgx.Connect(m.cluster.Context(),
 		fmt.Sprintf("host=%s port=%d user=%s dbname=postgres sslmode=disable connect_timeout=10",
-			m.ip, 6432+shard, superuser()))
+			m.ip, m.port+shard, superuser()))
 }
 
 // session returns a session on shard 0 that lasts until the end of the test.

@@ -40,6 +40,9 @@ type Config struct {
 
 	// UnresponsiveAfter is how long a primary may fail to answer before it is replaced.
 	UnresponsiveAfter time.Duration `yaml:"unresponsive_after"`
+	// ReplayDelay is the age that a commit must have before an observer on this node replays it. It has no effect on
+	// other copies. The limit is 24 days.
+	ReplayDelay time.Duration `yaml:"replay_delay"`
 	// Adopt names the data directories of shards that exist already. The agent never creates a database for these
 	// shards.
 	Adopt map[shard.ID]string `yaml:"adopt"`
@@ -141,6 +144,8 @@ func (c *Config) Validate() error {
 		"password_file: required; create it with `openssl rand -hex 16`, and copy it to all nodes")
 	require(c.BinDir != "", "bin_dir: PostgreSQL was not found: install it, or name the directory of its programs")
 	require(c.UnresponsiveAfter >= time.Second, "unresponsive_after: %s is less than 1s", c.UnresponsiveAfter)
+	require(c.ReplayDelay >= 0 && c.ReplayDelay <= maxReplayDelay,
+		"replay_delay: %s is not between 0s and %s", c.ReplayDelay, maxReplayDelay)
 	for id, dir := range c.Adopt {
 		require(filepath.IsAbs(dir), "adopt: shard %d needs a data directory", id)
 	}

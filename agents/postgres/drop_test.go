@@ -91,7 +91,8 @@ func rerunUnprivileged(t *testing.T) {
 
 // openAgent runs the machine's agent in this process, without a Cairn node.
 func (m *machine) openAgent() *postgres.Agent {
-	m.config["listen"] = m.ip + ":6532" // the process that started this one may use the same addresses
+	m.port = 6532 // the process that started this one may use the same addresses
+	m.config["listen"] = fmt.Sprint(m.ip, ":", m.port)
 	m.config["unresponsive_after"] = patience.String()
 	m.writeConfig()
 	cfg, err := postgres.ReadConfig(m.path("postgres.yaml"))

@@ -100,6 +100,7 @@ func (in *instance) shutDownFenced(ctx context.Context, p *primary) {
 
 // killPrimary kills the server if it may be a primary. A shutdown would wait for sessions and standbys.
 func (in *instance) killPrimary(ctx context.Context) error {
+	in.self.stop()
 	switch st := in.state.Load(); {
 	case !st.Primary:
 		return nil

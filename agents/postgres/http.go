@@ -18,8 +18,8 @@ import (
 type Report struct {
 	Shard shard.ID `json:"shard"`
 	Port  int      `json:"port"`
-	// State is primary, standby (it streams from the leader), promoting, connecting, cloning, rewinding, fenced,
-	// unresponsive (it accepts no connections), stopped or released.
+	// State is primary, standby (it streams from the leader), observer (likewise, but it never leads), promoting,
+	// connecting, cloning, rewinding, fenced, unresponsive (it accepts no connections), stopped or released.
 	State    string   `json:"state"`
 	Epoch    uint64   `json:"epoch"`
 	Timeline uint64   `json:"timeline"`
@@ -27,12 +27,14 @@ type Report struct {
 	LagBytes int64    `json:"lag_bytes"` // WAL that a standby has not replayed
 	Paused   bool     `json:"paused"`
 	Warnings []string `json:"warnings,omitempty"`
+	// ReplayDelaySeconds is the replay_delay of an observer, if it is in effect.
+	ReplayDelaySeconds float64 `json:"replay_delay_seconds,omitempty"`
 
 	lsn uint64
 }
 
 var states = []string{
-	"primary", "standby", "promoting", "connecting", "cloning", "rewinding", "fenced",
+	"primary", "standby", "observer", "promoting", "connecting", "cloning", "rewinding", "fenced",
 	"unresponsive", "stopped", "released",
 }
 
@@ -61,6 +63,9 @@ func (in *instance) report() Report {
 		Warnings: in.status().Warnings,
 		lsn:      at.Offset,
 	}
+	if st.Delayed {
+		r.ReplayDelaySeconds = in.agent.cfg.ReplayDelay.Seconds()
+	}
 	switch p := in.primary.Load(); {
 	case st.Released:
 		r.State = "released"
@@ -70,6 +75,8 @@ func (in *instance) report() Report {
 		r.State = "primary"
 	case p != nil && !p.established.Load():
 		r.State = "promoting"
+	case o.streaming && in.isObserver():
+		r.State, r.LagBytes = "observer", o.lag
 	case o.streaming:
 		r.State, r.LagBytes = "standby", o.lag
 	case p == nil && r.State != "": // report the standby's activity, such as "cloning"
@@ -88,6 +95,8 @@ func (a *Agent) Handler() http.Handler {
 	primary := func(r Report, _ int64) bool { return r.State == "primary" }
 	standby := func(r Report, maxLag int64) bool { return r.State == "standby" && r.LagBytes <= maxLag }
 	either := func(r Report, maxLag int64) bool { return primary(r, maxLag) || standby(r, maxLag) }
+	observer := func(r Report, maxLag int64) bool { return r.State == "observer" && r.LagBytes <= maxLag }
+	healthy := func(r Report, maxLag int64) bool { return either(r, maxLag) || observer(r, maxLag) }
 	for path, passes := range map[string]func(Report, int64) bool{
 		"/{$}":        primary,
 		"/primary":    primary,
@@ -95,8 +104,9 @@ func (a *Agent) Handler() http.Handler {
 		"/read-write": primary,
 		"/replica":    standby,
 		"/read-only":  either,
-		"/readiness":  either,
-		"/health":     either,
+		"/observer":   observer,
+		"/readiness":  healthy,
+		"/health":     healthy,
 	} {
 		mux.HandleFunc(path, func(w http.ResponseWriter, req *http.Request) { a.serveHealthCheck(w, req, passes) })
 	}

@@ -37,6 +37,11 @@ type instance struct {
 	calls *semaphore.Weighted // serializes the calls from Cairn
 	task  *task               // guarded by calls
 
+	reserved   session // guarded by calls; see reserveSession
+	self       selfStandby
+	promotion  atomic.Pointer[promotion]  // the latest one, which may have ended
+	latestCopy atomic.Pointer[shard.Copy] // from the latest Follow or promotion; nil before the first
+
 	// Used by the task, and by calls that have stopped it.
 	lastStart    time.Time
 	killed       bool     // the agent has killed the server, so it starts it again even if the shard is paused
@@ -74,10 +79,11 @@ type task struct {
 // observation is what the agent has last seen of a copy.
 type observation struct {
 	shard.Status
-	activity  string // what the agent does, such as "cloning"
-	streaming bool   // it is a standby that receives the WAL of the leader
-	lag       int64  // bytes that such a standby has not replayed
-	stuckAt   uint64 // the LSN at which replay is stuck (see replayProgress), or 0
+	activity  string   // what the agent does, such as "cloning"
+	streaming bool     // it is a standby that receives the WAL of the leader
+	lag       int64    // bytes that such a standby has not replayed
+	stuckAt   uint64   // the LSN at which replay is stuck (see replayProgress), or 0
+	stalled   []uint64 // the replicas that hold up the commits of a primary
 
 	shutDownAt uint64 // the LSN at which the shutdown record of a foreign primary ends, or 0
 
@@ -136,13 +142,28 @@ func newInstance(a *Agent, id shard.ID) (*instance, error) {
 		calls: semaphore.NewWeighted(1), warnings: map[topic]string{}, observed: observation{healthyAt: time.Now()},
 	}
 	in.state.Store(st)
+	in.reserved.open = in.connectWithLockTimeout
 	return in, nil
 }
 
 // name returns the name of the shard, such as pg/0.
 func (in *instance) name() string { return fmt.Sprintf("%s/%d", in.agent.cfg.Group, in.id) }
 
-// runExclusive runs f when no other call for the copy is running.
+// member returns the local copy's entry among the members, as of the latest Follow or promotion.
+func (in *instance) member() shard.Member {
+	if c := in.latestCopy.Load(); c != nil {
+		for _, m := range c.Members {
+			if m.Replica == c.Replica {
+				return m
+			}
+		}
+	}
+	return shard.Member{}
+}
+
+func (in *instance) isObserver() bool { return in.member().Observer }
+
+// runExclusive runs f when no other call for the copy is running. It does not run f if ctx has already ended.
 func (in *instance) runExclusive(ctx context.Context, f func() error) error {
 	if err := in.calls.Acquire(ctx, 1); err != nil {
 		return err
@@ -166,7 +187,7 @@ func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 		failed := ctx.Err() == nil
 		cancel()
 		in.updateObserved(func(o *observation) {
-			if o.activity, o.streaming, o.Followers = "", false, nil; failed {
+			if o.activity, o.streaming, o.Followers, o.stalled = "", false, nil, nil; failed {
 				o.Failure = err.Error()
 			}
 		})
@@ -192,6 +213,7 @@ func (in *instance) taskRuns(e shard.Epoch) bool {
 }
 
 func (in *instance) stopTask() {
+	in.reserved.close()
 	if in.task != nil {
 		in.task.cancel()
 		<-in.task.done
@@ -370,6 +392,7 @@ func (in *instance) close(ctx context.Context) error {
 
 func (in *instance) drop(ctx context.Context) error {
 	in.stopTask()
+	defer in.self.stop()
 	if st := in.state.Load(); !st.Released && (st.hasData() || st.Phase == partial) {
 		if err := in.deleteData(ctx, st); err != nil {
 			return err
@@ -470,5 +493,7 @@ func (in *instance) status() shard.Status {
 		// On a primary, topicSlots reports slots that are already lost, which is no risk for the next failover.
 		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == topicSlots && !s.Primary && s.Phase == whole
 	}
+	st.AtRisk = st.AtRisk && !in.isObserver() // no failover involves an observer
+	st.Followers = markStalled(st.Followers, in.observed.stalled)
 	return st
 }

@@ -7,7 +7,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -15,11 +14,22 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// lead makes the server the primary, and returns when a majority has flushed a WAL record of the new timeline. Until
+// promotion is a call of startPrimary that is in progress.
+type promotion struct {
+	epoch  shard.Epoch
+	cancel context.CancelFunc
+}
+
+// lead makes the server the primary, and returns when a quorum has flushed a WAL record of the new timeline. Until
 // the lease arrives, the module keeps clients waiting.
+//
+// With an in-sync set, Cairn interrupts the call to remove a standby, and repeats it. The server keeps running then.
 func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
-	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // a hand-over was cancelled before it reached the agent
-		return p.confirm(ctx, c)
+	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // Lead was interrupted, or a hand-over was cancelled
+		if err = p.confirm(ctx, c); err == nil {
+			p.established.Store(true)
+		}
+		return err
 	}
 	// The server has already been promoted at this epoch. A second promotion would need a new timeline, and each epoch
 	// has only one.
@@ -27,41 +37,74 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
 	}
 	start := time.Now()
-	defer func() {
-		if err != nil {
-			in.stopTask()
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
-			defer cancel()
-			err = errors.Join(err, in.killPrimary(ctx))
-		}
-	}()
-	if err := in.accept(ctx, c.Epoch); err != nil {
-		return err
-	}
-	conn, err := in.becomePrimary(ctx, c)
+	conn, err := in.startPrimary(ctx, c)
 	if err != nil {
-		return err
+		return errors.Join(err, in.abortLead(ctx))
 	}
 	defer conn.Close(ctx)
-	if err := errors.Join(in.server.markStandby(), in.ensureAgentRole(ctx, conn),
-		ensureSlots(ctx, conn, c)); err != nil {
-		return err
-	}
-	if in.checkRule(ctx, conn, c) != nil { // the session may not have reloaded yet
-		reloaded, err := in.setRule(ctx, c, noStandby)
-		if err != nil {
+	p := in.watchPrimary(c)
+	p.callWaits.Store(true)
+	defer p.callWaits.Store(false)
+	in.reserveSession(ctx, c)
+	if err := commitBarrier(ctx, conn, c); err != nil {
+		if c.All && ctx.Err() != nil {
 			return err
 		}
-		defer reloaded.Close(ctx)
-	}
-	p := in.watchPrimary(c)
-	if _, err := commitBarrier(ctx, conn, c); err != nil {
-		return err
+		return errors.Join(err, in.abortLead(ctx))
 	}
 	p.established.Store(true)
 	in.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c),
 		"took", time.Since(start).Round(time.Millisecond))
 	return nil
+}
+
+func (in *instance) abortLead(ctx context.Context) error {
+	in.stopTask()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
+	defer cancel()
+	return in.killPrimary(ctx)
+}
+
+// startPrimary returns a session on a primary that has the rule and the slots for c. With an in-sync set, it continues
+// after ctx has ended, until interruptPromotion is called.
+func (in *instance) startPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
+	if c.All {
+		detached, cancel := context.WithCancel(context.WithoutCancel(ctx))
+		defer cancel()
+		in.promotion.Store(&promotion{epoch: c.Epoch, cancel: cancel})
+		ctx = detached
+	}
+	if err := in.accept(ctx, c.Epoch); err != nil {
+		return nil, err
+	}
+	in.latestCopy.Store(&c)
+	if err := in.setDelayed(ctx, false); err != nil { // a recovery has chosen an observer
+		return nil, err
+	}
+	conn, err := in.becomePrimary(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	in.self.update(in, c)
+	if err := errors.Join(in.server.markStandby(), in.ensureAgentRole(ctx, conn),
+		ensureSlots(ctx, conn, c)); err != nil {
+		return nil, errors.Join(err, conn.Close(ctx))
+	}
+	if in.checkRule(ctx, conn, c) == nil {
+		return conn, nil
+	}
+	_ = conn.Close(ctx) // the session has not reloaded yet
+	return in.setRule(ctx, c, true /* commitsWait */)
+}
+
+// afterAllEpochs makes interruptPromotion end any promotion.
+const afterAllEpochs = ^shard.Epoch(0)
+
+// interruptPromotion ends a promotion for an epoch before e. It is safe for concurrent use.
+func (in *instance) interruptPromotion(e shard.Epoch) {
+	if p := in.promotion.Load(); p != nil && p.epoch < e {
+		p.cancel()
+	}
 }
 
 // becomePrimary returns a session on the server after it has left recovery, on the timeline c.History.
@@ -101,7 +144,17 @@ func (in *instance) markPrimary(c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	return in.configure(role{group: c.GroupID, epoch: c.Epoch, rule: quorumRule(c)})
+	return in.configure(primaryRole(c, quorumRule(c)))
+}
+
+func primaryRole(c shard.Copy, rule string) role {
+	var observers []string
+	for _, m := range c.Members {
+		if m.Observer {
+			observers = append(observers, slotName(m.Replica))
+		}
+	}
+	return role{group: c.GroupID, epoch: c.Epoch, rule: rule, observers: strings.Join(observers, ",")}
 }
 
 // SQL expressions for the position of a primary.
@@ -115,6 +168,7 @@ type sender struct {
 	PID               int
 	Name              string
 	Streaming         bool
+	Listed            bool // its copy of synchronous_standby_names has its name
 	Flushed, Replayed uint64
 }
 
@@ -122,7 +176,7 @@ type sender struct {
 // would block.
 func querySenders(ctx context.Context, conn *pgx.Conn) ([]sender, error) {
 	return queryAll[sender](ctx, conn, `
-		select pid, application_name, w.state = 'streaming',
+		select pid, application_name, w.state = 'streaming', sync_priority > 0,
 		       coalesce(flush_lsn - '0/0', 0)::int8, coalesce(replay_lsn - '0/0', 0)::int8
 		from pg_stat_get_activity(null) join pg_stat_get_wal_senders() w using (pid)`)
 }
@@ -145,14 +199,15 @@ func majorityStreams(c shard.Copy, senders []sender, name func(replica uint64) s
 	}) == 1
 }
 
-// commitBarrier commits a WAL record, waits until a majority of c's members has it, and returns its LSN. The commit
-// itself waits for no standby: see sessionSettings.
-func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err error) {
+// commitBarrier commits a WAL record, and waits until a quorum of c's members has it. The commit itself waits for no
+// standby: see sessionSettings.
+func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+	var lsn uint64
 	if err := conn.QueryRow(ctx, "select (pg_logical_emit_message(true, 'cairn', $1::text) - '0/0')::int8",
 		fmt.Sprint("epoch ", c.Epoch)).Scan(&lsn); err != nil {
-		return 0, err
+		return err
 	}
-	err = poll(ctx, func() (bool, error) {
+	err := poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
 		return lsn <= c.Committed(func(m shard.Member) uint64 {
 			if m.Replica == c.Replica {
@@ -162,84 +217,7 @@ func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint6
 		}), err
 	})
 	if err != nil {
-		return 0, fmt.Errorf("wait for a majority of the standbys: %w", err)
+		return fmt.Errorf("wait for a quorum of the standbys: %w", err)
 	}
-	return lsn, nil
-}
-
-// confirm switches the primary to the members of c. It returns when a majority of these members has every commit that
-// was acknowledged to a client.
-func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
-	if c.Generation < p.members.Load().Generation {
-		return fmt.Errorf("generation %d is outdated", c.Generation)
-	}
-	p.members.Store(&c)
-	conn, err := p.instance.setRule(ctx, c, p.rule)
-	if err != nil {
-		return err
-	}
-	defer conn.Close(ctx)
-	if err := p.ensureSlots(ctx, conn); err != nil {
-		return err
-	}
-	lsn, err := commitBarrier(ctx, conn, c)
-	if err != nil || p.rule == quorumRule(c) {
-		return err
-	}
-	// Each WAL sender releases commits according to its own copy of the rule. A sender that has sent the barrier has
-	// also reloaded the rule. Senders that are still behind at the deadline are terminated.
-	deadline := time.Now().Add(slowSenderGrace)
-	oldVoters := strings.FieldsFunc(p.rule, func(r rune) bool { return strings.ContainsRune("(, )", r) })
-	err = poll(ctx, func() (bool, error) {
-		senders, err := querySenders(ctx, conn)
-		behind := slices.DeleteFunc(senders, func(s sender) bool {
-			return s.Flushed >= lsn || !slices.Contains(oldVoters, s.Name)
-		})
-		for _, s := range behind {
-			if time.Now().After(deadline) {
-				_ = syscall.Kill(s.PID, syscall.SIGTERM) // it may have exited
-			}
-		}
-		return len(behind) == 0, err
-	})
-	if err != nil {
-		return err
-	}
-	if _, err := commitBarrier(ctx, conn, c); err != nil { // covers what the old rule has acknowledged meanwhile
-		return err
-	}
-	p.rule = quorumRule(c)
-	p.instance.log.Info("members confirmed", "generation", c.Generation, "rule", p.rule)
 	return nil
-}
-
-// setRule sets synchronous_standby_names to the quorum rule for c, and returns a session that started after the server
-// had loaded the rule. previous is the rule that was in effect before; if that is empty, commits did not wait for
-// standbys so far.
-func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) (*pgx.Conn, error) {
-	if err := in.markPrimary(c); err != nil {
-		return nil, err
-	}
-	conn, err := in.connectReloaded(ctx)
-	if err != nil {
-		return nil, err
-	}
-	// Commits start to wait for standbys only after the checkpointer has reloaded. A checkpoint proves that it has.
-	if err = in.checkRule(ctx, conn, c); err == nil && previous == "" && quorumRule(c) != "" {
-		_, err = conn.Exec(ctx, "checkpoint")
-	}
-	if err != nil {
-		return nil, errors.Join(err, conn.Close(ctx))
-	}
-	return conn, nil
-}
-
-// checkRule fails if the session has not loaded the rule for c.
-func (in *instance) checkRule(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
-	var loaded string
-	if err := conn.QueryRow(ctx, "show synchronous_standby_names").Scan(&loaded); err != nil ||
-		loaded == quorumRule(c) {
-		return err
-	}
-	return fmt.Errorf("the server has not loaded its settings: see %s", in.server.log)
 }

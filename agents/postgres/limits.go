@@ -73,9 +73,19 @@ const (
 	// shutdownGrace is how long a hand-over waits for the shutdown before it ends the connections of standbys other
 	// than the successor.
 	shutdownGrace = 100 * time.Millisecond
-	// slowSenderGrace is how long Confirm waits for a standby that the quorum does not need, before it ends that
-	// standby's connection.
-	slowSenderGrace = time.Second
+	// slowSenderGrace is how long Confirm waits for a WAL sender to reload, before it terminates that sender. Commits
+	// wait meanwhile, and a standby needs about as long to connect again.
+	slowSenderGrace = 250 * time.Millisecond
+	// stallInterval is the interval at which a primary with an in-sync set looks for stalled standbys. It adds to
+	// shard.StallTimeout, and commits should resume within a second.
+	stallInterval = 100 * time.Millisecond
+	// receiveTimeout is how long the agent waits for a silent WAL sender, like the wal_receiver_timeout of its servers.
+	receiveTimeout = 10 * time.Second
+	// delayedRetryInterval is how often a delayed server that has replayed everything looks for more WAL. It logs a
+	// line each time.
+	delayedRetryInterval = 5 * time.Second
+	// maxReplayDelay is the longest recovery_min_apply_delay that PostgreSQL accepts, in whole days.
+	maxReplayDelay = 24 * 24 * time.Hour
 	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the
 	// first found nothing to do.
 	maxRewinds = 2

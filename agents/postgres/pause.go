@@ -105,14 +105,14 @@ func (s *standby) awaitResume(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	leader := s.copy
+	leader := *s.latestCopy.Load()
 	leader.Replica = leader.Leader.Replica
 	name := func(replica uint64) string { return voterName(replica, leader.Epoch) }
 	maxWait := resumeReplayAfter
 	if s.afterFailover {
 		maxWait = stuckAfter
 	}
-	if majorityStreams(leader, senders, name) || s.neededSince.IsZero() {
+	if s.isObserver() || majorityStreams(leader, senders, name) || s.neededSince.IsZero() {
 		s.neededSince = time.Now()
 	}
 	if time.Since(s.neededSince) < maxWait {

@@ -43,6 +43,9 @@ var (
 
 // finalPosition returns the end of the WAL of a whole copy whose server runs but no longer receives WAL.
 func (in *instance) finalPosition(ctx context.Context) (walEnd, error) {
+	if in.state.Load().Delayed { // the server knows only the WAL that it has replayed
+		return in.server.readEnd(ctx)
+	}
 	queryCtx, cancel := in.withTimeoutOrLockWait(ctx, positionQueryTimeout)
 	defer cancel()
 	end, err := in.queryEnd(queryCtx)
@@ -114,6 +117,11 @@ func (in *instance) position(ctx context.Context) (shard.Position, error) {
 		return shard.Position{}, err
 	}
 	defer conn.Close(ctx)
+	return identifySystem(ctx, conn)
+}
+
+// identifySystem returns the position of the server at the other end of a replication connection.
+func identifySystem(ctx context.Context, conn *pgx.Conn) (shard.Position, error) {
 	results, err := conn.PgConn().Exec(ctx, "IDENTIFY_SYSTEM").ReadAll()
 	if err != nil {
 		return shard.Position{}, err
@@ -183,6 +191,16 @@ func (s server) readEnd(ctx context.Context) (end walEnd, err error) {
 		return end, fmt.Errorf("it ends at %s, before %s in pg_control", formatLSN(end.Offset), formatLSN(end.replayed))
 	}
 	return end, nil
+}
+
+// minRecoveryPoint returns the position up to which a standby's files may have the effects of its WAL.
+func (s server) minRecoveryPoint(ctx context.Context) (at shard.Position, err error) {
+	control, err := s.controlData(ctx)
+	if err == nil {
+		at.Offset = parseLSN(control["Minimum recovery ending location"])
+		_, err = fmt.Sscan(control["Min recovery ending loc's timeline"], &at.Epoch)
+	}
+	return at, err
 }
 
 // readSegmentStart returns the position at which a WAL segment starts. used is false for a segment that was allocated

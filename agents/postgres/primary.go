@@ -29,10 +29,12 @@ type primary struct {
 	stoppedSenders map[int]time.Duration // how long each WAL sender has been suspended, by pid
 
 	// Guarded by instance.calls.
-	rule         string // the synchronous_standby_names that all WAL senders are known to use
+	rule         string // the synchronous_standby_names that was written last
+	commitsWait  bool   // the checkpointer is known to have loaded a rule that is not empty
 	successorPID int    // pid of the WAL sender for the hand-over that was prepared last
 
-	established atomic.Bool // a majority has the first WAL record of this epoch, so clients may be served
+	established atomic.Bool // a quorum has the first WAL record of this epoch, so clients may be served
+	callWaits   atomic.Bool // Lead or Confirm is waiting for the standbys
 	hasModule   atomic.Bool // the server has loaded the module, so it fences itself
 	members     atomic.Pointer[shard.Copy]
 
@@ -43,6 +45,7 @@ type primary struct {
 // watchPrimary starts the primary's task. The task stops the server if the server hangs or stays without a lease.
 func (in *instance) watchPrimary(c shard.Copy) *primary {
 	p := &primary{instance: in, epoch: c.Epoch, hasLease: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
+	p.commitsWait = p.rule != ""
 	p.members.Store(&c)
 	in.primary.Store(p)
 	in.updateObserved(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
@@ -52,6 +55,7 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 		g.Go(func() error { return p.monitor(ctx) })
 		g.Go(func() error { return p.watchdog(ctx) })
 		g.Go(func() error { return p.watchConnections(ctx) })
+		g.Go(func() error { return p.watchStalls(ctx) })
 		err := g.Wait()
 		in.primary.Store(nil)
 		if errors.Is(err, errNoLease) {
@@ -90,7 +94,7 @@ var errNoLease = errors.New("the primary was stopped because it had no lease")
 // module, and resumes it if the lease returns. It adds up its intervals instead of reading the clock, so that a pause
 // of the agent itself is ignored.
 func (p *primary) watchdog(ctx context.Context) error {
-	if err := poll(ctx, func() (bool, error) { return p.established.Load(), nil }); err != nil {
+	if err := p.awaitEstablished(ctx); err != nil {
 		return err
 	}
 	frozen, waited := false, time.Duration(0)
@@ -113,6 +117,22 @@ func (p *primary) watchdog(ctx context.Context) error {
 		}
 	}
 	return ctx.Err()
+}
+
+// awaitEstablished waits until Lead has succeeded. It fails if Cairn has interrupted Lead and does not repeat it, as
+// happens on a node that is cut off.
+func (p *primary) awaitEstablished(ctx context.Context) error {
+	for abandoned := time.Duration(0); !p.established.Load(); abandoned += watchdogInterval {
+		if p.callWaits.Load() {
+			abandoned = 0
+		} else if abandoned > leaseGrace+p.failoverAfter() {
+			return errNoLease
+		}
+		if err := wait(ctx, watchdogInterval); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // monitor returns when the server has exited or hangs.
@@ -174,6 +194,9 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	c := p.members.Load()
 	name := func(replica uint64) string { return voterName(replica, c.Epoch) }
 	quorate := c.Async || majorityStreams(*c, senders, name)
+	if quorumRule(*c) == selfName {
+		quorate = findSender(senders, selfName).Flushed > 0
+	}
 	if quorate {
 		p.quorumAt = time.Now()
 		p.instance.clearWarning(topicProblem)
@@ -205,6 +228,9 @@ func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy,
 	})
 	slices.SortFunc(others, func(a, b sender) int { return b.PID - a.PID }) // usually the newest first
 	excess := len(others) + len(c.Members) - 1 - limit
+	if c.All {
+		excess++ // for selfName
+	}
 	for _, s := range others[:min(max(excess, 0), len(others))] {
 		p.instance.log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
 			"pid", s.PID, "application", s.Name)
@@ -214,13 +240,13 @@ func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy,
 }
 
 // reportFollowers updates the status of a primary. A standby has caught up if it has flushed all WAL that the primary
-// had at the previous call, and its replay is not stuck.
+// had at the previous call, and its replay is not stuck. An observer's replay may stand still on purpose.
 func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
 	var at shard.Position
 	if err := conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&at.Epoch, &at.Offset); err != nil {
 		return err
 	}
-	before := in.status()
+	before := in.lastObserved()
 	var followers []shard.Follower
 	replays := map[int]replayProgress{}
 	for _, m := range c.Members {
@@ -229,7 +255,7 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 			f.CaughtUp = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset)
 			f.BytesLeft = max(0, int64(at.Offset-s.Flushed))
 			if replay := in.replays[s.PID]; s.Replayed > 0 {
-				stuck := replay.isStuck(s.Replayed, s.Flushed)
+				stuck := replay.isStuck(s.Replayed, s.Flushed) && !m.Observer
 				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
 				replays[s.PID] = replay
 			}

@@ -45,8 +45,11 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	if err := in.awaitPromotion(ctx, c, &local); err != nil {
 		return nil, fmt.Errorf("promote the server: %w", err)
 	}
-	// The inspector needs one more.
-	return local.conn, freeConnectionSlots(ctx, local.conn, sessionsPerCopy*len(c.Members)+1)
+	slots := sessionsPerCopy*len(c.Members) + 1 // one for the inspector
+	if c.All {
+		slots += 2 // for watchStalls and reserveSession
+	}
+	return local.conn, freeConnectionSlots(ctx, local.conn, slots)
 }
 
 // freeConnectionSlots ends just enough sessions of clients, idle ones first, to free a number of connection slots.

@@ -15,20 +15,27 @@ func voterName(replica uint64, e shard.Epoch) string {
 
 // nonVoterName is the application_name of a copy that is not whole. synchronous_standby_names never lists this name, so
 // such a copy cannot acknowledge commits.
-func nonVoterName(replica uint64) string { return slotName(replica) + "_copy" }
+func nonVoterName(replica uint64) string { return slotName(replica) + nonVoterSuffix }
+
+const nonVoterSuffix = "_copy"
 
 // slotName is the primary's slot for a copy. A slot admits one connection, so no copy is counted twice.
 func slotName(replica uint64) string { return fmt.Sprintf("cairn_r%d", replica) }
 
 // quorumRule returns synchronous_standby_names for the leader c. PostgreSQL has only one list. So during a change of
 // members, the rule asks for so many standbys that any choice of them includes a majority of the old voters and a
-// majority of the new voters.
+// majority of the new voters. With an in-sync set, the rule asks for all voters, and is never empty.
 func quorumRule(c shard.Copy) string {
 	var names []string
 	for _, m := range c.Members {
 		if m.Voter && m.Replica != c.Replica {
 			names = append(names, voterName(m.Replica, c.Epoch))
 		}
+	}
+	if c.All && len(names) == 0 {
+		return selfName
+	} else if c.All {
+		return anyOf(len(names), names)
 	}
 	n := 0
 	for _, old := range []bool{true, false} {
@@ -49,5 +56,9 @@ func quorumRule(c shard.Copy) string {
 	if c.Async || n == 0 {
 		return ""
 	}
+	return anyOf(n, names)
+}
+
+func anyOf(n int, names []string) string {
 	return fmt.Sprintf("ANY %d (%s)", n, strings.Join(names, ", "))
 }

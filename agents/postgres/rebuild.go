@@ -265,7 +265,8 @@ func (in *instance) install(next server, p phase) error {
 	}
 	in.forgetWritten()
 	return in.update(func(s *state) {
-		s.Phase, s.SystemID, s.Attached, s.Rewinds, s.WasWhole, s.Superseded = p, id, 0, 0, false, false
+		s.Phase, s.SystemID, s.Attached, s.Rewinds = p, id, 0, 0
+		s.WasWhole, s.Superseded, s.Delayed = false, false, false
 	})
 }
 
@@ -313,7 +314,7 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	if _, err := s.placeTablespaces(ctx); err != nil { // pg_rewind would fail halfway, and leave no usable copy
 		return err
 	}
-	from := s.forkPoint(at.Epoch)
+	from := s.forkPoint(at.Epoch).Offset
 	if err := s.setAside(from, at); err != nil {
 		return refusal{err}
 	}
@@ -355,15 +356,15 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	return errors.Join(inProgress("starting after the rewind"), s.update(func(s *state) { s.Phase = recovering }))
 }
 
-// forkPoint returns the LSN up to which a timeline of this copy and that of the leader have the same WAL.
-func (s *standby) forkPoint(timeline shard.Epoch) uint64 {
+// forkPoint returns the position up to which a timeline of this copy and that of the leader have the same WAL.
+func (s *standby) forkPoint(timeline shard.Epoch) shard.Position {
 	history, _ := os.ReadFile(s.server.path("pg_wal", historyName(timeline))) // timeline 1 has none
 	for t := timeline; t > 0; t-- {
-		if lsn := min(forkLSN(string(history), timeline, t), forkLSN(s.source.History, s.source.Timeline, t)); lsn > 0 {
-			return lsn
+		if lsn := min(forkLSN(string(history), timeline, t), s.forkOf(t)); lsn > 0 {
+			return shard.Position{Epoch: t, Offset: lsn}
 		}
 	}
-	return 0
+	return shard.Position{}
 }
 
 // checkpointAfterPromotion forces a checkpoint if the primary's control file does not have the new timeline yet.

@@ -29,6 +29,8 @@ type role struct {
 	epoch shard.Epoch // only on a primary
 	rule  string      // synchronous_standby_names of a primary
 
+	observers string // the slots of a primary's observers, separated by commas
+
 	keepsWAL bool // a former primary shuts down, and its checkpoint must not remove the WAL that a rewind needs
 
 	primary    string // endpoint that a standby streams from; empty: it is fenced
@@ -42,6 +44,9 @@ const noStandby = "cairn_fenced"
 // groupParameter shows role.group to standbys. It cannot start with "cairn.": the module reserves that prefix, and a
 // running server may have an older module.
 const groupParameter = "cairn_agent.group_id"
+
+// observersParameter shows role.observers to standbys.
+const observersParameter = "cairn_agent.observer_slots"
 
 // fixedParameters are needed for safety or for a fast failover.
 var fixedParameters = map[string]string{
@@ -58,7 +63,7 @@ var fixedParameters = map[string]string{
 // roleParameters are the other parameters that Settings cannot contain.
 var roleParameters = []string{
 	groupParameter, tablespaceParameter, "config_file", "data_directory", "hba_file", "port", "primary_conninfo",
-	"primary_slot_name", "synchronous_standby_names",
+	"primary_slot_name", "synchronous_standby_names", observersParameter,
 }
 
 var (
@@ -237,6 +242,10 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
+	if st.Delayed {
+		p["recovery_min_apply_delay"] = fmt.Sprint(a.cfg.ReplayDelay.Milliseconds())
+		p["wal_retrieve_retry_interval"] = fmt.Sprint(delayedRetryInterval.Milliseconds())
+	}
 	if r.keepsWAL {
 		p["wal_keep_size"], p["max_slot_wal_keep_size"] = "1TB", "-1"
 	}
@@ -252,13 +261,14 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	if st.Released {
 		maps.DeleteFunc(p, func(name, value string) bool {
 			return name == groupParameter || name == "cairn.epoch" || name == "restart_after_crash" ||
-				name == "restore_command" || value == noStandby
+				name == "restore_command" || value == noStandby || value == selfName
 		})
 		return p
 	}
 	if a.module != "" {
 		p["shared_preload_libraries"] = a.withModule(p["shared_preload_libraries"])
 	}
+	p[observersParameter] = r.observers
 	p["cairn.lease_file"] = a.cfg.Socket() + ".lease"
 	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
 	p[tablespaceParameter], p["cairn.managed"] = in.moduleSocket(), ""

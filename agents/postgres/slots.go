@@ -133,6 +133,9 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 	if err != nil {
 		return nil, err
 	}
+	if s.state.Load().Delayed { // the slots have advanced far beyond its data
+		originals = nil
+	}
 	copies, err := queryLogicalSlots(ctx, local)
 	if err != nil {
 		return nil, err

@@ -42,6 +42,8 @@ type source struct {
 	History  string
 	Managed  bool   // false while a running primary is being adopted
 	Group    string // shard.Copy.GroupID; empty if Managed is false, or if the leader's agent is version 0.2.0
+
+	SegmentBytes uint64
 }
 
 // inProgress is the error of a step that has not failed, but has more to do: it has changed something, or is waiting
@@ -52,6 +54,9 @@ func (p inProgress) Error() string { return string(p) }
 
 // follow accepts the epoch, and starts the task.
 func (in *instance) follow(ctx context.Context, c shard.Copy) error {
+	if old := in.latestCopy.Load(); !in.taskRuns(c.Epoch) || c.Generation >= old.Generation {
+		in.latestCopy.Store(&c)
+	}
 	if in.taskRuns(c.Epoch) {
 		return nil
 	}
@@ -130,6 +135,9 @@ func (s *standby) step(ctx context.Context) error {
 		if s.isHung() {
 			stopErr := s.stop(ctx, "it accepts no connections")
 			return errors.Join(errors.New("the server accepts no connections"), stopErr)
+		}
+		if st.Delayed {
+			return s.stepDelayed(ctx)
 		}
 		if s.observeStreaming(ctx) {
 			return s.onStreaming(ctx)
@@ -228,7 +236,7 @@ func (s *standby) observeStreaming(ctx context.Context) bool {
 	// the reconnection, so that its health check does not flap.
 	isVoter := s.state.Load().Phase == whole && !r.IsNonVoter
 	s.updateObserved(func(o *observation) {
-		o.activity, o.streaming = "connecting", streaming && accepted && isVoter
+		o.activity, o.streaming = "connecting", streaming && accepted && isVoter && !s.wantsDelay()
 		if streaming {
 			o.healthyAt, o.starts = time.Now(), 0
 			if o.lag, o.stuckAt = max(0, int64(r.Heard-r.Replayed)), 0; s.replay.isStuck(r.Replayed, r.Flushed) {
@@ -262,7 +270,8 @@ func (s *standby) inspectSource(ctx context.Context) error {
 		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history',
 		                             0, 1 << 24, true), ''),
 		       epoch <> '' or $3,
-		       coalesce(current_setting('`+groupParameter+`', true), '')
+		       coalesce(current_setting('`+groupParameter+`', true), ''),
+		       pg_size_bytes(current_setting('wal_segment_size'))
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
 		where (epoch in ($1, '') or $3) and exists (select from pg_replication_slots where slot_name = $2)`,
@@ -338,8 +347,11 @@ func (s *standby) localPosition(ctx context.Context) (walEnd, error) {
 }
 
 // diverged reports whether a position lies beyond the point at which the leader's history left its timeline.
-func (s *standby) diverged(at shard.Position) bool {
-	return at.Offset > forkLSN(s.source.History, s.source.Timeline, at.Epoch)
+func (s *standby) diverged(at shard.Position) bool { return at.Offset > s.forkOf(at.Epoch) }
+
+// forkOf returns the forkLSN of a timeline in the leader's history.
+func (s *standby) forkOf(timeline shard.Epoch) uint64 {
+	return forkLSN(s.source.History, s.source.Timeline, timeline)
 }
 
 // diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry
@@ -379,10 +391,8 @@ func (s *standby) diagnose(ctx context.Context) error {
 // cannotCompleteRewind reports whether a server that accepts no connections yet can never become consistent. It may
 // have been rewound to an earlier leader.
 func (s *standby) cannotCompleteRewind(ctx context.Context) bool {
-	control, err := s.server.controlData(ctx)
-	needed := shard.Position{Offset: parseLSN(control["Minimum recovery ending location"])}
-	_, scanErr := fmt.Sscan(control["Min recovery ending loc's timeline"], &needed.Epoch)
-	return err == nil && scanErr == nil && (s.diverged(needed) || s.leaderLacks(ctx, needed.Offset))
+	needed, err := s.server.minRecoveryPoint(ctx)
+	return err == nil && (s.diverged(needed) || s.leaderLacks(ctx, needed.Offset))
 }
 
 // leaderLacks reports whether the leader has removed the WAL that follows an LSN.
@@ -426,6 +436,9 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		if err := errors.Join(err, s.reconfigure()); err != nil {
 			return refusal{err}
 		}
+	}
+	if s.wantsDelay() && !s.state.Load().Delayed {
+		return errors.Join(inProgress("restarting"), s.setDelayed(ctx, true))
 	}
 	if time.Since(s.lastUpkeep) >= upkeepInterval {
 		s.lastUpkeep = time.Now()
@@ -510,14 +523,14 @@ func (s *standby) canRestart(ctx context.Context) bool {
 
 // lockRestart tries to take the restart lock if wanted is set, and reports whether this standby may restart now. An
 // advisory lock on the primary lets one standby restart at a time, and only while all of them stream. The standby
-// releases the lock at its next upkeep, when it streams again.
+// releases the lock at its next upkeep, when it streams again. Observers neither wait nor are waited for.
 func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool) (ok bool, err error) {
 	if s.restarting {
 		s.restarting = false
 		_, err = leader.Exec(ctx, "select pg_advisory_unlock_all()")
 		return false, err
 	}
-	if !wanted || s.copy.Upstream != "" { // no commit of a foreign primary waits for this standby
+	if !wanted || s.isObserver() || s.copy.Upstream != "" { // no commit of a foreign primary waits for this standby
 		return wanted, nil
 	}
 	if err := leader.QueryRow(ctx, "select pg_try_advisory_lock(hashtext('cairn-postgres restart'))").
@@ -527,6 +540,7 @@ func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool
 	err = leader.QueryRow(ctx, `
 		select bool_and(coalesce(state = 'streaming', false))
 		from pg_replication_slots left join pg_stat_replication on pid = active_pid
-		where slot_name ~ $1`, slotPattern).Scan(&ok)
+		where slot_name ~ $1 and slot_name <> all(string_to_array(coalesce(current_setting($2, true), ''), ','))`,
+		slotPattern, observersParameter).Scan(&ok)
 	return ok, err
 }

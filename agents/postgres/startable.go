@@ -51,9 +51,9 @@ func (c *fileChecker) check(ctx context.Context, in *instance, conn *pgx.Conn, m
 	if err != nil {
 		return "", err
 	}
-	if f.overriddenDelay {
+	if f.overriddenDelay && !in.state.Load().Delayed {
 		in.warn(topicDelay, "recovery_min_apply_delay has no effect, because every copy must be able to take over: "+
-			"remove it, and run a delayed standby outside the shard")
+			"remove it, and set replay_delay for the agent of an observer")
 	} else {
 		in.clearWarning(topicDelay)
 	}

@@ -73,9 +73,7 @@ func (i *inspector) inspect(task context.Context) error {
 		return err
 	}
 	var found []string
-	for _, check := range []func(context.Context, *pgx.Conn) (string, error){
-		i.checkFiles, i.checkRole, i.checkReplay, i.checkAddress, i.checkVolumes,
-	} {
+	for _, check := range i.checks() {
 		obstacle, err := check(ctx, conn)
 		if err != nil {
 			return err
@@ -91,6 +89,16 @@ func (i *inspector) inspect(task context.Context) error {
 		i.probeStandbys(ctx)
 	}
 	return errors.Join(i.repeatReload(ctx, conn), i.checkArchive(ctx, conn), i.recordLinkedTablespaces())
+}
+
+// obstacleCheck returns why the copy could not take over, or "".
+type obstacleCheck func(context.Context, *pgx.Conn) (string, error)
+
+func (i *inspector) checks() []obstacleCheck {
+	if i.isObserver() { // it never takes over
+		return nil
+	}
+	return []obstacleCheck{i.checkFiles, i.checkRole, i.checkReplay, i.checkAddress, i.checkVolumes}
 }
 
 func (in *instance) setObstacle(obstacle string) {
@@ -193,7 +201,7 @@ func (i *inspector) probeStandbys(ctx context.Context) {
 	followers, problem := i.status().Followers, ""
 	for _, m := range p.members.Load().Members {
 		streams := func(f shard.Follower) bool { return f.Replica == m.Replica && f.CaughtUp }
-		if m.Endpoint == "" || !slices.ContainsFunc(followers, streams) {
+		if m.Endpoint == "" || m.Observer || !slices.ContainsFunc(followers, streams) {
 			continue
 		}
 		if conn, err := i.connectPeer(ctx, m.Endpoint); err != nil {
@@ -210,6 +218,9 @@ func (i *inspector) probeStandbys(ctx context.Context) {
 
 // compareWithPrimary warns about the primary's settings and physical slots that a failover to this standby would lose.
 func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Conn) error {
+	if s.isObserver() {
+		return nil
+	}
 	ours, err := readFileSettings(ctx, local)
 	if err != nil {
 		return err

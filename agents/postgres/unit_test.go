@@ -23,7 +23,7 @@ import (
 // voters. If the rule asked for one standby fewer, some set would not.
 func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := shard.Copy{Replica: 0, Epoch: 7}
+		c := shard.Copy{Replica: 0, Epoch: 7, All: rapid.Bool().Draw(t, "all")}
 		kinds := []shard.Member{{Voter: true}, {Voter: true, Joining: true}, {Voter: true, Leaving: true}, {}}
 		c.Members = append(c.Members, rapid.SampledFrom(kinds[:3]).Draw(t, "leader"))
 		c.Members = append(c.Members, rapid.SliceOfN(rapid.SampledFrom(kinds), 0, 6).Draw(t, "others")...)
@@ -34,8 +34,10 @@ func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 		for i := range c.Members {
 			c.Members[i].Replica = uint64(i)
 		}
-		rule = quorumRule(c)
-		_, _ = fmt.Sscanf(rule, "ANY %d", &n) // an empty rule asks for none
+		if rule = quorumRule(c); c.All && rule == "" {
+			t.Fatal("the rule for an in-sync set is empty")
+		}
+		_, _ = fmt.Sscanf(rule, "ANY %d", &n) // an empty rule or selfName asks for none
 		for i := range c.Members {
 			if strings.Contains(rule, voterName(uint64(i), c.Epoch)) {
 				named |= 1 << i

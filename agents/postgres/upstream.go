@@ -25,9 +25,6 @@ const upstreamSlotPrefix = "cairn_follower_"
 // finalShutdown matches the output of pg_waldump if its last record is the checkpoint of a shutdown.
 var finalShutdown = regexp.MustCompile(`lsn: (\S+), prev \S+ desc: CHECKPOINT_SHUTDOWN .*\n$`)
 
-// Supports implements shard.Capable.
-func (a *Agent) Supports(c shard.Capability) bool { return c == shard.Upstream || c == shard.Recovery }
-
 // slot returns the name of the copy's slot on the server that it streams from.
 func (s *standby) slot() string {
 	if s.copy.Upstream != "" {

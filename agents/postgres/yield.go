@@ -81,6 +81,7 @@ func (p *primary) checkSuccessor(ctx context.Context, conn, successor *pgx.Conn,
 func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, error) {
 	in := p.instance
 	in.stopTask()
+	in.self.stop()
 	in.log.Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
 	if err == nil && in.server.running() && in.server.archiving() {
