@@ -227,7 +227,7 @@ func (n *Node) startMember(m *member) error {
 			m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer,
 		},
 		Applies: []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
-		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router,
+		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router, Silence: m.shards,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
 	m.shards.Observe(m.ranges)

@@ -253,20 +253,29 @@ func (l *Loop) replaceLeader(g *group, why Failover, wait, backlog time.Duration
 
 // takeoverOrder returns this replica's position in the order of possible successors of the leader.
 func (g *group) takeoverOrder() int {
-	var voters []base.ReplicaID
-	for _, r := range g.log.desc.GetReplicas() {
-		if id := base.ReplicaID(r.ReplicaId); r.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER &&
-			id != g.fortification.replica {
-			voters = append(voters, id)
-		}
-	}
-	slices.Sort(voters)
-	at := slices.Index(voters, g.replica)
-	if at < 0 {
+	voters := slices.DeleteFunc(slices.Clone(g.log.desc.GetReplicas()), func(r *metapb.Replica) bool {
+		return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER || r.ReplicaId == uint64(g.fortification.replica)
+	})
+	isLocal := func(r *metapb.Replica) bool { return r.ReplicaId == uint64(g.replica) }
+	if !slices.ContainsFunc(voters, isLocal) {
 		return len(voters)
 	}
-	n := len(voters)
-	return (at + n - int(uint64(g.id)%uint64(n))) % n
+	first := uint64(g.id) % uint64(len(voters))
+	voters = slices.Concat(voters[first:], voters[:first])
+	slices.SortStableFunc(voters, func(a, b *metapb.Replica) int { return takeoverRank(a) - takeoverRank(b) })
+	return slices.IndexFunc(voters, isLocal)
+}
+
+// takeoverRank puts the replicas last that could only pass the leadership of a shard on. They still campaign, because
+// one of them may have the longest log. In a range without an in-sync set, all replicas have the same rank.
+func takeoverRank(r *metapb.Replica) int {
+	switch {
+	case r.Kind == metapb.ReplicaKind_REPLICA_KIND_WITNESS:
+		return 2
+	case r.Sync != metapb.SyncState_SYNC_STATE_IN_SYNC:
+		return 1
+	}
+	return 0
 }
 
 // hasNewerLogThan reports whether this replica's log is more up-to-date than the candidate's.

@@ -191,6 +191,9 @@ func (l *Loop) roundTrip(g *group) time.Duration {
 	}
 	var ofSupporters, ofAll time.Duration
 	for _, r := range g.log.desc.GetReplicas() {
+		if r.Kind == metapb.ReplicaKind_REPLICA_KIND_OBSERVER { // it has no vote, and is often far away
+			continue
+		}
 		trip := l.cfg.Supports.RoundTrip(base.NodeID(r.NodeId))
 		if _, up := l.supportFrom(base.NodeID(r.NodeId)); up {
 			ofSupporters = max(ofSupporters, trip)

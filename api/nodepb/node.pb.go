@@ -783,6 +783,102 @@ func (*ReportObstaclesResponse) Descriptor() ([]byte, []int) {
 	return file_api_nodepb_node_proto_rawDescGZIP(), []int{16}
 }
 
+type LeaveSetRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaveSetRequest) Reset() {
+	*x = LeaveSetRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaveSetRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaveSetRequest) ProtoMessage() {}
+
+func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaveSetRequest.ProtoReflect.Descriptor instead.
+func (*LeaveSetRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *LeaveSetRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *LeaveSetRequest) GetReplicaId() uint64 {
+	if x != nil {
+		return x.ReplicaId
+	}
+	return 0
+}
+
+func (x *LeaveSetRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+type LeaveSetResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaveSetResponse) Reset() {
+	*x = LeaveSetResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaveSetResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaveSetResponse) ProtoMessage() {}
+
+func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaveSetResponse.ProtoReflect.Descriptor instead.
+func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{18}
+}
+
 type RequireCapabilityRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -793,7 +889,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	mi := &file_api_nodepb_node_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -805,7 +901,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	mi := &file_api_nodepb_node_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -818,7 +914,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{17}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -843,7 +939,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	mi := &file_api_nodepb_node_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -855,7 +951,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	mi := &file_api_nodepb_node_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -868,7 +964,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{18}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{20}
 }
 
 type Obstacle struct {
@@ -882,7 +978,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -894,7 +990,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -907,7 +1003,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{19}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -942,7 +1038,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -954,7 +1050,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -967,7 +1063,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{20}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -1004,7 +1100,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1016,7 +1112,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1029,7 +1125,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -1116,7 +1212,13 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vexplanation\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\"O\n" +
 	"\x16ReportObstaclesRequest\x125\n" +
 	"\tobstacles\x18\x01 \x03(\v2\x17.cairn.node.v1.ObstacleR\tobstacles\"\x19\n" +
-	"\x17ReportObstaclesResponse\"U\n" +
+	"\x17ReportObstaclesResponse\"c\n" +
+	"\x0fLeaveSetRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
+	"\n" +
+	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x12\n" +
+	"\x10LeaveSetResponse\"U\n" +
 	"\x18RequireCapabilityRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1e\n" +
 	"\n" +
@@ -1158,10 +1260,11 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xab\x02\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xff\x02\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
-	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
+	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
+	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
 	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
 
 var (
@@ -1176,7 +1279,7 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_api_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),            // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),           // 1: cairn.node.v1.ReadClockResponse
@@ -1195,76 +1298,80 @@ var file_api_nodepb_node_proto_goTypes = []any{
 	(*ExplainResponse)(nil),             // 14: cairn.node.v1.ExplainResponse
 	(*ReportObstaclesRequest)(nil),      // 15: cairn.node.v1.ReportObstaclesRequest
 	(*ReportObstaclesResponse)(nil),     // 16: cairn.node.v1.ReportObstaclesResponse
-	(*RequireCapabilityRequest)(nil),    // 17: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),   // 18: cairn.node.v1.RequireCapabilityResponse
-	(*Obstacle)(nil),                    // 19: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                // 20: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),               // 21: cairn.node.v1.FenceResponse
-	(*metapb.KeyspaceRecord)(nil),       // 22: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),      // 23: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),          // 24: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),          // 25: cairn.meta.v1.Explanation
-	(*metapb.ShardPosition)(nil),        // 26: cairn.meta.v1.ShardPosition
-	(*metapb.HeartbeatRequest)(nil),     // 27: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),       // 28: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),      // 29: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),  // 30: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),     // 31: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),     // 32: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),    // 33: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),      // 34: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),      // 35: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),     // 36: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil), // 37: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),    // 38: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),    // 39: cairn.archive.v1.ExportResponse
+	(*LeaveSetRequest)(nil),             // 17: cairn.node.v1.LeaveSetRequest
+	(*LeaveSetResponse)(nil),            // 18: cairn.node.v1.LeaveSetResponse
+	(*RequireCapabilityRequest)(nil),    // 19: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),   // 20: cairn.node.v1.RequireCapabilityResponse
+	(*Obstacle)(nil),                    // 21: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                // 22: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),               // 23: cairn.node.v1.FenceResponse
+	(*metapb.KeyspaceRecord)(nil),       // 24: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),      // 25: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),          // 26: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),          // 27: cairn.meta.v1.Explanation
+	(*metapb.ShardPosition)(nil),        // 28: cairn.meta.v1.ShardPosition
+	(*metapb.HeartbeatRequest)(nil),     // 29: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),       // 30: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),      // 31: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),  // 32: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),     // 33: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),     // 34: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),    // 35: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),      // 36: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),      // 37: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),     // 38: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil), // 39: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),    // 40: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),    // 41: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	22, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	23, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	23, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	24, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	23, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	25, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	19, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	26, // 7: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	26, // 8: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	24, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	25, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	25, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	26, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	25, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	27, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	21, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	28, // 7: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	28, // 8: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
 	0,  // 9: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	27, // 10: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	29, // 10: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
 	2,  // 11: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
 	4,  // 12: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
 	6,  // 13: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
 	8,  // 14: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
 	10, // 15: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
 	12, // 16: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	28, // 17: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	29, // 18: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	30, // 17: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	31, // 18: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
 	13, // 19: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	30, // 20: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	31, // 21: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	32, // 22: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	20, // 23: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	32, // 20: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	33, // 21: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	34, // 22: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	22, // 23: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
 	15, // 24: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	17, // 25: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	1,  // 26: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	33, // 27: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 28: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 29: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 30: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 31: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 32: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	34, // 33: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	35, // 34: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	36, // 35: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 36: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	37, // 37: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	38, // 38: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	39, // 39: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	21, // 40: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	16, // 41: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	18, // 42: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	26, // [26:43] is the sub-list for method output_type
-	9,  // [9:26] is the sub-list for method input_type
+	17, // 25: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	19, // 26: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	1,  // 27: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	35, // 28: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 29: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 30: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 31: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 32: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 33: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	36, // 34: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	37, // 35: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	38, // 36: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 37: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	39, // 38: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	40, // 39: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	41, // 40: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	23, // 41: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	16, // 42: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	18, // 43: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	20, // 44: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	27, // [27:45] is the sub-list for method output_type
+	9,  // [9:27] is the sub-list for method input_type
 	9,  // [9:9] is the sub-list for extension type_name
 	9,  // [9:9] is the sub-list for extension extendee
 	0,  // [0:9] is the sub-list for field type_name
@@ -1281,7 +1388,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

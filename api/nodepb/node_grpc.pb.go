@@ -920,6 +920,7 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 const (
 	Shards_Fence_FullMethodName             = "/cairn.node.v1.Shards/Fence"
 	Shards_ReportObstacles_FullMethodName   = "/cairn.node.v1.Shards/ReportObstacles"
+	Shards_LeaveSet_FullMethodName          = "/cairn.node.v1.Shards/LeaveSet"
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
 )
 
@@ -935,6 +936,9 @@ type ShardsClient interface {
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
 	// lasts. Nodes before version 0.3 do not implement it.
 	ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error)
+	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
+	// it sees the result in the descriptor.
+	LeaveSet(ctx context.Context, in *LeaveSetRequest, opts ...grpc.CallOption) (*LeaveSetResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error)
 }
@@ -967,6 +971,16 @@ func (c *shardsClient) ReportObstacles(ctx context.Context, in *ReportObstaclesR
 	return out, nil
 }
 
+func (c *shardsClient) LeaveSet(ctx context.Context, in *LeaveSetRequest, opts ...grpc.CallOption) (*LeaveSetResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LeaveSetResponse)
+	err := c.cc.Invoke(ctx, Shards_LeaveSet_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *shardsClient) RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RequireCapabilityResponse)
@@ -989,6 +1003,9 @@ type ShardsServer interface {
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
 	// lasts. Nodes before version 0.3 do not implement it.
 	ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error)
+	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
+	// it sees the result in the descriptor.
+	LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error)
 	mustEmbedUnimplementedShardsServer()
@@ -1006,6 +1023,9 @@ func (UnimplementedShardsServer) Fence(context.Context, *FenceRequest) (*FenceRe
 }
 func (UnimplementedShardsServer) ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportObstacles not implemented")
+}
+func (UnimplementedShardsServer) LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method LeaveSet not implemented")
 }
 func (UnimplementedShardsServer) RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RequireCapability not implemented")
@@ -1067,6 +1087,24 @@ func _Shards_ReportObstacles_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_LeaveSet_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LeaveSetRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).LeaveSet(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_LeaveSet_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).LeaveSet(ctx, req.(*LeaveSetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_RequireCapability_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RequireCapabilityRequest)
 	if err := dec(in); err != nil {
@@ -1099,6 +1137,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportObstacles",
 			Handler:    _Shards_ReportObstacles_Handler,
+		},
+		{
+			MethodName: "LeaveSet",
+			Handler:    _Shards_LeaveSet_Handler,
 		},
 		{
 			MethodName: "RequireCapability",

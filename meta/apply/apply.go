@@ -260,7 +260,8 @@ func (p *pass) applyCommand(cmd *kvpb.Command, change *raftpb.ConfChangeV2, prop
 	}
 	if base.KeyspaceID(p.desc.KeyspaceId).Managed() {
 		switch cmd.Body.(type) {
-		case *kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_ChangeReplicas, nil:
+		case *kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_ChangeCopies,
+			*kvpb.Command_ChangeReplicas, nil:
 		default:
 			return refused(errManaged)
 		}
@@ -316,6 +317,8 @@ func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposed
 		return p.setShardLeader(body.SetShardLeader)
 	case *kvpb.Command_ChangeShard:
 		return p.changeShard(body.ChangeShard)
+	case *kvpb.Command_ChangeCopies:
+		return p.changeCopies(body.ChangeCopies)
 	}
 	return cmdResult{}, errUnknown
 }

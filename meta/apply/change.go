@@ -21,6 +21,9 @@ func (p *pass) changeReplicas(c *kvpb.ChangeReplicas, change *raftpb.ConfChangeV
 	if err != nil {
 		return refused(err)
 	}
+	if err := p.checkChangeOfSet(c.GetDescriptor_()); err != nil {
+		return refused(err)
+	}
 	if !sameChange(want, change) {
 		return refused(fmt.Errorf("%s: the conf change %q does not match the new descriptor",
 			p.id, raftpb.ConfChangesToString(change.Changes)))

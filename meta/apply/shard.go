@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
@@ -24,9 +25,73 @@ func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
 			p.id, next.GetEpoch(), current.GetEpoch()))
 	case next.Epoch == current.GetEpoch() && (current.Closed || next.ReplicaId != current.ReplicaId):
 		return refused(fmt.Errorf("%s: epoch %d is closed, or has a different leader", p.id, next.Epoch))
+	case next.Epoch > current.GetEpoch() && desc.HasInSyncSet(p.desc):
+		return p.openEpoch(c)
 	}
 	p.desc = desc.WithShardLeader(p.desc, next)
 	return cmdResult{response: &kvpb.SetShardLeaderResponse{Descriptor_: p.desc}}, nil
+}
+
+// openEpoch opens an epoch of a shard with an in-sync set.
+func (p *pass) openEpoch(c *kvpb.SetShardLeader) (cmdResult, error) {
+	switch leader := desc.Replica(p.desc, base.ReplicaID(c.Leader.ReplicaId)); {
+	case c.ExpectedGeneration != p.desc.Generation:
+		return refused(p.staleError())
+	case leader.GetSync() != desc.InSync && !leadership.ChoosesByPosition(p.desc):
+		return refused(fmt.Errorf("%s: replica %d is not in sync", p.id, c.Leader.ReplicaId))
+	}
+	next, err := desc.OpenEpoch(p.desc, c.Leader, c.Out)
+	if err != nil {
+		return refused(fmt.Errorf("%s: %w", p.id, err))
+	}
+	p.desc = next
+	return cmdResult{response: &kvpb.SetShardLeaderResponse{Descriptor_: p.desc}}, nil
+}
+
+// changeCopies changes which copies must acknowledge a write. The leader's reasons, such as a completed Confirm, hold
+// only for the generation that it has seen.
+func (p *pass) changeCopies(c *kvpb.ChangeCopies) (cmdResult, error) {
+	switch {
+	case p.desc.Shard == nil:
+		return refused(fmt.Errorf("%s does not stand for a shard", p.id))
+	case c.GetExpectedGeneration() != p.desc.Generation:
+		return refused(p.staleError())
+	case !p.proposedInOpenEpoch() || c.Epoch != p.desc.ShardLeader.GetEpoch():
+		return refused(fmt.Errorf("%s: epoch %d is not open", p.id, c.Epoch))
+	}
+	settings := proto.CloneOf(p.desc.Shard)
+	if c.MinCopies != nil {
+		settings.MinCopies = *c.MinCopies
+	}
+	if c.Acks != nil {
+		settings.Acks = *c.Acks
+	}
+	next, err := desc.ChangeCopies(p.desc, settings, c.Replicas...)
+	if err != nil {
+		return refused(fmt.Errorf("%s: %w", p.id, err))
+	}
+	p.desc = next
+	return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
+}
+
+// checkChangeOfSet returns an error unless the shard's leader proposed a change of the replicas, and remains one of
+// them. Any other Raft leader cannot know which in-sync copies still have their data, and might remove the last one.
+func (p *pass) checkChangeOfSet(next *metapb.RangeDescriptor) error {
+	switch leader := p.desc.ShardLeader; {
+	case !desc.HasInSyncSet(p.desc) || leader == nil:
+	case !p.proposedInOpenEpoch():
+		return fmt.Errorf("%s: the replicas cannot change while the shard has no leader", p.id)
+	case desc.Replica(next, base.ReplicaID(leader.ReplicaId)) == nil:
+		return fmt.Errorf("%s: the shard's leader cannot remove itself", p.id)
+	}
+	return nil
+}
+
+// proposedInOpenEpoch reports whether the current command is from the term of the shard's leader. A term begins with an
+// empty entry, so the previous entry has the same term as the command.
+func (p *pass) proposedInOpenEpoch() bool {
+	l := p.desc.ShardLeader
+	return l.GetEpoch() == leadership.Epoch(p.desc, p.applied.term) && !l.GetClosed()
 }
 
 func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {

@@ -18,6 +18,9 @@
 // descriptor then records the position at which the epoch ended. A successor whose copy is at exactly that position
 // need not ask the other copies.
 //
+// In a shard with witnesses, a majority of the voters says nothing about the data. Its descriptor lists the copies that
+// are in sync instead (insync.go), and that list replaces the comparison of positions (takeover.go).
+//
 // A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role,
 // so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps, and so does the
 // simulator.
@@ -29,6 +32,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -95,6 +99,15 @@ type Facts struct {
 	Elected    Elected                 // only if the database elects its leaders
 
 	UseLeadDelay bool // all nodes report Held.LeadDelay, and choose by it
+
+	Policy *metapb.PlacementPolicy // of the shard's group; nil while it is unknown
+
+	// The remaining fields are only needed for a shard with an in-sync set.
+	LeaveReason   string // why writes should not wait for the local copy, or ""
+	Now           base.Instant
+	HasLease      bool
+	FailoverAfter time.Duration
+	Peers         map[base.ReplicaID]Peer
 }
 
 // Action is what a Step asks for.
@@ -104,12 +117,14 @@ type Action uint8
 const (
 	Idle     Action = iota // nothing, until the facts change
 	Fence                  // ask the nodes of Replicas what they hold, and report each answer to OnHeld
-	Propose                // propose Leader, in the term of the facts
+	Propose                // propose Leader, in the term of the facts; Replicas leave the in-sync set
 	Lead                   // let the local copy lead at Epoch, then call OnLeading
 	Confirm                // acknowledge writes by the members of the descriptor, then call OnConfirmed
 	Yield                  // stop the local copy when the copy of To holds everything, then call OnYielded
 	Transfer               // transfer the leadership of the range to To
 	Follow                 // let the local copy follow Leader, then call OnFollowing
+	Change                 // propose Change, in the term of the facts; Replicas leave the in-sync set
+	Leave                  // ask the node of Leader to call OnLeaveRequested
 )
 
 // Step is the next step of a copy.
@@ -119,7 +134,9 @@ type Step struct {
 	Leader   *metapb.ShardLeader
 	Replicas []base.ReplicaID
 	To       base.ReplicaID
+	Change   *kvpb.ChangeCopies
 	// Reason says what the copy waits for in an Idle or Fence step, and why leadership moves in a Transfer step.
+	// In other steps, it explains a change of the in-sync set.
 	Reason string
 }
 
@@ -135,12 +152,19 @@ type Copy struct {
 	confirmedGeneration uint64                  // the latest generation whose members acknowledge writes
 	yieldedAt           *Position               // where the copy stopped for a hand-over, or nil
 	transfers           int                     // transfer attempts since the epoch ended
-	chosen              bool                    // the copy was chosen to lead at epoch
-	followedEpoch       uint64                  // epoch that the copy follows
-	memberGeneration    uint64                  // generation that the copy knows, if the database elects its leaders
+	peers               map[base.ReplicaID]*peerHistory
+	reviewAt            base.Instant // see ReviewAt
+	chosen              bool         // the copy was chosen to lead at epoch
+	followedEpoch       uint64       // epoch that the copy follows
+	memberGeneration    uint64       // generation that the copy knows, if the database elects its leaders
 	// endedEpoch is the latest epoch in which the copy was chosen to lead before its storage restarted.
 	endedEpoch uint64
+	followedAs duty // what the latest Follow step has told the copy
+	relay      relay
 }
+
+// duty is the part of a follower's own membership whose change repeats Follow within an epoch.
+type duty struct{ observes, inSet bool }
 
 // Next returns the next step.
 func (c *Copy) Next(f Facts) Step {
@@ -154,12 +178,17 @@ func (c *Copy) Next(f Facts) Step {
 			followedEpoch:    c.followedEpoch,
 			memberGeneration: c.memberGeneration,
 			endedEpoch:       c.endedEpoch,
+			followedAs:       c.followedAs,
+			relay:            c.relay,
 			answers:          map[base.ReplicaID]Held{},
 		}
 	}
 	if accept := f.Descriptor.GetShard().GetAcceptLoss(); accept != c.acceptLoss {
 		c.acceptLoss = accept
 		clear(c.answers) // ask again: the setting changes what a copy that lost its data answers
+	}
+	if step := c.Review(f); step.Action == Change {
+		return step
 	}
 	last := f.Descriptor.GetShardLeader()
 	switch {
@@ -173,12 +202,16 @@ func (c *Copy) Next(f Facts) Step {
 		return c.succeedUpstream(f)
 	case last.GetEpoch() < epoch && pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
 		return c.transfer(f, pinnedLeader(f.Descriptor), desc.ShardPaused)
+	case last.GetEpoch() < epoch && desc.HasInSyncSet(f.Descriptor):
+		return c.takeOverSet(f)
 	case last.GetEpoch() < epoch:
 		return c.takeOver(f, last)
 	case last.Closed:
 		return c.handOver(f, "planned hand-over")
 	case epoch <= c.endedEpoch:
 		return c.handOver(f, "the storage has restarted")
+	case desc.HasInSyncSet(f.Descriptor) && desc.SpareCopies(f.Descriptor) < 0:
+		return Step{Reason: "the shard has fewer copies than min_copies: add a node, or lower that policy"}
 	case !c.leading:
 		c.chosen = true
 		return Step{Action: Lead, Epoch: epoch}
@@ -186,8 +219,7 @@ func (c *Copy) Next(f Facts) Step {
 		return c.propose(f, &metapb.ShardLeader{Position: c.yieldedAt.Proto(), History: last.History, Closed: true})
 	case c.confirmedGeneration < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: epoch}
-	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 &&
-		desc.Replica(f.Descriptor, f.Successor) != nil:
+	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 && f.canLead(f.Successor):
 		return Step{Action: Yield, Epoch: epoch, To: f.Successor}
 	}
 	return Step{}
@@ -196,11 +228,19 @@ func (c *Copy) Next(f Facts) Step {
 // follow makes the copy follow the shard's leader, but only a leader of the current term. The copy may have promised to
 // refuse the leaders of earlier terms, and may have lost that promise together with its disk.
 func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
-	if last == nil || last.Closed || last.Epoch <= c.followedEpoch || last.Epoch < Epoch(f.Descriptor, f.Term) ||
-		last.ReplicaId == uint64(f.Replica) {
-		return Step{}
+	own := desc.Replica(f.Descriptor, f.Replica)
+	if now := (duty{own.GetKind() == desc.Observer, own.GetSync() != desc.Out}); now != c.followedAs {
+		c.followedAs, c.followedEpoch = now, 0
 	}
-	return Step{Action: Follow, Epoch: last.Epoch, Leader: last}
+	switch {
+	case own.GetKind() == desc.Witness:
+	case last == nil || last.Closed || last.Epoch < Epoch(f.Descriptor, f.Term) || last.ReplicaId == uint64(f.Replica):
+	case last.Epoch > c.followedEpoch:
+		return Step{Action: Follow, Epoch: last.Epoch, Leader: last}
+	case f.LeaveReason != "" && own.GetSync() != desc.Out:
+		return Step{Action: Leave, Epoch: last.Epoch, Leader: last, Reason: f.LeaveReason}
+	}
+	return Step{}
 }
 
 // takeOver begins a new epoch, if the local copy has every acknowledged write.
@@ -299,7 +339,7 @@ func (c *Copy) adoptionBlocker(f Facts) string {
 		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, " +
 			"and create it again with only one database"
 	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
-		return isVoter(r) && !c.voterHasAnswered(f, base.ReplicaID(r.ReplicaId))
+		return isVoter(r) && r.Kind == desc.Copy && !c.voterHasAnswered(f, base.ReplicaID(r.ReplicaId))
 	}):
 		return "all copies must answer before a database is adopted"
 	}
@@ -332,7 +372,11 @@ func (c *Copy) openEpoch(f Facts, own Held) Step {
 	l.History++
 	c.chosen = true // a storage that restarts from now on may no longer hold what it answered
 	l.Heard = heard.Proto()
-	return c.propose(f, l)
+	step := c.propose(f, l)
+	if desc.HasInSyncSet(f.Descriptor) {
+		step.Replicas, step.Reason = c.outAtOpening(f)
+	}
+	return step
 }
 
 func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
@@ -341,13 +385,12 @@ func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
 }
 
 // handOver transfers the leadership of the range after the epoch has ended. It tries the successor first, and then the
-// other voters in turn. If no other voter is up, the replica transfers to itself, which starts a new term.
+// other voters that can lead. If none of them is up, the replica transfers to itself, which starts a new term.
 func (c *Copy) handOver(f Facts, reason string) Step {
 	var voters []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
-		if inNew, _ := desc.Votes(r.Role); inNew && base.ReplicaID(r.ReplicaId) != f.Replica &&
-			!slices.Contains(f.Down, base.ReplicaID(r.ReplicaId)) {
-			voters = append(voters, base.ReplicaID(r.ReplicaId))
+		if inNew, _ := desc.Votes(r.Role); inNew && idOf(r) != f.Replica && f.reaches(idOf(r)) && f.canLead(idOf(r)) {
+			voters = append(voters, idOf(r))
 		}
 	}
 	if len(voters) == 0 {
@@ -431,7 +474,7 @@ func (c *Copy) OnRestarted() {
 	if c.chosen {
 		ended = c.epoch
 	}
-	*c = Copy{endedEpoch: ended}
+	*c = Copy{endedEpoch: ended, relay: c.relay}
 }
 
 // Serves reports whether the local copy may serve clients at its epoch, as long as the replica holds its lease.
@@ -458,6 +501,8 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 	case last.Epoch>>termBits < before.Recovery:
 		cause = "the range was recovered without a quorum"
 	case last.Closed && position == PositionOf(last.Position):
+		return ""
+	case desc.Replica(before, base.ReplicaID(l.ReplicaId)).GetSync() == desc.InSync:
 		return ""
 	case before.Shard.GetAcceptLoss():
 		cause = "an operator accepted the loss of copies"

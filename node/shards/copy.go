@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -53,7 +54,15 @@ type localCopy struct {
 	hasLearner bool
 	withRoles  *metapb.RangeDescriptor // see descriptorWithRoles
 
+	// These fields are for a shard with an in-sync set (insync.go).
+	ledSet      *metapb.RangeDescriptor // the descriptor, if this replica has opened the present epoch
+	reviewTimer *time.Timer
+	mayLeave    bool // the copy is a follower in the set, and min_copies does not need it
+	stopping    bool // the node or the database is shutting down
+	rebuilding  bool // the copy runs, but is not whole
+
 	// The remaining fields describe the current step.
+	action   leadership.Action
 	role     role
 	cancel   context.CancelFunc
 	obsolete bool // the storage has restarted since the step started
@@ -142,6 +151,10 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
 	view := s.store.View(c.id)
+	isWitness := view != nil && desc.ReplicaOn(view.Descriptor, s.cfg.Node).GetKind() == desc.Witness
+	if isWitness && s.owner(c.shardName) == c { // the node restarted before it could delete an earlier replica's data
+		return false, s.drop(ctx, c)
+	}
 	c.mu.Lock()
 	// Read the state under the lock, so that onReplicaChanged cancels the step if the role changes from now on.
 	st, ok := s.store.State(c.id)
@@ -155,19 +168,29 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	c.role, c.cancel, c.obsolete = roleOf(&st), cancel, false
 	f := s.facts(c, view.Descriptor, st.Replica, role{st.Term, c.role.leads && view.AppliedTerm == st.Term})
 	next := c.core.Next(f)
+	c.action = next.Action
+	c.cacheSet(f)
+	c.interruptIfOutdated(st.Descriptor)
+	s.scheduleReview(c)
 	if !c.core.Serves(f) {
 		c.setServing(nil)
 	}
 	c.mu.Unlock()
-	// A detached agent needs no retry, because it wakes its copies when it attaches.
-	if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) {
-		return false, err
+	if !isWitness {
+		// A detached agent needs no retry, because it wakes its copies when it attaches.
+		if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) {
+			return false, err
+		}
 	}
 	switch next.Action {
 	case leadership.Fence:
 		return false, s.fence(ctx, c, f, next)
 	case leadership.Propose:
-		return false, s.propose(ctx, c, f, next.Leader)
+		return false, s.propose(ctx, c, f, next)
+	case leadership.Change:
+		return false, s.changeCopies(ctx, c, f, next)
+	case leadership.Leave:
+		return false, s.requestLeave(ctx, c, f, next)
 	case leadership.Follow:
 		return false, s.follow(ctx, c, f)
 	case leadership.Lead:
@@ -193,6 +216,10 @@ func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.Rep
 		Elected: leadership.Elected{Replica: base.ReplicaID(c.status.Leader), Term: uint64(c.status.Term)},
 
 		UseLeadDelay: s.store.AllowsLeadDelays(),
+		Policy:       s.policyOf(d),
+	}
+	if desc.HasInSyncSet(d) {
+		s.addSetFacts(c, &f)
 	}
 	for _, other := range d.Replicas {
 		if r.leads && !s.store.SupportedBy(base.NodeID(other.NodeId)) {
@@ -220,7 +247,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	c.hasLearner = slices.ContainsFunc(ch.Descriptor.GetReplicas(), isLearner)
 	c.withRoles = descriptorWithRoles(ch.Descriptor)
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
-		c.handOver.target = 0
+		c.handOver.target, c.ledSet = 0, nil
 		c.setServing(nil)
 	}
 	if ch.Failover.Node != 0 {
@@ -228,6 +255,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	} else if !c.role.leads && ch.Descriptor.GetShardLeader().GetEpoch() == leadership.Epoch(ch.Descriptor, ch.Term) {
 		c.failover = raftgroup.Failover{} // another copy has opened the next epoch
 	}
+	c.interruptIfOutdated(ch.Descriptor)
 	if c.cancel != nil && (ch.Destroyed || c.role != roleOf(ch)) {
 		c.cancel()
 	}
@@ -238,6 +266,7 @@ func (c *localCopy) onStorageEnded() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.obsolete, c.started, c.creating, c.status.Leader, c.paused = true, false, false, 0, nil
+	c.stopping, c.rebuilding, c.status.Followers = false, false, nil
 	c.core.OnRestarted()
 	c.setServing(nil)
 	if c.cancel != nil {

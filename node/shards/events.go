@@ -13,7 +13,11 @@ import (
 
 // recordEvent records an event about a copy. It also logs the event if it indicates a problem.
 func (s *Shards) recordEvent(n shardName, e *eventpb.Event) {
-	if e.Kind != eventpb.Kind_KIND_LEADER_CHANGED && e.Kind != eventpb.Kind_KIND_COPY_DELETED {
+	switch e.Kind {
+	case eventpb.Kind_KIND_LEADER_CHANGED, eventpb.Kind_KIND_COPY_DELETED:
+	case eventpb.Kind_KIND_IN_SYNC_CHANGED:
+		s.cfg.Logger.Info("in-sync set changed", "shard", n, "reason", e.Message)
+	default:
 		s.cfg.Logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
 	}
 	e.Group, e.Shard = n.groupName, new(uint32(n.shard))

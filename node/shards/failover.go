@@ -10,12 +10,36 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// SetPolicies applies the stored policies: the limits of copying, and failover_after. The default of failover_after
-// depends on the kind of storage, so this package computes the setting for all keyspaces. The records must not be
-// modified afterwards.
+// SetPolicies applies the stored policies: the limits of copying, min_copies and failover_after. The default of
+// failover_after depends on the kind of storage, so this package computes the setting for all keyspaces. The records
+// must not be modified afterwards.
 func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
-	s.policies.Store(&records)
+	previous := s.policies.Swap(&records)
 	s.applyFailoverAfter()
+	signal(s.reviewsDue)
+	for _, r := range records {
+		if r.ShardGroup != "" && r.Generation != policy.Of(*previous, base.KeyspaceID(r.KeyspaceId)).GetGeneration() {
+			s.wakeLeaders(r.ShardGroup)
+		}
+	}
+}
+
+// wakeLeaders lets the leaders of a group act on its new policy.
+func (s *Shards) wakeLeaders(group string) {
+	for _, c := range s.allCopies() {
+		if c.groupName == group && c.serving.Load() != nil {
+			s.wake(c)
+		}
+	}
+}
+
+// policyOf returns the policy of a shard's group, or nil if this node has not read it yet.
+func (s *Shards) policyOf(d *metapb.RangeDescriptor) *metapb.PlacementPolicy {
+	r := policy.Of(*s.policies.Load(), base.KeyspaceID(d.KeyspaceId))
+	if r != nil && r.Placement == nil {
+		return &metapb.PlacementPolicy{}
+	}
+	return r.GetPlacement()
 }
 
 // applyFailoverAfter tells the store how long each keyspace waits for an unresponsive leader before it fails over.

@@ -120,6 +120,8 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	switch {
 	case !ok || view == nil || st.Replica != replica:
 		return nil, fmt.Errorf("replica %s is not on this node", replica)
+	case desc.Replica(view.Descriptor, replica).GetKind() == desc.Witness:
+		return nil, fmt.Errorf("replica %s is a witness", replica)
 	case st.Term != req.Term: // a later leader exists, or this replica has not heard of the calling leader
 		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
 	}

@@ -78,7 +78,8 @@ func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool
 
 // yield stops the leading copy, so that its successor can take over.
 func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
-	epoch, to := shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To))
+	d := f.Descriptor
+	epoch, to := shard.Epoch(d.ShardLeader.Epoch), s.member(c, d, desc.Replica(d, step.To))
 	// An obstacle may also appear during the preparation, which can take a minute.
 	if s.cancelIfUnfit(c, f, step.To) || !s.prepareYield(ctx, c, epoch, to) || s.cancelIfUnfit(c, f, step.To) {
 		return nil
@@ -186,7 +187,7 @@ func (c *localCopy) releaseSlot() {
 }
 
 // HandOverAll transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
-// copy that could take over, or when ctx ends.
+// copy that could take over, or when ctx ends. The node is about to stop, so its copies also leave their in-sync sets.
 func (s *Shards) HandOverAll(ctx context.Context) { s.handOver(ctx, s.allCopies) }
 
 func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
@@ -196,6 +197,7 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 			inProgress = s.startHandOver(ctx, c, nil /* filter */) || inProgress
 		}
 		if !inProgress {
+			s.leaveSets(ctx, copies())
 			return
 		}
 		select {
@@ -233,7 +235,7 @@ func (s *Shards) startHandOver(
 	otherVoters, obstacles := 0, s.Obstacles(view.Descriptor)
 	for _, r := range view.Descriptor.Replicas {
 		id := base.ReplicaID(r.ReplicaId)
-		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica {
+		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica || r.Kind == desc.Witness {
 			continue
 		}
 		if otherVoters++; s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&

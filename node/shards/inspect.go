@@ -88,7 +88,10 @@ func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
 	return out
 }
 
-func isLearner(r *metapb.Replica) bool { return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER }
+// isLearner reports whether a replica is a new copy that is meant to vote.
+func isLearner(r *metapb.Replica) bool {
+	return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER && r.Kind == desc.Copy
+}
 
 // readStatus asks the storage about n shards. It asks about at least one, to find out whether the storage answers.
 func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*shard.Status, error) {

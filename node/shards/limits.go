@@ -42,6 +42,9 @@ const (
 	transferRoundTrips = 4
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
+	// leaveTimeout limits a request to leave the in-sync set, and the time for which a stopping node waits for the
+	// result. The leader needs one commit. If it takes longer, it removes the copy when the node is gone.
+	leaveTimeout = time.Second
 	// An obstacle is a reason why a copy could not take over. A node reports those of its copies every
 	// obstacleInterval, and the other nodes forget an obstacle after obstacleTTL. So an obstacle outlasts a few lost
 	// reports, and ends even if the report of its end is lost.

@@ -100,7 +100,9 @@ func (m *monitor) onTick(sweep bool) {
 	}
 	n := min(len(m.sweep), sweepCopies)
 	for _, c := range m.sweep[:n] {
-		active = append(active, c.shard)
+		if m.shards.owner(c.shardName) != nil { // the storage knows nothing of a witness
+			active = append(active, c.shard)
+		}
 	}
 	m.sweep = m.sweep[n:]
 	m.markStale(active...)
@@ -213,7 +215,10 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 // isCopying reports whether a copy sends or receives existing data.
 func (s *Shards) isCopying(c *localCopy, st *shard.Status) bool {
 	replica, _ := s.store.State(c.id)
-	return replica.Role == raftgroup.Learner || !st.Held.Whole && !st.Held.Missing ||
+	c.mu.Lock()
+	isNew := replica.Role == raftgroup.Learner && c.hasLearner // an observer remains a learner
+	c.mu.Unlock()
+	return isNew || !st.Held.Whole && !st.Held.Missing ||
 		slices.ContainsFunc(st.Followers, func(f shard.Follower) bool { return !f.CaughtUp && f.BytesLeft > 0 })
 }
 
@@ -229,6 +234,9 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) 
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
 	failed := c.started && st.Failure != ""
 	c.status, c.statusAt, c.started = st, requestedAt, c.started && !failed
+	rebuilding := c.started && !st.Held.Whole
+	mustLeave := rebuilding && !c.rebuilding && c.mayLeave
+	c.rebuilding = rebuilding
 	s.bytes.Add(st.Bytes - old.Bytes)
 	c.mu.Unlock()
 	if failed {
@@ -243,12 +251,13 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) 
 	if st.Obstacle != old.Obstacle {
 		s.onObstacle(c)
 	}
-	if st.Leader != old.Leader || st.Term != old.Term {
+	if st.Leader != old.Leader || st.Term != old.Term || mustLeave {
 		s.wake(c)
 	}
 	if !leads {
 		return
 	}
+	s.review(c)
 	if l, ok := s.store.Lease(c.id); ok && !first && st.Requests > old.Requests {
 		l.CountRequests(c.id, st.Requests-old.Requests)
 	}

@@ -8,6 +8,7 @@
 //	steps.go     follow, lead, propose
 //	fence.go     both sides of Fence
 //	handover.go  planned changes of the leader
+//	insync.go    changes of the in-sync set
 //	obstacles.go which copies could not take over
 //	failover.go  how long to wait for an unresponsive leader
 //	claim.go     which range owns the data of a shard, and its deletion
@@ -105,7 +106,8 @@ type Shards struct {
 	monitors   map[*Group]*monitor // immutable
 	handOvers  *semaphore.Weighted
 	policies   atomic.Pointer[[]*metapb.PolicyRecord]
-	bytes      atomic.Int64 // total size of all copies
+	bytes      atomic.Int64  // total size of all copies
+	reviewsDue chan struct{} // wakes reviewSets; capacity 1
 
 	startedAt time.Time
 
@@ -158,6 +160,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 		copies:          make(map[base.RangeID]*localCopy),
 		owners:          make(map[shardName]*localCopy),
 		obstructed:      make(map[*localCopy]bool),
+		reviewsDue:      make(chan struct{}, 1),
 		obstacleChanged: make(chan struct{}, 1),
 	}
 	for i := range cfg.Groups {
@@ -187,6 +190,7 @@ func (s *Shards) Start() {
 		s.wake(c)
 	}
 	s.wg.Go(s.reportObstacles)
+	s.wg.Go(s.reviewSets)
 	for i := range s.cfg.Groups {
 		s.wg.Go(s.monitors[&s.cfg.Groups[i]].run)
 		if a, ok := s.cfg.Groups[i].Storage.(*agent); ok {

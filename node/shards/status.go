@@ -27,8 +27,11 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 		return nil, "copies do not move while the shard follows a foreign primary (see cairn shard promote)"
 	}
 	c.mu.Lock()
-	confirmed, waiting := c.core.Confirmed(s.facts(c, st.Descriptor, st.Replica, role{term: st.Term, leads: true})),
-		c.waitReason
+	f := s.facts(c, st.Descriptor, st.Replica, role{term: st.Term, leads: true})
+	confirmed, waiting := c.core.Confirmed(f), c.waitReason
+	if desc.HasInSyncSet(st.Descriptor) { // Lead or Confirm may be waiting for the very copy that has to be replaced
+		confirmed = c.core.Opened(f)
+	}
 	c.mu.Unlock()
 	switch {
 	case !confirmed && waiting != "":
@@ -47,6 +50,7 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 }
 
 // Lagging asks the storage which followers of a shard have not caught up. This node must lead the shard.
+// If the shard has an in-sync set, a copy also lags until it is in sync. A witness never lags.
 func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []base.ReplicaID, err error) {
 	c := s.findCopy(base.RangeID(d.RangeId))
 	if c == nil || c.group == nil {
@@ -61,7 +65,10 @@ func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []
 		return nil, errors.New("the storage has no copy")
 	}
 	for _, r := range d.Replicas {
-		if base.NodeID(r.NodeId) != s.cfg.Node && !follower(&all[at], r).CaughtUp {
+		if base.NodeID(r.NodeId) == s.cfg.Node || r.Kind == desc.Witness {
+			continue
+		}
+		if !follower(&all[at], r).CaughtUp || desc.HasInSyncSet(d) && r.Kind == desc.Copy && r.Sync != desc.InSync {
 			out = append(out, base.ReplicaID(r.ReplicaId))
 		}
 	}

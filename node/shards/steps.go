@@ -20,13 +20,21 @@ import (
 )
 
 // propose writes the leader of an epoch to the descriptor.
-func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, l *metapb.ShardLeader) error {
+func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	l := step.Leader
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	if l.Endpoint = s.endpoint(c.group, l.NodeId); l.Endpoint == "" {
 		return unknownEndpoint(l.NodeId)
 	}
-	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}}}
+	body := &kvpb.SetShardLeader{Leader: l}
+	if desc.HasInSyncSet(f.Descriptor) {
+		body.ExpectedGeneration = f.Descriptor.Generation
+		for _, id := range step.Replicas {
+			body.Out = append(body.Out, uint64(id))
+		}
+	}
+	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: body}}
 	if !f.Leads { // the database has elected this copy
 		s.router.Learn(f.Descriptor)
 		keyspace, key := base.KeyspaceID(f.Descriptor.KeyspaceId), desc.ShardKey(uint32(c.shard))
@@ -37,19 +45,24 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 		case <-c.woken:
 		case <-ctx.Done():
 		}
-	} else {
-		data, err := proto.Marshal(cmd)
-		if err != nil {
-			return err
-		}
-		if _, err := s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Term: f.Term}); err != nil {
-			return err
-		}
+	} else if err := s.proposeInTerm(ctx, c, f.Term, cmd); err != nil {
+		return err
 	}
 	if !l.Closed {
 		s.recordLeader(c, f.Descriptor, l)
+		s.recordSetChange(c, step)
 	}
 	return nil
+}
+
+// proposeInTerm commits a command, provided that the local replica still leads the range in the given term.
+func (s *Shards) proposeInTerm(ctx context.Context, c *localCopy, term uint64, cmd *kvpb.Command) error {
+	data, err := proto.Marshal(cmd)
+	if err != nil {
+		return err
+	}
+	_, err = s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Term: term})
+	return err
 }
 
 // follow makes the copy follow the leader that the descriptor names.
@@ -230,13 +243,17 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 		Generation:    d.Generation,
 		GroupID:       d.KeyspaceId,
 		Async:         d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC,
+		All:           desc.HasInSyncSet(d),
 		Notify:        func() { s.notify(c.group, c.shard) },
 		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
 		HasLease:      func() bool { return s.lease(c, leader.GetEpoch()) != nil },
 		FailoverAfter: func() time.Duration { return s.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
 	}
 	for _, r := range d.Replicas {
-		m := s.member(c, r)
+		if r.Kind == desc.Witness {
+			continue
+		}
+		m := s.member(c, d, r)
 		if m.Replica == leader.GetReplicaId() {
 			m.Endpoint = leader.Endpoint
 			goal.Leader = m
@@ -249,15 +266,16 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 	return goal, nil
 }
 
-func (s *Shards) member(c *localCopy, r *metapb.Replica) shard.Member {
+func (s *Shards) member(c *localCopy, d *metapb.RangeDescriptor, r *metapb.Replica) shard.Member {
 	inNew, inOld := desc.Votes(r.Role)
 	return shard.Member{
 		Replica:  r.ReplicaId,
 		Node:     r.NodeId,
 		Endpoint: s.endpoint(c.group, r.NodeId),
-		Voter:    inNew || inOld,
-		Joining:  inNew && !inOld,
-		Leaving:  inOld && !inNew,
+		Voter:    desc.Acknowledges(d, r),
+		Joining:  inNew && !inOld && !desc.HasInSyncSet(d),
+		Leaving:  inOld && !inNew && !desc.HasInSyncSet(d),
+		Observer: r.Kind == desc.Observer,
 	}
 }
 

@@ -45,6 +45,28 @@ func (s *Store) OnRefused(node base.NodeID) {
 	p.notifyLoops(endedPromises(p.supporter.OnRefused(node)), nil /* supported */, nil /* lost */)
 }
 
+// Silence describes a peer that has stopped granting or requesting support.
+type Silence struct {
+	Since   base.Instant
+	Refused bool // its machine has refused or reset a connection, so the node has probably crashed
+}
+
+// SilenceOf reports whether a node that shares a range with this one is silent.
+func (s *Store) SilenceOf(node base.NodeID) (_ Silence, silent bool) {
+	p := s.supports
+	p.mu.Lock()
+	ended, withdrawn := p.supporter.Silence(node)
+	p.mu.Unlock()
+	if !withdrawn && s.SupportedBy(node) {
+		return Silence{}, false
+	}
+	since := max(p.supportFrom(node).until, p.started, p.lenders.oldLoansEnd)
+	if withdrawn {
+		since = min(since, ended.SilentSince)
+	}
+	return Silence{Since: since, Refused: ended.Cause == support.Refused}, true
+}
+
 // failoverLog records the recent failovers in which this node has voted. If a node loses the leadership of many ranges
 // at once, the log has one entry for them all.
 type failoverLog struct {

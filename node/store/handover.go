@@ -101,8 +101,10 @@ func successorsOf(l *raftgroup.Loop, ids []base.RangeID) map[base.RangeID]base.R
 func successor(st *raftgroup.Status) base.ReplicaID {
 	var best raftgroup.Progress
 	for _, p := range st.Progress {
-		votesInNewConfig, _ := desc.Votes(desc.Replica(st.Descriptor, p.Replica).GetRole())
-		if p.Replica != st.Replica && p.Recent && votesInNewConfig && (best.Replica == 0 || p.Match > best.Match) {
+		r := desc.Replica(st.Descriptor, p.Replica)
+		votesInNewConfig, _ := desc.Votes(r.GetRole())
+		eligible := votesInNewConfig && desc.CanLead(st.Descriptor, r)
+		if p.Replica != st.Replica && p.Recent && eligible && (best.Replica == 0 || p.Match > best.Match) {
 			best = p
 		}
 	}

@@ -18,6 +18,12 @@ type Observers struct {
 	Gossip     GossipObserver
 	Hibernated HibernationObserver
 	Support    SupportObserver
+	Silence    SilenceObserver
+}
+
+// SilenceObserver is notified when a peer falls silent or returns (see Store.SilenceOf).
+type SilenceObserver interface {
+	OnSilenceChanged()
 }
 
 // SupportObserver is notified when a peer that was silent supports this node again, and when a leader regains its
@@ -93,5 +99,11 @@ func (s *Store) notifyRemoved(id base.RangeID) {
 func (s *Store) notifySupportGained() {
 	if s.observers.Support != nil {
 		s.observers.Support.OnSupportGained()
+	}
+}
+
+func (s *Store) notifySilence() {
+	if o := s.observers.Silence; o != nil {
+		o.OnSilenceChanged()
 	}
 }

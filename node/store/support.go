@@ -24,6 +24,7 @@ import (
 // their requests, withdraws expired support, and notifies the loops of changes.
 type supports struct {
 	store            *Store
+	started          base.Instant
 	cells            sync.Map     // base.NodeID → *supportCell; readers and loops use it without a lock
 	lastDurableWrite atomic.Int64 // when the latest batch that is known to be durable was written
 	syncTook         atomic.Int64 // how long the last sync took
@@ -61,6 +62,7 @@ func newSupports(s *Store) (*supports, error) {
 	}
 	p := &supports{
 		store:          s,
+		started:        s.Now(),
 		lenders:        lenders{byGroup: make(map[string]*Lender)},
 		wake:           make(chan struct{}, 1),
 		sharedReplicas: make(map[base.NodeID]int),
@@ -200,6 +202,7 @@ func (p *supports) notifyLoops(promised []raftgroup.PromiseChange, supported, lo
 	if len(promised)+len(supported)+len(lost) == 0 {
 		return
 	}
+	p.store.notifySilence()
 	for _, w := range p.store.workers {
 		w.mailbox.put(func(ev *raftgroup.Events) {
 			ev.Promised = append(ev.Promised, promised...)

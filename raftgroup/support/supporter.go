@@ -123,6 +123,16 @@ func (s *Supporter) OnRefused(id base.NodeID) []Ended {
 	return []Ended{s.ended(id, p)}
 }
 
+// Silence returns what is known about a node that may have stopped. withdrawn reports whether the support for the node
+// has ended. If it has not, only the Cause of the result is meaningful.
+func (s *Supporter) Silence(id base.NodeID) (_ Ended, withdrawn bool) {
+	p := s.promises[id]
+	if p == nil {
+		return Ended{}, false
+	}
+	return s.ended(id, p), !p.live
+}
+
 func (s *Supporter) ended(id base.NodeID, p *promise) Ended {
 	e := Ended{Node: id, Token: s.token(p), SilentSince: p.silentSince}
 	if p.refused {

@@ -1,0 +1,26 @@
+package leadership
+
+import (
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Limits and intervals, each with its reason.
+const (
+	// faultGrace is how long a leader must see a fault, while it holds its lease, before it removes a copy from the
+	// in-sync set. After a pause of the leader itself, all other copies look faulty until their next messages arrive.
+	// Together with shard.StallTimeout, it leaves a third of a second to resume writes within one second.
+	faultGrace = 150 * time.Millisecond
+	// leaveTTL is how long the request of a copy to leave the set counts. The copy repeats it more often than that.
+	leaveTTL = 2 * base.RetryMax
+	// A copy that has left the set stays out for minRejoinDelay. Each of its failures interrupts the writes, so the
+	// delay doubles up to maxRejoinDelay, until the copy has not failed for flapMemory.
+	minRejoinDelay = 500 * time.Millisecond
+	maxRejoinDelay = 30 * time.Second
+	flapMemory     = 2 * maxRejoinDelay
+	// A replica that can neither lead the shard nor name a successor keeps the range's leadership for minRelayDelay.
+	// The delay doubles up to maxRelayDelay, because a shard may wait for days, and each transfer writes to all disks.
+	minRelayDelay = 250 * time.Millisecond
+	maxRelayDelay = 8 * time.Second
+)
