@@ -76,10 +76,36 @@ const (
 	Outgoing
 )
 
+// Kind is what a replica is for.
+type Kind uint8
+
+// The kinds correspond to metapb.ReplicaKind.
+const (
+	Copy     Kind = iota // has data, and votes or is about to
+	Witness              // votes, but has no data and never leads
+	Observer             // has data, and remains a Learner
+	numKinds
+)
+
+func (k Kind) String() string { return [numKinds]string{"copy", "witness", "observer"}[k] }
+
+// Sync is the relation of a copy to the in-sync set of its shard.
+type Sync uint8
+
+// In a range without an in-sync set, all replicas are SyncComplete.
+const (
+	SyncComplete Sync = iota // the copy has every acknowledged write
+	SyncJoining              // writes wait for the copy, but it may lack earlier ones
+	SyncOut                  // writes do not wait for the copy
+)
+
 // Replica is one node's member of a range.
 type Replica struct {
-	Node base.NodeID
-	Role Role
+	Node       base.NodeID
+	Role       Role
+	Kind       Kind `json:",omitzero"`
+	Sync       Sync `json:",omitzero"`
+	NeverLeads bool `json:",omitzero"`
 }
 
 // Range describes a range. The Snapshot copies its slices.
@@ -92,6 +118,8 @@ type Range struct {
 	Leader     base.NodeID // 0 if unknown
 	Bytes      int64
 	Load       float64 // requests per second that the leader serves
+	// MinCopies is the smallest size of the shard's in-sync set, or 0 if the range has no such set.
+	MinCopies int `json:",omitzero"`
 	// CopyTime is the database's estimate of the time to build another copy of a shard. 0 if there is none.
 	CopyTime time.Duration
 	// Refused lists the nodes whose storage has refused a copy, with their reasons.
@@ -129,7 +157,7 @@ type Constraint struct {
 
 // Placement is the policy for the ranges of a keyspace.
 type Placement struct {
-	Replicas int // voters
+	Replicas int // voters with data
 	// AtLeast is the number of voters that suffices if there are too few nodes for Replicas. 0 means Replicas.
 	AtLeast     int
 	Constraints []Constraint
@@ -138,6 +166,15 @@ type Placement struct {
 	Leaders []Constraint
 	// FailedAfter is how long a node is suspect before its replicas of this keyspace are replaced.
 	FailedAfter time.Duration
+
+	// Witnesses and Observers are in addition to Replicas. Constraints does not apply to them.
+	Witnesses, Observers                    int          `json:",omitzero"`
+	WitnessConstraints, ObserverConstraints []Constraint `json:",omitzero"`
+	// VotersObserve lets voters satisfy ObserverConstraints, which must all have a count. A range then gets observers
+	// only for the constraints that remain, and Observers is an upper limit.
+	VotersObserve bool `json:",omitzero"`
+	// NeverLead keeps the copies on nodes that satisfy one of these constraints from leading.
+	NeverLead []Constraint `json:",omitzero"`
 }
 
 // Policy configures Decide. Default applies to keyspaces that are not in Keyspaces.
@@ -184,6 +221,7 @@ const (
 	GoalBalance         // balance replicas and bytes over nodes
 	GoalLeader          // lead where the policy prefers it, and balance leaders over nodes
 	GoalSplit           // lead a hot range from the least loaded voter, until meta/load splits it
+	GoalObserver        // have the observers that the policy wants
 )
 
 // Score shows operators how a node compares as a place for a replica. Lower is better. Scores are only for display: the
@@ -203,13 +241,16 @@ type Decision struct {
 	Generation base.Generation // the decision is valid only while the range has this generation
 	Goal       Goal
 	// Voters lists the voters after the change in ascending order, or is nil if they do not change. Adds and Removes
-	// are the difference from the present voters.
+	// are the nodes that gain and lose a replica of any kind. Adds also lists a replica that becomes a copy in place.
 	Voters        []base.NodeID
 	Adds, Removes []base.NodeID
 	Leader        base.NodeID // 0 if any voter may lead
-	Bytes         int64       // the amount of data to copy for each new replica
+	Bytes         int64       // the amount of data to copy for each new replica that is not a witness
 	Reason        string
 	Scores        []Score
+	// Witnesses lists those of Voters that are witnesses, and Observers the observers after the change. Both are
+	// ascending, and count only if Voters is set.
+	Witnesses, Observers []base.NodeID `json:",omitzero"`
 }
 
 // BlockedGoal describes a goal that the planner cannot serve now, and gives the reason.

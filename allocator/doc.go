@@ -23,6 +23,7 @@ package allocator
 //	inflight.go            decisions in flight; the buckets
 //	reason.go              why a goal is not served, or a node is not eligible
 //	topology.go            classes of nodes; constraints and diversity as one cost
+//	roles.go set.go        copies, witnesses and observers
 //	dirty.go               what changed since the last pass
 //	pass.go                one call of Decide; whether a change keeps a quorum at every step
 //	place.go               choosing a node
@@ -32,6 +33,7 @@ package allocator
 //	imbalance.go           when balancing starts and stops
 //	explain.go sieve.go    why a range is where it is
 //	impact.go forecast.go  what would happen if nodes stopped, or the policy changed
+//	shortfall.go           whether the nodes can meet a placement
 //	state.go               a copy of a snapshot, to replay a pass
 //
 // # Sources

@@ -54,6 +54,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 				"the range violates %s: add matching nodes, or change the placement of its keyspace (cairn policy set)",
 				violated))
 	}
+	x.Advice = append(x.Advice, s.roleAdvice(&v)...)
 	if x.Candidates == nil {
 		q := p.defaultSearch(&v)
 		if len(p.searches) > 0 {
@@ -62,7 +63,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 		x.Candidates = p.scoreAll(q)
 	}
 	voter, ok := s.byID[from]
-	if !ok || !v.voters.has(voter) {
+	if !ok || !v.voters.has(voter) && !v.observers.has(voter) {
 		voter = none
 	}
 	x.Sieve = p.sieve(&v, &x.Decision, voter)
@@ -91,7 +92,8 @@ func (p *pass) explain(v *view, x *Explanation) {
 		if why.isPermanent() && p.waitReason != reasonNone {
 			why = p.waitReason
 		}
-		x.Stuck = x.Stuck || why.isPermanent() && g.goal != GoalDiversity && g.goal < GoalLeader
+		x.Stuck = x.Stuck || why.isPermanent() && g.goal != GoalDiversity &&
+			(g.goal < GoalLeader || g.goal == GoalObserver)
 		x.Withheld = append(x.Withheld, BlockedGoal{
 			Range:  v.entry.id,
 			Goal:   g.goal,
@@ -146,12 +148,7 @@ func (p *pass) defaultSearch(v *view) *search {
 			out, most = n, x
 		}
 	}
-	return &search{
-		view:          v,
-		goal:          GoalBalance,
-		keep:          v.voters.without(out),
-		maxViolations: p.snap.costOf(v, v.voters).violations,
-	}
+	return new(p.newSearch(v, GoalBalance, out))
 }
 
 // advice returns what an operator could do to unblock the range.
@@ -189,6 +186,8 @@ func (p *pass) advice(v *view, why reason) []string {
 		return []string{fmt.Sprintf("restart some of %v: the range cannot change its voters without a quorum", gone)}
 	case reasonMoveLimit, reasonTargetsBusy, reasonSourceBusy:
 		return []string{"wait, or raise moves or moves_per_node in the policy"}
+	case reasonNoCopyInSync:
+		return []string{"restart a copy that is in sync (see cairn shard show), or accept a loss: cairn shard recover"}
 	case reasonOverloaded:
 		return []string{"wait until the nodes' write latency is normal"}
 	case reasonNoLeader:
@@ -203,6 +202,21 @@ func (p *pass) advice(v *view, why reason) []string {
 		return []string{"add nodes that meet the constraint, or change it"}
 	}
 	return nil
+}
+
+// roleAdvice returns the weaknesses of a shard with witnesses that no decision addresses.
+func (s *Snapshot) roleAdvice(v *view) (advice []string) {
+	if inSync := s.copiesInSync(v); v.hasInSyncSet() && inSync.size == 1 {
+		advice = append(advice,
+			fmt.Sprintf("%s has the only copy in sync: its failure would stop the shard", s.idOf(inSync.slots[0])))
+	}
+	if zone := s.zoneSharedByWitness(s.seatsOf(&v.voters, nil)); zone != "" {
+		advice = append(advice, "a witness shares "+zone+" with a copy: start a node in a zone without a copy")
+	}
+	if v.wanted(Witness) < v.rules.Witnesses {
+		advice = append(advice, "the shard gets its witness after its leader has switched it to an in-sync set")
+	}
+	return advice
 }
 
 // maxAdvice limits the advice, which would otherwise name every cordoned node.

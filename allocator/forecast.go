@@ -10,14 +10,26 @@ import (
 // Outcome is what becomes of a range once the planner has nothing left to do.
 type Outcome struct {
 	Before, After Range
-	Unavailable   bool   // the range has no quorum
+	Unavailable   bool   // the range has no quorum, no copy in sync, or fewer copies than a write needs
 	Blocked       string // why a necessary change is impossible; empty if none is blocked
+}
+
+// BytesCopied returns the amount of data that the range's new replicas receive.
+func (o *Outcome) BytesCopied() (bytes int64) {
+	for _, r := range o.After.Replicas {
+		hadData := func(old Replica) bool { return old.Node == r.Node && old.Kind != Witness }
+		if r.Kind != Witness && !slices.ContainsFunc(o.Before.Replicas, hadData) {
+			bytes += o.After.Bytes
+		}
+	}
+	return bytes
 }
 
 // Forecast runs the planner repeatedly, and applies each decision to the snapshot at once. It stops when the planner
 // has finished, or when keepGoing returns false. It returns the ranges that have changed, are blocked or have no
 // quorum, ordered by ID.
 func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished bool) {
+	s.assumeLeadersFollowPolicy()
 	before := map[base.RangeID]Range{}
 	for seed := uint64(0); !finished && keepGoing(); seed++ {
 		quiet := s.Quiet()
@@ -34,8 +46,10 @@ func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished 
 	for _, id := range slices.Sorted(maps.Keys(s.byRange)) {
 		var v view
 		s.fillView(s.byRange[id], &v)
-		o := Outcome{Unavailable: v.caughtUp.size < quorum(v.voters.size)}
-		if v.entry.reason != reasonNone && v.entry.goal <= GoalConstraint {
+		o := Outcome{
+			Unavailable: v.caughtUp.size < quorum(v.voters.size) || s.lacksCopyInSync(&v) || s.lacksMinCopies(&v),
+		}
+		if v.entry.reason != reasonNone && (v.entry.goal <= GoalConstraint || v.entry.goal == GoalObserver) {
 			o.Blocked = p.reasonText(v.entry.goal, v.entry.reason)
 		}
 		initial, changed := before[id]
@@ -51,18 +65,33 @@ func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished 
 	return outcomes, finished
 }
 
+// assumeLeadersFollowPolicy makes the changes that the leaders of shards make without the planner: a shard that should
+// have witnesses gets an in-sync set, and only the policy decides which copies never lead.
+func (s *Snapshot) assumeLeadersFollowPolicy() {
+	for i := range s.entries {
+		e := &s.entries[i]
+		for j := range e.replicas {
+			e.replicas[j].neverLeads = false
+		}
+		if s.rules[e.rules].Witnesses > 0 && e.minCopies == 0 {
+			e.minCopies = 1
+			s.markDirty(row(i))
+		}
+	}
+}
+
 // carryOut updates the snapshot as if the decision had been executed.
 func (s *Snapshot) carryOut(d Decision) {
 	r, _ := s.Range(d.Range)
-	voters := d.Voters
-	if voters == nil {
-		var v view
-		s.fillView(s.byRange[d.Range], &v)
-		voters = s.ids(v.voters.slice())
-	}
-	r.Replicas = nil
-	for _, n := range voters {
-		r.Replicas = append(r.Replicas, Replica{Node: n})
+	if after := d.Replicas(); after != nil {
+		for i, x := range after {
+			for _, old := range r.Replicas {
+				if old.Node == x.Node && !slices.Contains(d.Adds, x.Node) {
+					after[i].Sync = old.Sync
+				}
+			}
+		}
+		r.Replicas = after
 	}
 	if d.Leader != 0 {
 		r.Leader = d.Leader

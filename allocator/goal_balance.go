@@ -206,7 +206,7 @@ func (p *pass) pickReplicaToMove(dests *destinations, from slot, v *view, visits
 		}
 		*visits++
 		at := held[(start+i)%len(held)]
-		if !p.movable(at, v) || s.movedThisRound(v.entry) {
+		if !p.movable(at, v) || !v.voters.has(from) || s.movedThisRound(v.entry) {
 			continue
 		}
 		seen++
@@ -216,7 +216,7 @@ func (p *pass) pickReplicaToMove(dests *destinations, from slot, v *view, visits
 		}
 		o := moveRating{
 			p.targetLoad.pressure(&s.nodes[to], dimReplicas),
-			p.targetLoad.fit(levelReplicas, &s.nodes[from], &s.nodes[to], v.entry.bytes),
+			p.targetLoad.fit(levelReplicas, &s.nodes[from], &s.nodes[to], v.bytesOn(from)),
 			bits.Len32(v.entry.copySeconds / 60),
 		}
 		if bestTo == none || o.before(best) {
@@ -227,7 +227,7 @@ func (p *pass) pickReplicaToMove(dests *destinations, from slot, v *view, visits
 		return nil
 	}
 	s.fillView(bestRow, v)
-	change := &proposal{goal: GoalBalance, voters: v.voters.without(from).with(bestTo), leader: none}
+	change := &proposal{goal: GoalBalance, voters: v.voters.moved(from, bestTo), leader: none}
 	change.adds.add(bestTo)
 	change.removes.add(from)
 	if v.entry.leader == from || v.entry.leader == none {
@@ -275,18 +275,19 @@ func (p *pass) movable(at row, v *view) bool {
 // returns none if no move is worthwhile.
 func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float64) {
 	s := p.snap
-	class := s.nodes[from].class
+	class, kind := s.nodes[from].class, v.voters.kindOf(from)
+	bytes := v.entry.bytesAs(kind)
 	keep := v.voters.without(from)
-	var buf [16]int32
-	classes := s.classesOf(&keep, buf[:])
+	var buf [16]seat
+	seats := s.seatsOf(&keep, buf[:])
 	currentCost := cost{violations: -1}
 	for _, c := range dests.order {
 		p.visits++
 		if c != class {
 			if currentCost.violations < 0 {
-				currentCost = s.cost(v.rules, append(classes, class))
+				currentCost = s.cost(v.rules, append(seats, seat{class, kind}))
 			}
-			if s.cost(v.rules, append(classes, c)).compare(currentCost) > 0 {
+			if s.cost(v.rules, append(seats, seat{c, kind})).compare(currentCost) > 0 {
 				continue
 			}
 		}
@@ -294,7 +295,7 @@ func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float6
 			if at == none {
 				break
 			}
-			if v.voters.has(at) || s.nodes[at].wouldBeFull(v.entry.bytes) ||
+			if v.holds(at) || s.nodes[at].wouldBeFull(bytes) ||
 				!dests.withLeader && p.needlessReturn(v.entry, at) {
 				continue
 			}
@@ -302,7 +303,7 @@ func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float6
 			if !dests.withLeader && p.limitsScatter() && max(p.deviation(a), p.deviation(b)) <= 1 {
 				continue // both nodes are within the tolerance, and the move could undo narrowScatter's work
 			}
-			delta, minGain := p.moveDelta(a, b, v)
+			delta, minGain := p.moveDelta(a, b, bytes)
 			if dests.withLeader {
 				if !p.mayTakeLeader(v, from, at) || mayBeDistant(a, b) {
 					continue
@@ -323,9 +324,9 @@ func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float6
 }
 
 // moveDelta returns how moving the replica changes the imbalance, and the decrease that makes a move worthwhile.
-func (p *pass) moveDelta(from, to *node, v *view) (delta, minGain float64) {
-	delta = p.targetLoad.deltaAdd(to, v.entry.bytes) + p.targetLoad.deltaRemove(from, v.entry.bytes)
-	return delta, p.targetLoad.minGain(dimReplicas, 1, float64(v.entry.bytes))
+func (p *pass) moveDelta(from, to *node, bytes int64) (delta, minGain float64) {
+	delta = p.targetLoad.deltaAdd(to, bytes) + p.targetLoad.deltaRemove(from, bytes)
+	return delta, p.targetLoad.minGain(dimReplicas, 1, float64(bytes))
 }
 
 // needlessReturn reports whether a move to the node would reverse the range's last balancing move, although the node is
@@ -340,7 +341,7 @@ func (p *pass) needlessReturn(e *entry, to slot) bool {
 // so that balancing replicas does not undo the work of balanceLoad.
 func (p *pass) leaderShift(v *view, from, to slot) float64 {
 	shift := p.targetLoad.deltaRemoveLeader(&p.snap.nodes[from], v.entry.load)
-	if l := p.bestLeader(v, v.voters.without(from).with(to), set{}.with(to), none); l != none {
+	if l := p.bestLeader(v, v.voters.moved(from, to), set{}.with(to), none); l != none {
 		shift += p.targetLoad.deltaAddLeader(&p.snap.nodes[l], v.entry.load)
 	}
 	return shift

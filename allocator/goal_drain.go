@@ -55,7 +55,7 @@ func planDrain(p *pass, v *view) (change *proposal, blockedBy reason) {
 // vacate proposes to move or remove the range's voter on a Leaving node.
 func (p *pass) vacate(v *view, out slot) (*proposal, reason) {
 	id := p.snap.idOf(out)
-	if v.voters.size > v.rules.Replicas {
+	if v.isSurplus(out) {
 		cause := fmt.Sprintf("%s is leaving, and there are more voters than wanted", id)
 		if change, _ := p.removeVoter(v, GoalDrain, out, cause); change != nil {
 			return change, reasonNone

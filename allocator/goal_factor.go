@@ -15,23 +15,39 @@ func (s *Snapshot) targetVoters(v *view) int {
 			possible--
 		}
 	}
-	n := min(v.rules.Replicas, possible)
-	if n < v.rules.Replicas && n > 2 && n%2 == 0 {
+	for _, n := range v.observers.slots[:min(v.observers.size, v.rules.Observers)] {
+		if s.nodes[n].eligible && !s.isMisplacedObserver(v, n) {
+			possible--
+		}
+	}
+	n := min(v.wantedVoters(), possible)
+	if n < v.wantedVoters() && n > 2 && n%2 == 0 {
 		n--
 	}
-	if v.voters.size <= v.rules.Replicas {
+	if v.voters.size <= v.wantedVoters() {
 		n = max(n, v.voters.size) // existing voters stay
 	}
 	return n
 }
 
 func hasWrongVoterCount(s *Snapshot, v *view) bool {
-	return !v.extra.hasRequestedVoters &&
-		(v.voters.size > v.rules.Replicas || v.voters.size < v.rules.Replicas && v.voters.size < s.targetVoters(v))
+	switch want := v.wantedVoters(); {
+	case v.extra.hasRequestedVoters:
+		return false
+	case v.involvesWitnesses():
+		return v.missing(Copy) != 0 || v.missing(Witness) != 0
+	default:
+		return v.voters.size > want || v.voters.size < want && v.voters.size < s.targetVoters(v)
+	}
 }
 
 func planVoterCount(p *pass, v *view) (*proposal, reason) {
-	if v.voters.size > v.rules.Replicas {
+	switch change := p.makeCopyInPlace(v); {
+	case change != nil:
+		return p.withinLimits(change)
+	case v.involvesWitnesses():
+		return p.planKinds(v)
+	case v.voters.size > v.wantedVoters():
 		return p.removeExtraVoter(v)
 	}
 	return p.addMissingVoters(v)
@@ -41,7 +57,7 @@ func planVoterCount(p *pass, v *view) (*proposal, reason) {
 func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 	want := p.snap.targetVoters(v)
 	change := &proposal{goal: GoalFactor, voters: v.voters, leader: none}
-	q := search{view: v, goal: GoalFactor, maxViolations: p.snap.costOf(v, v.voters).violations}
+	q := p.newSearch(v, GoalFactor, none)
 	maxAdds := min(p.movesLeft(normalPace), len(v.voters.slots)-int(v.entry.numReplicas))
 	blockedBy := reasonMoveLimit
 	for change.voters.size < want && change.adds.size < maxAdds {
@@ -71,7 +87,7 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 		return nil, p.quorumReason(v)
 	}
 	change.reason = fmt.Sprintf("%d of %d voters: adding %v",
-		v.voters.size, v.rules.Replicas, p.snap.ids(change.adds.slice()))
+		v.voters.size, v.wantedVoters(), p.snap.ids(change.adds.slice()))
 	return change, reasonNone
 }
 
@@ -80,12 +96,15 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	best, bestCost, bestDelta, blockedBy := none, worstCost(), 0.0, reasonUnsafe
 	for _, n := range v.voters.slice() {
+		if !v.isSurplus(n) {
+			continue
+		}
 		change, why := p.removeVoter(v, GoalFactor, n, "" /* cause */)
 		if change == nil {
 			blockedBy = why
 			continue
 		}
-		cost, delta := p.snap.costOf(v, change.voters), -p.targetLoad.deltaRemove(&p.snap.nodes[n], v.entry.bytes)
+		cost, delta := p.snap.costOf(v, change.voters), -p.targetLoad.deltaRemove(&p.snap.nodes[n], v.bytesOn(n))
 		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
 			cost.violations -= MaxConstraints * len(v.voters.slots) // a lost voter outweighs all constraints
 		}
@@ -98,5 +117,5 @@ func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	}
 	return p.removeVoter(v, GoalFactor, best,
 		fmt.Sprintf("%d voters instead of %d: removing %s, which adds the least diversity or has the most loaded node",
-			v.voters.size, v.rules.Replicas, p.snap.idOf(best)))
+			v.voters.size, v.wantedVoters(), p.snap.idOf(best)))
 }

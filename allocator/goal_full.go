@@ -25,7 +25,7 @@ func hasVoterOnFullDisk(s *Snapshot, v *view) bool {
 		return false
 	}
 	for _, n := range v.voters.slice() {
-		if s.nodes[n].isShedding() {
+		if s.nodes[n].isShedding() && v.bytesOn(n) > 0 {
 			return true
 		}
 	}
@@ -36,10 +36,10 @@ func planShedding(p *pass, v *view) (*proposal, reason) {
 	currentCost, blockedBy := p.snap.costOf(v, v.voters), reasonNoNode
 	for _, out := range v.voters.slice() {
 		n := &p.snap.nodes[out]
-		if !n.isShedding() {
+		if !n.isShedding() || v.bytesOn(out) == 0 {
 			continue
 		}
-		q := search{view: v, goal: GoalBalance, keep: v.voters.without(out), maxViolations: currentCost.violations}
+		q := p.newSearch(v, GoalBalance, out)
 		change, why := p.replaceVoterBy(&q, out, fmt.Sprintf("the disk of %s is almost full (%d of %d bytes)",
 			n.ID, n.projectedDiskUsed(), n.DiskBytes))
 		if change != nil && p.snap.costOf(v, change.voters).compare(currentCost) <= 0 {

@@ -18,7 +18,7 @@ func planJointCleanup(p *pass, v *view) (*proposal, reason) {
 		}
 		oldCaughtUp := v.caughtUpOutgoing
 		for _, n := range v.caughtUp.slice() {
-			if !v.isIncoming(n) {
+			if v.replicaOn(n).role != Incoming {
 				oldCaughtUp++
 			}
 		}
@@ -31,8 +31,14 @@ func planJointCleanup(p *pass, v *view) (*proposal, reason) {
 		}, reasonNone
 	}
 	learner := v.learners.slots[0]
+	if v.learners.size > 1 && v.isNeededForMinCopies(learner) && !p.snap.nodes[learner].alive() {
+		learner = v.learners.slots[1]
+	}
 	if change := p.promoteLearner(v, learner); change != nil {
 		return p.withinLimits(change)
+	}
+	if v.isNeededForMinCopies(learner) {
+		return nil, reasonNotInSync // a later goal may add the copy that takes its place
 	}
 	return &proposal{
 		goal: GoalJoint, voters: v.voters, removes: set{}.with(learner), leader: none,
@@ -59,15 +65,6 @@ func (p *pass) withinLimits(change *proposal) (*proposal, reason) {
 	return change, reasonNone
 }
 
-func (v *view) isIncoming(n slot) bool {
-	for i := range v.entry.numReplicas {
-		if v.entry.replicas[i].node == n {
-			return v.entry.replicas[i].role == Incoming
-		}
-	}
-	return false
-}
-
 // promoteLearner proposes to make the learner a voter, or returns nil if the range needs no new voter or the learner's
 // node is not healthy.
 func (p *pass) promoteLearner(v *view, learner slot) *proposal {
@@ -77,13 +74,13 @@ func (p *pass) promoteLearner(v *view, learner slot) *proposal {
 		return nil
 	}
 	change := &proposal{goal: GoalJoint, leader: none, adds: set{}.with(learner)}
-	out := p.voterToReplace(v, learner)
+	out, kind := p.voterToReplace(v, learner), v.learners.kindOf(learner)
 	switch {
 	case out != none:
-		change.voters, change.removes = v.voters.without(out).with(learner), set{}.with(out)
+		change.voters, change.removes = v.voters.moved(out, learner), set{}.with(out)
 		change.reason = fmt.Sprintf("a leftover learner on %s replaces %s", p.snap.idOf(learner), p.snap.idOf(out))
-	case v.voters.size < p.snap.targetVoters(v) && v.voters.size+v.learners.size <= len(v.voters.slots):
-		change.voters = v.voters.with(learner)
+	case v.missing(kind) > 0 && (v.involvesWitnesses() || v.voters.size < p.snap.targetVoters(v)):
+		change.voters = v.voters.withAs(learner, kind)
 		change.reason = fmt.Sprintf("a leftover learner on %s becomes the missing voter", p.snap.idOf(learner))
 	default:
 		return nil
@@ -101,20 +98,21 @@ func (p *pass) promoteLearner(v *view, learner slot) *proposal {
 // voterToReplace returns the voter that the learner should replace, or none. If an operation has requested the
 // learner's node, this is a voter that the request omits. Without a request, it is a lost or leaving voter.
 func (p *pass) voterToReplace(v *view, learner slot) slot {
+	sameKind := v.voters.ofKind(v.learners.kindOf(learner))
 	if v.extra.hasRequestedVoters {
-		for _, n := range v.voters.slice() {
+		for _, n := range sameKind.slice() {
 			if !v.isRequested(n) && v.isRequested(learner) {
 				return n
 			}
 		}
 		return none
 	}
-	for _, n := range v.voters.slice() {
+	for _, n := range sameKind.slice() {
 		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
 			return n
 		}
 	}
-	for _, n := range v.voters.slice() {
+	for _, n := range sameKind.slice() {
 		if p.snap.nodes[n].State == Leaving {
 			return n
 		}

@@ -37,7 +37,9 @@ func (s *Snapshot) leaderRank(v *view, at slot) int {
 	}
 	best := own
 	for _, n := range v.voters.slice() {
-		best = min(best, s.majorityDistance(v, n))
+		if s.canLead(v, n) {
+			best = min(best, s.majorityDistance(v, n))
+		}
 	}
 	switch slack := best/4 + nearSlack; {
 	case own <= best+slack:
@@ -69,13 +71,15 @@ func mayBeDistant(a, b *node) bool {
 
 // mayTakeLeader reports whether balancing may move a range's leader to a node.
 func (p *pass) mayTakeLeader(v *view, from, to slot) bool {
-	return p.mayLead(to) && !p.snap.nodes[to].Unsteady && p.snap.leaderRank(v, to) <= p.snap.leaderRank(v, from)
+	return p.mayLead(v, to) && !p.snap.nodes[to].Unsteady &&
+		p.snap.leaderRank(v, to) <= p.snap.leaderRank(v, from)
 }
 
-// mayLead reports whether the node may receive leaders.
-func (p *pass) mayLead(at slot) bool {
+// mayLead reports whether the node may receive the leadership of the range.
+func (p *pass) mayLead(v *view, at slot) bool {
 	n := &p.snap.nodes[at]
-	return n.hasRecord && n.State == Active && !n.Draining && !n.Cordoned && n.Slow == "" && n.Overloaded == ""
+	return n.hasRecord && n.State == Active && !n.Draining && !n.Cordoned && n.Slow == "" && n.Overloaded == "" &&
+		p.snap.canLead(v, at)
 }
 
 // bestLeader returns the best leader among the candidates other than excluded, or none. A candidate must be up to date,
@@ -83,8 +87,9 @@ func (p *pass) mayLead(at slot) bool {
 // the least load.
 func (p *pass) bestLeader(v *view, candidates, added set, excluded slot) slot {
 	best, bestRank, bestDelta := none, 0, 0.0
-	for _, n := range candidates.slice() {
-		if n == excluded || !v.caughtUp.has(n) && !added.has(n) || slices.Contains(v.extra.unfit, n) || !p.mayLead(n) {
+	for i, n := range candidates.slice() {
+		if n == excluded || !v.caughtUp.has(n) && !added.has(n) || slices.Contains(v.extra.unfit, n) ||
+			candidates.kinds[i] != Copy || !p.mayLead(v, n) {
 			continue
 		}
 		rank, delta := p.snap.leaderRank(v, n), p.targetLoad.deltaAddLeader(&p.snap.nodes[n], v.entry.load)
@@ -104,6 +109,9 @@ func needsBetterLeader(s *Snapshot, v *view) bool {
 	if l == none || v.extra.requestedLeader != none {
 		return false
 	}
+	if s.neverLeads(v, l) {
+		return true
+	}
 	if s.nodes[l].Slow != "" {
 		// A keyspace with at most one shard per node is probably a database such as PostgreSQL, where a hand-over ends
 		// all sessions. Its leaders move only when the node has been slow for long.
@@ -114,7 +122,7 @@ func needsBetterLeader(s *Snapshot, v *view) bool {
 		return false
 	}
 	for _, n := range v.caughtUp.slice() {
-		if slices.Contains(v.extra.unfit, n) || s.nodes[n].Unsteady {
+		if slices.Contains(v.extra.unfit, n) || s.nodes[n].Unsteady || !s.canLead(v, n) {
 			continue
 		}
 		if x := &s.nodes[n]; s.leaderRank(v, n) < rank && x.State == Active &&
@@ -134,6 +142,8 @@ func planLeader(p *pass, v *view) (*proposal, reason) {
 	}
 	change := &proposal{goal: GoalLeader, leader: to}
 	switch {
+	case p.snap.neverLeads(v, l):
+		change.reason = fmt.Sprintf("never_lead excludes %s: transferring to %s", n.ID, p.snap.idOf(to))
 	case n.Slow != "":
 		change.reason = fmt.Sprintf("%s is slow (%s): transferring to %s", n.ID, n.Slow, p.snap.idOf(to))
 	case p.snap.nodes[to].Unsteady || p.snap.leaderRank(v, to) >= p.snap.leaderRank(v, l):

@@ -9,14 +9,17 @@ import "fmt"
 //
 // The ordinary case, in which one of three voters is down, belongs to GoalReplace, which the guard may also slow.
 
-func needsQuorumRepair(_ *Snapshot, v *view) bool {
+func needsQuorumRepair(s *Snapshot, v *view) bool {
 	q := quorum(v.voters.size)
-	return v.caughtUp.size < q || v.caughtUp.size == q && v.voters.size-v.caughtUp.size >= 2
+	return v.caughtUp.size < q || v.caughtUp.size == q && v.voters.size-v.caughtUp.size >= 2 || s.lacksCopyInSync(v)
 }
 
 func planQuorumRepair(p *pass, v *view) (*proposal, reason) {
 	if v.caughtUp.size < quorum(v.voters.size) {
 		return nil, reasonQuorumLost
+	}
+	if p.snap.lacksCopyInSync(v) {
+		return nil, reasonNoCopyInSync
 	}
 	if out := p.snap.lostVoter(v); out != none {
 		cause := fmt.Sprintf("%d of %d voters are down, and one more failure would stop the range; %s",

@@ -56,7 +56,7 @@ func planReplace(p *pass, v *view) (change *proposal, blockedBy reason) {
 	for _, out := range lost.slice() {
 		_, _, guardReason := p.replacementPace(out)
 		guarded = guarded || guardReason != reasonNone
-		if guardReason == reasonNone && v.voters.size > v.rules.Replicas {
+		if guardReason == reasonNone && v.isSurplus(out) {
 			change, blockedBy = p.removeVoter(v, GoalReplace, out,
 				p.snap.lostReason(out)+", and there are more voters than wanted: removing it")
 		} else {
@@ -83,7 +83,7 @@ func (p *pass) shrink(v *view, lost set) (*proposal, reason) {
 	for _, n := range lost.slice() {
 		rest = rest.without(n)
 	}
-	if rest.size%2 == 0 || rest.size < v.rules.minVoters() || !v.keepsQuorum(set{}, lost) ||
+	if v.hasInSyncSet() || rest.size%2 == 0 || rest.size < v.rules.minVoters() || !v.keepsQuorum(set{}, lost) ||
 		p.snap.costOf(v, rest).violations > p.snap.costOf(v, v.voters).violations {
 		return nil, reasonNoNode
 	}

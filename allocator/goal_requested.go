@@ -38,16 +38,16 @@ func planRequested(p *pass, v *view) (*proposal, reason) {
 		leader: none,
 		reason: "requested: " + fmt.Sprint(p.snap.ids(v.extra.requested)),
 	}
-	q := search{view: v, goal: GoalRequested}
-	for _, n := range v.extra.requested {
-		if change.voters.size == len(change.voters.slots) {
-			return nil, reasonRequestedUnavailable
-		}
-		change.voters.add(n)
+	if len(v.extra.requested)+v.observers.size > len(change.voters.slots) {
+		return nil, reasonRequestedUnavailable
+	}
+	change.voters = p.requestedVoters(v)
+	for i, n := range change.voters.slice() {
 		if v.voters.has(n) {
 			continue
 		}
 		change.adds.add(n)
+		q := search{view: v, goal: GoalRequested, kind: change.voters.kinds[i]}
 		if why := p.nodeRejection(&q, n); why.isTransient() {
 			return nil, reasonTargetsBusy
 		} else if why != reasonNone {
@@ -60,7 +60,7 @@ func planRequested(p *pass, v *view) (*proposal, reason) {
 		}
 	}
 	switch {
-	case change.voters.size == 0 || v.voters.size+change.adds.size > len(v.voters.slots):
+	case change.voters.ofKind(Copy).size == 0 || v.voters.size+change.adds.size > len(v.voters.slots):
 		return nil, reasonRequestedUnavailable
 	case p.snap.costOf(v, change.voters).violations > p.snap.costOf(v, v.voters).violations:
 		return nil, reasonRequestedConstraints
@@ -75,8 +75,31 @@ func planRequested(p *pass, v *view) (*proposal, reason) {
 	return p.withinLimits(change)
 }
 
+// requestedVoters gives each requested node a kind. Voters that stay keep theirs. Each witness that the request omits
+// moves to the new node that suits it best, and the other new nodes get copies.
+func (p *pass) requestedVoters(v *view) (voters set) {
+	for _, n := range v.extra.requested {
+		voters.addAs(n, v.voters.kindOf(n))
+	}
+	for range v.voters.ofKind(Witness).size - voters.ofKind(Witness).size {
+		best, bestCost := voters, worstCost()
+		for i, n := range voters.slice() {
+			if v.voters.has(n) || voters.kinds[i] == Witness || n == v.extra.requestedLeader {
+				continue
+			}
+			option := voters
+			option.kinds[i] = Witness
+			if c := p.snap.costOf(v, option); c.compare(bestCost) < 0 {
+				best, bestCost = option, c
+			}
+		}
+		voters = best
+	}
+	return voters
+}
+
 func (p *pass) planRequestedLeader(v *view) (*proposal, reason) {
-	if l := v.extra.requestedLeader; !v.caughtUp.has(l) || !p.mayLead(l) {
+	if l := v.extra.requestedLeader; !v.caughtUp.has(l) || !p.mayLead(v, l) {
 		return nil, reasonRequestedUnavailable
 	}
 	return &proposal{goal: GoalRequested, leader: v.extra.requestedLeader, reason: "requested leader"}, reasonNone

@@ -117,7 +117,7 @@ func (p *pass) narrowNode(counts *peerCounts, wideNode slot) {
 	s.fillView(bestRow, &v)
 	p.accept(&v, &proposal{
 		goal:    GoalBalance,
-		voters:  v.voters.without(bestFrom).with(bestTo),
+		voters:  v.voters.moved(bestFrom, bestTo),
 		adds:    set{}.with(bestTo),
 		removes: set{}.with(bestFrom),
 		leader:  none,
@@ -129,18 +129,18 @@ func (p *pass) narrowNode(counts *peerCounts, wideNode slot) {
 // bestScatterTarget returns the best new node for a replica, and by how much the move lowers the potential. It
 // considers only the peers of the range's leader.
 func (p *pass) bestScatterTarget(counts *peerCounts, v *view, from slot) (best slot, bestGain float64) {
-	if v.entry.leader == none || from == v.entry.leader || !p.staysBalanced(from, -1, v.entry.bytes) {
+	if v.entry.leader == none || from == v.entry.leader || !p.staysBalanced(from, -1, v.bytesOn(from)) {
 		return none, 0
 	}
-	q := search{view: v, keep: v.voters.without(from)}
+	q := search{view: v, kind: v.voters.kindOf(from), keep: v.voters.without(from)}
 	best = none
 	for to := range counts.peersOf(v.entry.leader) {
-		if p.nodeRejection(&q, to) != reasonNone || !p.staysBalanced(to, 1, v.entry.bytes) {
+		if p.nodeRejection(&q, to) != reasonNone || !p.staysBalanced(to, 1, v.bytesOn(from)) {
 			continue
 		}
 		gain := counts.gain(q.keep, from, to)
 		better := gain > bestGain || gain == bestGain && to < best
-		if better && p.snap.costOf(v, q.keep.with(to)).compare(p.snap.costOf(v, v.voters)) <= 0 {
+		if better && p.snap.costOf(v, q.result(to)).compare(p.snap.costOf(v, v.voters)) <= 0 {
 			best, bestGain = to, gain
 		}
 	}
@@ -156,22 +156,28 @@ func (p *pass) staysBalanced(at slot, sign, bytes int64) bool {
 	return n.moves == 0 && n.Overloaded == "" && p.deviation(&n) <= scatterShare
 }
 
-// Risk returns the probability that some range loses its quorum if two nodes fail, chosen at random among those that
+// Risk returns the probability that some range stops if two nodes fail, chosen at random among those that
 // are alive. It takes time in proportion to the number of ranges.
 func (s *Snapshot) Risk() float64 {
 	fatalNodes, fatalPairs := make(map[slot]bool), make(map[[2]slot]bool)
-	for _, at := range s.byRange {
-		var v view
-		s.fillView(at, &v)
-		for _, a := range v.caughtUp.slice() {
-			switch v.caughtUp.size - quorum(v.voters.size) {
+	require := func(nodes set, need int) {
+		for _, a := range nodes.slice() {
+			switch nodes.size - need {
 			case 0:
 				fatalNodes[a] = true
 			case 1:
-				for _, b := range v.caughtUp.slice() {
+				for _, b := range nodes.slice() {
 					fatalPairs[[2]slot{a, b}] = true
 				}
 			}
+		}
+	}
+	for _, at := range s.byRange {
+		var v view
+		s.fillView(at, &v)
+		require(v.caughtUp, quorum(v.voters.size))
+		if v.hasInSyncSet() {
+			require(s.copiesInSync(&v), int(v.entry.minCopies))
 		}
 	}
 	fatal, all := 0, 0

@@ -12,7 +12,7 @@ import (
 // each exchange, so both goals terminate.
 
 // spreadKey is the cache key of improvable. It holds the index of the range's rules and a sorted list with one number
-// per voter: 2*(class+1), plus 1 if the voter's node is eligible.
+// per voter or observer, which encodes its class, its kind, and whether its node is eligible.
 type spreadKey struct {
 	rules   int32
 	classes [base.MaxReplicas]int32
@@ -22,8 +22,9 @@ type spreadKey struct {
 // spreadKey, so results are cached until the topology changes.
 func (s *Snapshot) improvable(v *view) bool {
 	k := spreadKey{rules: v.entry.rules}
-	for i, n := range v.voters.slice() {
-		c := s.nodes[n].class*2 + 2
+	members := v.votersAndObservers()
+	for i, n := range members.slice() {
+		c := 2 * ((s.nodes[n].class+1)*int32(numKinds) + int32(members.kinds[i]))
 		if s.nodes[n].eligible {
 			c++
 		}
@@ -43,12 +44,13 @@ func (s *Snapshot) improvable(v *view) bool {
 
 func (s *Snapshot) improvableUncached(v *view) bool {
 	currentCost := s.costOf(v, v.voters)
-	var buf [16]int32
+	var buf [16]seat
 	for _, out := range v.voters.slice() {
 		keep := v.voters.without(out)
-		classes := s.classesOf(&keep, buf[:])
+		seats := s.seatsOf(&keep, buf[:])
 		for c := range s.classes {
-			if s.hasSpareNode(v, int32(c)) && s.cost(v.rules, append(classes, int32(c))).compare(currentCost) < 0 {
+			in := seat{int32(c), v.voters.kindOf(out)}
+			if s.hasSpareNode(v, in) && s.cost(v.rules, append(seats, in)).compare(currentCost) < 0 {
 				return true
 			}
 		}
@@ -56,19 +58,27 @@ func (s *Snapshot) improvableUncached(v *view) bool {
 	return false
 }
 
-// hasSpareNode reports whether class c has an eligible node that holds no voter of the range.
-func (s *Snapshot) hasSpareNode(v *view, c int32) bool {
-	spare := s.classes[c].eligible
-	for _, n := range v.voters.slice() {
-		if s.nodes[n].class == c && s.nodes[n].eligible {
+// hasSpareNode reports whether an eligible node is free to take a seat.
+func (s *Snapshot) hasSpareNode(v *view, in seat) bool {
+	spare, members := s.classes[in.class].eligible, v.votersAndObservers()
+	for _, n := range members.slice() {
+		if s.nodes[n].class == in.class && s.nodes[n].eligible && (in.kind != Copy || !s.isMisplacedObserver(v, n)) {
 			spare--
 		}
 	}
 	return spare > 0
 }
 
+func (v *view) votersAndObservers() set {
+	members := v.voters
+	for _, n := range v.observers.slice() {
+		members.addAs(n, Observer)
+	}
+	return members
+}
+
 func missesConstraint(s *Snapshot, v *view) bool {
-	if len(v.rules.Constraints) == 0 || v.extra.hasRequestedVoters {
+	if len(v.rules.voterConstraints)+len(v.rules.NeverLead) == 0 || v.extra.hasRequestedVoters {
 		return false
 	}
 	current := s.costOf(v, v.voters)
@@ -76,9 +86,7 @@ func missesConstraint(s *Snapshot, v *view) bool {
 }
 
 func planConstraint(p *pass, v *view) (*proposal, reason) {
-	currentCost := p.snap.costOf(v, v.voters)
-	costLimit := currentCost
-	costLimit.proximity = -1 // only a set with fewer violations compares as less
+	costLimit := p.snap.costOf(v, v.voters).ofConstraints()
 	if !p.snap.improvable(v) && !p.explaining {
 		return nil, reasonUnmet
 	}
@@ -90,7 +98,7 @@ func planConstraint(p *pass, v *view) (*proposal, reason) {
 }
 
 func couldBeMoreDiverse(s *Snapshot, v *view) bool {
-	if v.voters.size < 2 || v.extra.hasRequestedVoters {
+	if v.voters.size < 2 && !v.rules.hasRoles || v.extra.hasRequestedVoters {
 		return false
 	}
 	var proximity int64
@@ -100,7 +108,7 @@ func couldBeMoreDiverse(s *Snapshot, v *view) bool {
 			proximity += s.proximity(s.nodes[a].class, s.nodes[b].class)
 		}
 	}
-	if v.steady && proximity <= s.leastProximities[v.voters.size] {
+	if v.steady && !v.rules.hasRoles && proximity <= s.leastProximities[v.voters.size] {
 		return false // no set of nodes could be more diverse
 	}
 	return s.improvable(v)
@@ -112,7 +120,11 @@ func planDiversity(p *pass, v *view) (*proposal, reason) {
 			return nil, reasonSuspect // the best places depend on whether this voter returns or is replaced
 		}
 	}
-	return p.exchange(v, GoalDiversity, p.snap.costOf(v, v.voters), "voters could be more diverse")
+	current, cause := p.snap.costOf(v, v.voters), "voters could be more diverse"
+	if current.onObserverNodes+current.drawbacks > 0 {
+		cause = "other nodes suit the roles of the voters better"
+	}
+	return p.exchange(v, GoalDiversity, current, cause)
 }
 
 // exchange proposes the best pair of a voter to remove and a node to add. The result must cost less than costLimit.
@@ -128,13 +140,8 @@ func (p *pass) exchange(v *view, g Goal, costLimit cost, cause string) (*proposa
 		if n := &p.snap.nodes[out]; !n.alive() || n.State == Leaving {
 			continue // GoalReplace or GoalDrain handles this voter
 		}
-		q := search{
-			view:          v,
-			goal:          g,
-			keep:          v.voters.without(out),
-			maxViolations: costLimit.violations,
-			costLimit:     &costLimit,
-		}
+		q := p.newSearch(v, g, out)
+		q.costLimit = &costLimit
 		change, why := p.replaceVoterBy(&q, out, cause)
 		if blockedBy == reasonNoNode && change == nil {
 			blockedBy = why
@@ -152,6 +159,9 @@ func (p *pass) exchange(v *view, g Goal, costLimit cost, cause string) (*proposa
 			continue
 		}
 		delta := p.targetLoad.deltaRemove(&p.snap.nodes[out], v.entry.bytes)
+		if q.kind == Witness {
+			delta = math.Inf(-1) // moving a witness copies no data
+		}
 		if out == v.entry.leader && v.entry.keyspace.Managed() && p.snap.nodes[out].shardsLed == 1 {
 			delta = math.Inf(1)
 		}

@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// This file answers questions about planned changes: whether nodes may be stopped or removed, and whether a placement
-// can be met. Each function returns its objections, so an empty result means yes.
+// This file answers questions about planned changes: whether nodes may be stopped or removed. Each function
+// returns its objections, so an empty result means yes.
 
 // Finding is an objection to a planned change.
 type Finding struct {
@@ -32,14 +32,6 @@ func (f Finding) Describe(name func(base.KeyspaceID) string) string {
 		return f.What
 	}
 	return "keyspace " + name(f.Keyspace) + " " + f.What
-}
-
-// Shortfall is a part of a placement that the present nodes cannot meet.
-type Shortfall struct {
-	What string
-	// Constraint is set if the cause is a constraint on replicas. Otherwise the cause is the number of nodes, or a
-	// leader preference.
-	Constraint bool
 }
 
 // findings collects objections, and merges equal ones.
@@ -128,7 +120,7 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 			a.checkConstraints(v, spare)
 		}
 		if a.canRelocate(v) {
-			a.bytes += int64(v.voters.size-a.votersElsewhere(v)) * v.entry.bytes
+			a.bytes += a.bytesToMove(v)
 		}
 	})
 	a.checkSpace("stop fewer nodes at once, or free disk space first")
@@ -145,14 +137,39 @@ func (a *impact) remainingUnfitVoters(v *view) (n int) {
 	return n
 }
 
-// votersElsewhere returns the number of the range's voters on other nodes.
-func (a *impact) votersElsewhere(v *view) (n int) {
-	for _, m := range v.voters.slice() {
-		if !a.nodes[m] {
-			n++
+// bytesToMove returns the size of the range's voters and observers on the nodes.
+func (a *impact) bytesToMove(v *view) (bytes int64) {
+	members := v.votersAndObservers()
+	for i, n := range members.slice() {
+		if a.nodes[n] {
+			bytes += v.entry.bytesAs(members.kinds[i])
 		}
 	}
-	return n
+	return bytes
+}
+
+// holdsOnlyObservers reports whether all of the range's replicas on the nodes are observers.
+func (a *impact) holdsOnlyObservers(v *view) bool {
+	return !slices.ContainsFunc(v.entry.replicas[:v.entry.numReplicas], func(r replicaRef) bool {
+		return a.nodes[r.node] && r.kind != Observer
+	})
+}
+
+// checkObservers adds a finding if an observer on the nodes would have no other place.
+func (a *impact) checkObservers(v *view) {
+	places := 0
+	for i := range a.snap.nodes {
+		n, at := &a.snap.nodes[i], slot(i)
+		if !a.nodes[at] &&
+			(v.observers.has(at) || n.eligible && !v.holds(at) && v.rules.classes[n.class].admits[Observer]) {
+			places++
+		}
+	}
+	if need := min(v.observers.size, v.rules.Observers); places < need {
+		a.findings.addAbout(v.entry.keyspace, v.entry.id,
+			fmt.Sprintf("has observers=%d, and %d nodes would remain for them", need, places),
+			"add matching nodes, or lower the number of observers in the policy first")
+	}
 }
 
 // canRelocate reports whether another node could take a replica. If none can, as in a cluster of three, nothing would
@@ -234,7 +251,7 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 		}
 		need := k.Replicas
 		if need == 0 {
-			need = min(v.rules.minVoters(), v.voters.size)
+			need = min(v.rules.fewestCopies(), v.voters.size)
 		}
 		if matching < need {
 			a.findings.addAbout(v.entry.keyspace, v.entry.id,
@@ -243,21 +260,28 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 			return
 		}
 	}
-	if len(v.rules.Constraints) == 0 {
+	if len(v.rules.voterConstraints) == 0 {
 		return
 	}
 	// Check all constraints together. The voters on other nodes stay, and the replacements must add no violation.
-	var stay []int32
-	room := slices.Clone(spare)
-	for _, n := range v.voters.slice() {
-		if !a.nodes[n] {
-			stay = append(stay, a.snap.nodes[n].class)
-			if a.snap.nodes[n].eligible {
-				room[a.snap.nodes[n].class]--
-			}
+	var stay []seat
+	var moving []Kind
+	room, members := slices.Clone(spare), v.votersAndObservers()
+	for i, at := range members.slice() {
+		n := &a.snap.nodes[at]
+		if n.eligible && !a.nodes[at] {
+			room[n.class]--
+		}
+		switch kind := members.kinds[i]; {
+		case kind == Observer:
+		case a.nodes[at]:
+			moving = append(moving, kind)
+		default:
+			stay = append(stay, seat{n.class, kind})
 		}
 	}
-	if a.snap.leastViolations(v.rules, room, stay, v.voters.size) > a.snap.costOf(v, v.voters).violations {
+	best := a.snap.bestSeats(v.rules, room, stay, moving)
+	if a.snap.cost(v.rules, best).violations > a.snap.costOf(v, v.voters).violations {
 		a.findings.addAbout(v.entry.keyspace, v.entry.id,
 			"has constraints that the remaining nodes could not meet together",
 			"add matching nodes, or change the placement first")
@@ -299,12 +323,27 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 				"restart its nodes first")
 			return
 		}
-		stay, usableNodes := set{}, free
+		if s.lacksCopyInSync(v) {
+			a.findings.add(v.entry.id, "a shard has no live copy in sync, so it cannot move", "restart its nodes first")
+			return
+		}
+		if v.observers.size > 0 && !v.rules.VotersObserve {
+			a.checkObservers(v)
+		}
+		if a.holdsOnlyObservers(v) {
+			a.bytes += a.bytesToMove(v)
+			return
+		}
+		usableNodes := free
+		for _, n := range v.observers.slice() {
+			if s.nodes[n].eligible && !a.nodes[n] {
+				usableNodes--
+			}
+		}
 		for _, n := range v.voters.slice() {
 			if a.nodes[n] || s.nodes[n].lost(v.rules.FailedAfter) {
 				continue
 			}
-			stay.add(n)
 			if !s.nodes[n].eligible {
 				usableNodes++
 			}
@@ -313,94 +352,14 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 			a.findings.addAbout(v.entry.keyspace, v.entry.id,
 				fmt.Sprintf("needs %d nodes, and %d would remain", need, usableNodes),
 				"add nodes, or lower the number of replicas in the policy first")
-			a.findings.list[a.findings.last].MaxReplicas = usableNodes
+			if v.rules.Witnesses == 0 {
+				a.findings.list[a.findings.last].MaxReplicas = usableNodes
+			}
 			return
 		}
 		a.checkConstraints(v, spare)
-		a.bytes += int64(v.voters.size-a.votersElsewhere(v)) * v.entry.bytes
+		a.bytes += a.bytesToMove(v)
 	})
 	a.checkSpace("add nodes or disks, or remove fewer nodes at once")
 	return a.findings.list
-}
-
-// CheckPlacement returns the parts of a placement that the present nodes cannot meet. Replicas defaults to the
-// policy's.
-func CheckPlacement(s *Snapshot, pl Placement) []Shortfall {
-	var out []Shortfall
-	setDefault(&pl.Replicas, s.policy.Default.Replicas)
-	if err := pl.Validate(); err != nil {
-		return []Shortfall{{What: err.Error(), Constraint: len(pl.Constraints) > 0}}
-	}
-	s.refreshTopology()
-	r := rules{Placement: pl}
-	r.extend(&s.topology)
-	if need := r.minVoters(); s.eligibleNodes < need {
-		what := fmt.Sprintf("%d voters need as many nodes, and %d are available", need, s.eligibleNodes)
-		out = append(out, Shortfall{What: what})
-	}
-	for b, k := range pl.Constraints {
-		matching, need := 0, max(1, k.Replicas)
-		for c := range s.classes {
-			if met := r.constraintMasks[c]>>b&1 != 0; met != (k.Kind == Forbidden) {
-				matching += s.classes[c].eligible
-			}
-		}
-		if k.Kind != Preferred && k.Replicas == 0 {
-			need = r.minVoters()
-		}
-		if matching < need {
-			what := fmt.Sprintf("constraint %s: %d available nodes match, and %d are needed", k, matching, need)
-			out = append(out, Shortfall{What: what, Constraint: true})
-		}
-	}
-	for b, k := range pl.Leaders {
-		if !slices.ContainsFunc(r.leaderMasks, func(m uint32) bool { return m>>b&1 != 0 }) && k.Kind != Forbidden {
-			what := fmt.Sprintf("leader preference %s: no node matches", k)
-			out = append(out, Shortfall{What: what})
-		}
-	}
-	if missed := s.leastViolations(&r, s.impactOf(nil).spareNodesByClass(), nil, r.Replicas); len(out) == 0 &&
-		missed > 0 {
-		what := fmt.Sprintf("the constraints contradict each other: at least %d voters would violate one", missed)
-		out = append(out, Shortfall{What: what, Constraint: true})
-	}
-	return out
-}
-
-// leastViolations estimates the fewest constraint violations that a set of voters can have. stay lists the classes of
-// the voters that are fixed, and room the number of available nodes in each class. The function picks the other voters
-// greedily, and then improves the set by exchanging one voter at a time.
-func (s *Snapshot) leastViolations(r *rules, room []int, stay []int32, replicas int) int {
-	chosen := slices.Clone(stay)
-	total := len(stay)
-	for _, n := range room {
-		total += n
-	}
-	used := make([]int, len(s.classes))
-	pick := func(others []int32) int32 {
-		best, bestCost := int32(-1), worstCost()
-		for c := range s.classes {
-			if used[c] >= room[c] {
-				continue
-			}
-			if newCost := s.cost(r, append(slices.Clone(others), int32(c))); newCost.compare(bestCost) < 0 {
-				best, bestCost = int32(c), newCost
-			}
-		}
-		return best
-	}
-	for range min(replicas, total) - len(stay) {
-		c := pick(chosen)
-		chosen = append(chosen, c)
-		used[c]++
-	}
-	for range len(chosen) * len(chosen) {
-		for i := len(stay); i < len(chosen); i++ {
-			used[chosen[i]]--
-			others := slices.Delete(slices.Clone(chosen), i, i+1)
-			chosen[i] = pick(others)
-			used[chosen[i]]++
-		}
-	}
-	return s.cost(r, chosen).violations
 }

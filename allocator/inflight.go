@@ -1,6 +1,10 @@
 package allocator
 
-import "github.com/cairndb/cairn/internal/base"
+import (
+	"slices"
+
+	"github.com/cairndb/cairn/internal/base"
+)
 
 // The snapshot accounts for a decision in flight as if it were complete: the range counts for the loads of its future
 // nodes. Otherwise, the next decisions would all choose the same empty node. The decision also counts against the move
@@ -13,33 +17,68 @@ func (s *Snapshot) Begin(d Decision) {
 	if !ok || s.entries[at].flags&isInFlight != 0 {
 		return
 	}
-	x := effect{leader: s.entries[at].leader}
-	for _, id := range d.Adds {
-		x.adds.add(s.slotOf(id))
-	}
-	for _, id := range d.Removes {
-		x.removes.add(s.slotOf(id))
-	}
 	e := &s.entries[at]
-	if d.Voters == nil {
-		for i := range e.numReplicas {
-			x.voters.add(e.replicas[i].node)
-		}
-	}
-	for _, id := range d.Voters {
-		x.voters.add(s.slotOf(id))
-	}
-	if d.Leader != 0 {
-		x.leader = s.slotOf(d.Leader)
-	} else if x.leader != none && !x.voters.has(x.leader) {
-		x.leader = none
-	}
+	x := s.effectOf(e, &d)
 	s.dequeue(at)
 	s.begin(at, inFlight{decision: d, effect: x})
 	if d.Goal == GoalBalance {
 		s.balanceMoves++
 		e.lastBalanceMove, e.movedFrom = s.balanceMoves, x.removes.slots[0]
 	}
+}
+
+// Replicas returns the replicas of the range after the decision, or nil if they do not change.
+func (d *Decision) Replicas() (replicas []Replica) {
+	for _, n := range d.Voters {
+		replicas = append(replicas, Replica{Node: n, Kind: d.KindOn(n)})
+	}
+	for _, n := range d.Observers {
+		replicas = append(replicas, Replica{Node: n, Role: Learner, Kind: Observer})
+	}
+	return replicas
+}
+
+// KindOn returns the kind of a node's replica after the decision.
+func (d *Decision) KindOn(n base.NodeID) Kind {
+	switch {
+	case slices.Contains(d.Witnesses, n):
+		return Witness
+	case slices.Contains(d.Observers, n):
+		return Observer
+	}
+	return Copy
+}
+
+// BytesFor returns the amount of data to copy to one of the nodes in Adds.
+func (d *Decision) BytesFor(n base.NodeID) int64 {
+	if d.KindOn(n) == Witness {
+		return 0
+	}
+	return d.Bytes
+}
+
+func (s *Snapshot) effectOf(e *entry, d *Decision) effect {
+	x := effect{leader: e.leader}
+	for _, id := range d.Adds {
+		x.adds.add(s.slotOf(id))
+	}
+	for _, id := range d.Removes {
+		x.removes.add(s.slotOf(id))
+	}
+	if d.Voters == nil {
+		for _, r := range e.replicas[:e.numReplicas] {
+			x.voters.addAs(r.node, r.kind)
+		}
+	}
+	for _, r := range d.Replicas() {
+		x.voters.addAs(s.slotOf(r.Node), r.Kind)
+	}
+	if d.Leader != 0 {
+		x.leader = s.slotOf(d.Leader)
+	} else if x.leader != none && !x.voters.has(x.leader) {
+		x.leader = none
+	}
+	return x
 }
 
 // recentlyBalanced reports whether balancing has moved the range, and has made fewer than Len()/8 moves since.
@@ -97,7 +136,7 @@ func (s *Snapshot) countMoves(u *inFlight, sign int) {
 	s.moves += sign * max(x.adds.size, x.removes.size)
 	for _, n := range x.adds.slice() {
 		s.nodes[n].moves += sign
-		s.nodes[n].incoming += int64(sign) * u.decision.Bytes
+		s.nodes[n].incoming += int64(sign) * u.decision.BytesFor(s.idOf(n))
 	}
 	for _, n := range x.removes.slice() {
 		s.nodes[n].moves += sign
@@ -115,7 +154,7 @@ func bucketOf(g Goal, urgent bool) uint8 {
 }
 
 const (
-	numGoals   = int(GoalSplit) + 1
+	numGoals   = int(GoalObserver) + 1
 	numBuckets = 2 * numGoals
 )
 

@@ -1,5 +1,7 @@
 package allocator
 
+import "github.com/cairndb/cairn/internal/base"
+
 // These limits end a pass within 50 ms even with a million ranges, so that the scheduler stays responsive.
 const (
 	// planVisits limits the node comparisons that a pass spends on ranges for which it finds no decision. A comparison
@@ -10,3 +12,6 @@ const (
 	// replicas, the planner needs six passes to see them all.
 	MaxClassifiedPerPass = 50_000
 )
+
+// MaxObservers limits the observers of a range. It leaves room for all voters, and for a replica that replaces another.
+const MaxObservers = base.MaxReplicas - base.MaxVoters - 1

@@ -15,7 +15,7 @@ type goal struct {
 }
 
 // goalsByPriority returns the goals that look at one range at a time.
-func goalsByPriority() [11]goal {
+func goalsByPriority() [12]goal {
 	return [...]goal{
 		{GoalJoint, needsJointCleanup, planJointCleanup},
 		{GoalQuorum, needsQuorumRepair, planQuorumRepair},
@@ -28,6 +28,7 @@ func goalsByPriority() [11]goal {
 		{GoalBalance, hasVoterOnFullDisk, planShedding}, // only full disks; pass.balance does the rest
 		{GoalLeader, needsBetterLeader, planLeader},
 		{GoalSplit, isHotOnLoadedNode, planHotRangeTransfer},
+		{GoalObserver, needsObserverChange, planObservers},
 	}
 }
 
@@ -55,7 +56,7 @@ type pass struct {
 	snap       *Snapshot
 	seed       uint64
 	limit      int // maximum number of decisions
-	goals      [11]goal
+	goals      [12]goal
 	guard      guard
 	targetLoad targetLoad
 	decisions  []Decision
@@ -179,7 +180,9 @@ func (g *goal) applies(s *Snapshot, v *view, waiting bool) bool {
 	switch {
 	case v.joint && g.goal > GoalJoint: // the range must leave its joint configuration first
 		return false
-	case v.steady && g.goal < GoalFactor, waiting && g.goal < GoalLeader:
+	case g.goal != GoalQuorum && s.lacksCopyInSync(v): // no leader could make a change
+		return false
+	case v.steady && g.goal < GoalFactor, waiting && (g.goal < GoalLeader || g.goal == GoalObserver):
 		return false
 	}
 	return g.wants(s, v)
@@ -191,17 +194,8 @@ func (p *pass) accept(v *view, change *proposal) {
 	d := s.decision(v, change)
 	p.decisions = append(p.decisions, d)
 	p.tentative = append(p.tentative, v.row)
-	f := effect{adds: change.adds, removes: change.removes, voters: change.voters, leader: v.entry.leader}
-	if change.voters.size == 0 {
-		f.voters = v.holders()
-	}
-	if change.leader != none {
-		f.leader = change.leader
-	} else if f.leader != none && !f.voters.has(f.leader) {
-		f.leader = none
-	}
 	s.setReason(v.row, GoalNone, reasonNone)
-	s.begin(v.row, inFlight{decision: d, effect: f})
+	s.begin(v.row, inFlight{decision: d, effect: s.effectOf(v.entry, &d)})
 }
 
 func (s *Snapshot) decision(v *view, change *proposal) Decision {
@@ -215,6 +209,12 @@ func (s *Snapshot) decision(v *view, change *proposal) Decision {
 	}
 	if change.voters.size > 0 {
 		d.Voters = s.ids(change.voters.slice())
+		if witnesses := change.voters.ofKind(Witness); witnesses.size > 0 {
+			d.Witnesses = s.ids(witnesses.slice())
+		}
+		if observers := v.observersAfter(change); observers.size > 0 {
+			d.Observers = s.ids(observers.slice())
+		}
 	}
 	if change.adds.size > 0 {
 		d.Adds, d.Bytes = s.ids(change.adds.slice()), v.entry.bytes
@@ -232,12 +232,13 @@ type view struct {
 	rules            *rules
 	extra            extra
 	voters           set // in a joint configuration, the new voters
-	learners         set
+	learners         set // without the observers
+	observers        set
 	outgoing         set
 	caughtUp         set // the voters that are alive and up to date
 	caughtUpOutgoing int // number of outgoing voters that are alive and up to date
 	joint            bool
-	steady           bool // all replicas are healthy voters, and extra is empty
+	steady           bool // all replicas but the observers are healthy voters, and extra is empty
 }
 
 func (s *Snapshot) fillView(at row, v *view) {
@@ -249,12 +250,17 @@ func (s *Snapshot) fillView(at row, v *view) {
 	}
 	for i := range e.numReplicas {
 		x := &e.replicas[i]
+		if x.kind == Observer {
+			v.observers.addAs(x.node, Observer)
+			continue
+		}
 		n := &s.nodes[x.node]
 		caughtUp := e.behind&(1<<i) == 0 && n.alive()
-		v.steady = v.steady && x.role == Voter && n.healthy && caughtUp
+		v.steady = v.steady && x.role == Voter && n.healthy && caughtUp && x.sync == SyncComplete &&
+			(x.kind == Copy || x.node != e.leader)
 		switch x.role {
 		case Learner:
-			v.learners.add(x.node)
+			v.learners.addAs(x.node, x.kind)
 			continue
 		case Outgoing:
 			v.outgoing.add(x.node)
@@ -266,19 +272,11 @@ func (s *Snapshot) fillView(at row, v *view) {
 		case Incoming:
 			v.joint = true
 		}
-		v.voters.add(x.node)
+		v.voters.addAs(x.node, x.kind)
 		if caughtUp {
-			v.caughtUp.add(x.node)
+			v.caughtUp.addAs(x.node, x.kind)
 		}
 	}
-}
-
-// holders returns the nodes that hold a replica of any role.
-func (v *view) holders() (r set) {
-	for i := range v.entry.numReplicas {
-		r.add(v.entry.replicas[i].node)
-	}
-	return r
 }
 
 func quorum(n int) int { return n/2 + 1 }

@@ -17,6 +17,7 @@ import (
 type search struct {
 	view            *view
 	goal            Goal
+	kind            Kind  // of the new voter
 	keep            set   // the voters that stay
 	chosen          set   // nodes already chosen by this proposal
 	maxViolations   int   // limit on the constraint violations of the result
@@ -26,6 +27,23 @@ type search struct {
 	lastResort      bool  // the source is leaving, so a PersistentlyOverloaded node is better than none
 	allowOverloaded bool  // an overloaded node is acceptable
 }
+
+// newSearch returns the search for a voter that replaces the one on out, or for another copy if out is none.
+func (p *pass) newSearch(v *view, g Goal, out slot) search {
+	return search{
+		view:          v,
+		goal:          g,
+		kind:          v.voters.kindOf(out),
+		keep:          v.voters.without(out),
+		maxViolations: p.snap.costOf(v, v.voters).violations,
+	}
+}
+
+// result returns the voters if the search chooses the given node.
+func (q *search) result(n slot) set { return q.keep.withAs(n, q.kind) }
+
+// bytes returns the size of the new replica.
+func (q *search) bytes() int64 { return q.view.entry.bytesAs(q.kind) }
 
 // candidate is a class of nodes, with the cost that the voters would have if the new replica went to that class.
 type candidate struct {
@@ -39,6 +57,9 @@ type place struct {
 	cost   cost
 	scores []Score
 }
+
+// takeOverBonus outweighs any difference in load. It favors a node whose observer already has the data.
+const takeOverBonus = 100
 
 // These are the values of the argument of movesPerNode and movesLeft.
 const (
@@ -66,10 +87,11 @@ func (p *pass) movesLeft(slow bool) int {
 // nodeRejection returns the reason why the node cannot take the replica, or reasonNone.
 func (p *pass) nodeRejection(q *search, at slot) reason {
 	n := &p.snap.nodes[at]
+	takesOver := q.kind == Copy && p.snap.isMisplacedObserver(q.view, at)
 	switch {
 	case !n.hasRecord:
 		return reasonUnknown
-	case q.view.holds(at) || q.chosen.has(at):
+	case q.view.holds(at) && !takesOver || q.chosen.has(at):
 		return reasonHolds
 	case n.State != Active:
 		return reasonInactive
@@ -79,9 +101,9 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 		return reasonDraining
 	case n.Slow != "":
 		return reasonSlow
-	case n.wouldBeFull(q.view.entry.bytes):
+	case n.wouldBeFull(q.bytes()) && !takesOver:
 		return reasonFull
-	case q.view.extra.refused[n.ID] != "":
+	case q.view.extra.refused[n.ID] != "" && q.kind != Witness:
 		return reasonRefused
 	case q.zone != nil && p.explaining && p.inFailingZone(n.class): // otherwise rankClasses has excluded it
 		return reasonInFailingZone
@@ -107,43 +129,42 @@ func (v *view) holds(n slot) bool {
 	return false
 }
 
-// classesOf returns the nodes' classes, in buf. A node without a record has the class without locality and attributes.
-func (s *Snapshot) classesOf(nodes *set, buf []int32) []int32 {
+// seatsOf returns the nodes' seats, in buf. A node without a record has the class without locality and attributes.
+func (s *Snapshot) seatsOf(nodes *set, buf []seat) []seat {
 	buf = buf[:0]
-	for _, n := range nodes.slice() {
-		buf = append(buf, s.nodes[n].class)
+	for i, n := range nodes.slice() {
+		buf = append(buf, seat{s.nodes[n].class, nodes.kinds[i]})
 	}
 	return buf
 }
 
 // costOf returns the cost of the voters.
 func (s *Snapshot) costOf(v *view, voters set) cost {
-	var buf [16]int32
-	return s.cost(v.rules, s.classesOf(&voters, buf[:]))
+	var buf [16]seat
+	return s.cost(v.rules, s.seatsOf(&voters, buf[:]))
 }
 
 // violatedConstraints names the required and forbidden constraints that the voters violate. It is empty if they meet
 // all.
 func (s *Snapshot) violatedConstraints(v *view, voters set) string {
 	var names []string
-	for b, k := range v.rules.Constraints {
+	for b, k := range v.rules.voterConstraints {
 		if s.violationsOf(v, voters, b) > 0 {
 			names = append(names, "constraint "+k.String())
 		}
+	}
+	if len(names) == 0 && s.costOf(v, voters).violations > 0 {
+		return "never_lead, which leaves no copy that may lead"
 	}
 	return strings.Join(names, " and ")
 }
 
 // violationsOf returns the number of voters that violate the constraint with index b. A preference cannot be violated.
 func (s *Snapshot) violationsOf(v *view, voters set, b int) int {
-	k, matching := v.rules.Constraints[b], 0
-	if k.Kind == Preferred {
+	if v.rules.voterConstraints[b].Kind == Preferred {
 		return 0
 	}
-	for _, n := range voters.slice() {
-		matching += int(v.rules.constraintMasks[s.nodes[n].class] >> b & 1)
-	}
-	return countMisplaced(k, matching, voters.size)
+	return v.rules.misplaced(b, s.seatsOf(&voters, nil))
 }
 
 // costRejection returns the reason why the search rejects a set of voters with this cost, or reasonNone.
@@ -214,13 +235,13 @@ func isUrgent(g Goal) bool {
 func (p *pass) rankClasses(q *search) (constrained bool) {
 	s := p.snap
 	p.classes = p.classes[:0]
-	var buf [16]int32
-	classes := s.classesOf(&q.keep, buf[:])
+	var buf [16]seat
+	seats := s.seatsOf(&q.keep, buf[:])
 	for c := range s.classes {
 		if s.classes[c].eligible == 0 || q.zone != nil && p.inFailingZone(int32(c)) {
 			continue
 		}
-		newCost := s.cost(q.view.rules, append(classes, int32(c)))
+		newCost := s.cost(q.view.rules, append(seats, seat{int32(c), q.kind}))
 		switch p.costRejection(q, newCost) {
 		case reasonNone:
 			p.classes = append(p.classes, candidate{int32(c), newCost})
@@ -256,7 +277,10 @@ func (p *pass) findTargetIn(q *search, group []candidate) (best place, waiting r
 				}
 				continue
 			}
-			r := rankedNode{at, p.targetLoad.deltaAdd(&p.snap.nodes[at], q.view.entry.bytes), p.tieBreak(at, q.view)}
+			r := rankedNode{at, p.targetLoad.deltaAdd(&p.snap.nodes[at], q.bytes()), p.tieBreak(at, q.view)}
+			if q.view.observers.has(at) {
+				r.delta -= takeOverBonus
+			}
 			i := n
 			for i > 0 && r.before(top[i-1]) {
 				if i < len(top) {
@@ -303,12 +327,21 @@ func (p *pass) tieBreak(at slot, v *view) uint64 {
 
 func (p *pass) score(at slot, newCost cost, delta float64) Score {
 	tiers := float64(newCost.proximity) / (1 << (tierBits * (maxTiers - 1)))
-	return Score{
+	score := Score{
 		Node:  p.snap.nodes[at].ID,
 		Score: float64(newCost.violations)*1e6 + float64(newCost.missedPreferences)*1e4 + tiers*100 + delta,
 		Parts: fmt.Sprintf("violated constraints %d, missed preferences %d, shared localities %s, balance %+.4f",
 			newCost.violations, newCost.missedPreferences, formatProximity(newCost.proximity), delta),
 	}
+	add := func(n int, weight float64, what string) {
+		if n > 0 {
+			score.Score += float64(n) * weight
+			score.Parts += fmt.Sprintf(", %s %d", what, n)
+		}
+	}
+	add(newCost.onObserverNodes, 2e3, "voters on nodes for observers")
+	add(newCost.drawbacks, 1, "nodes that suit another role better")
+	return score
 }
 
 // formatProximity returns the number of pairs that share each tier, outermost first.
@@ -338,10 +371,10 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 		}
 		voters := q.view.voters // for a node that keeps its voter
 		if !q.keep.has(slot(i)) {
-			voters = q.keep.with(slot(i))
+			voters = q.result(slot(i))
 		}
 		newCost := s.costOf(q.view, voters)
-		c := p.score(slot(i), newCost, p.targetLoad.deltaAdd(n, q.view.entry.bytes))
+		c := p.score(slot(i), newCost, p.targetLoad.deltaAdd(n, q.bytes()))
 		rejection := p.nodeRejection(q, slot(i))
 		if rejection == reasonNone {
 			rejection = p.costRejection(q, newCost)
@@ -365,7 +398,7 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 
 // replaceVoter proposes to replace a voter. The argument out is the voter's node.
 func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal, reason) {
-	q := search{view: v, goal: g, keep: v.voters.without(out), maxViolations: p.snap.costOf(v, v.voters).violations}
+	q := p.newSearch(v, g, out)
 	q.lastResort = g == GoalDrain && p.snap.nodes[out].State == Leaving && p.snap.nodes[out].moves == 0
 	if g == GoalReplace || g == GoalQuorum {
 		var blockedBy reason
@@ -397,13 +430,19 @@ func (p *pass) replaceVoterBy(q *search, out slot, cause string) (*proposal, rea
 		}
 		return nil, why
 	}
-	change := &proposal{goal: q.goal, voters: q.keep.with(found.node), leader: none, scores: found.scores}
+	change := &proposal{goal: q.goal, voters: q.result(found.node), leader: none, scores: found.scores}
 	change.adds.add(found.node)
 	change.removes.add(out)
 	if v.entry.leader == out || v.entry.leader == none {
 		change.leader = p.bestLeader(v, change.voters, change.adds, none /* excluded */)
 	}
-	change.reason = fmt.Sprintf("%s: moving its replica to %s", cause, p.snap.idOf(found.node))
+	action := "moving its replica to"
+	if q.kind != v.voters.kindOf(out) {
+		action = "adding it on"
+	} else if q.kind == Witness {
+		action = "moving its witness to"
+	}
+	change.reason = fmt.Sprintf("%s: %s %s", cause, action, p.snap.idOf(found.node))
 	return change, reasonNone
 }
 
@@ -422,6 +461,8 @@ func (p *pass) removeVoter(v *view, g Goal, out slot, cause string) (*proposal, 
 	switch {
 	case !v.keepsQuorum(set{}, removes):
 		return nil, p.quorumReason(v)
+	case !p.snap.mayGiveUp(v, out):
+		return nil, reasonNotInSync
 	case p.snap.costOf(v, rest).violations > p.snap.costOf(v, v.voters).violations:
 		return nil, reasonConstraints
 	}

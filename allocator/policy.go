@@ -116,11 +116,14 @@ func (p *Placement) Validate() error {
 	if p.AtLeast < 0 || p.AtLeast > p.Replicas {
 		return fmt.Errorf("minimum number of replicas: %d is not between 0 and %d", p.AtLeast, p.Replicas)
 	}
-	if n := len(p.Constraints); n > MaxConstraints {
+	if n := max(len(p.Constraints), len(p.WitnessConstraints), len(p.ObserverConstraints)); n > MaxConstraints {
 		return fmt.Errorf("%d constraints: at most %d are allowed", n, MaxConstraints)
 	}
 	if n := len(p.Leaders); n > MaxConstraints {
 		return fmt.Errorf("%d preferences for leaders: at most %d are allowed", n, MaxConstraints)
+	}
+	if all := p.Replicas + p.Witnesses + p.Observers; all >= base.MaxReplicas {
+		return fmt.Errorf("%d replicas of all kinds: at most %d are allowed", all, base.MaxReplicas-1)
 	}
 	for _, c := range append(append([]Constraint(nil), p.Constraints...), p.Leaders...) {
 		switch {

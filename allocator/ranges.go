@@ -20,7 +20,7 @@ func (s *Snapshot) Put(r Range) {
 	} else {
 		s.updateNodeSums(at, -1)
 		s.rules[s.entries[at].rules].ranges--
-		s.lagging -= int(min(1, s.entries[at].behind))
+		s.lagging -= s.entries[at].lagCount()
 	}
 	e := &s.entries[at]
 	if !ok || !s.sameReplicas(e, r.Replicas) {
@@ -38,20 +38,31 @@ func (s *Snapshot) Put(r Range) {
 	e.copySeconds = uint32(min(max(0, r.CopyTime/time.Second), math.MaxUint32))
 	e.rules = s.rulesFor(e)
 	s.rules[e.rules].ranges++
-	e.leader, e.behind = none, 0
+	e.leader, e.behind, e.minCopies = none, 0, uint8(r.MinCopies)
 	for i := range e.numReplicas {
-		id := s.nodes[e.replicas[i].node].ID
-		if id == r.Leader {
-			e.leader = e.replicas[i].node
+		x, p := &e.replicas[i], r.Replicas[i]
+		x.kind, x.sync, x.neverLeads = p.Kind, p.Sync, p.NeverLeads
+		if p.Node == r.Leader {
+			e.leader = x.node
 		}
-		if slices.Contains(r.Behind, id) {
+		if slices.Contains(r.Behind, p.Node) {
 			e.behind |= 1 << i
 		}
 	}
-	s.lagging += int(min(1, e.behind))
+	s.lagging += e.lagCount()
 	s.putExtra(at, &r)
 	s.updateNodeSums(at, +1)
 	s.markDirty(at)
+}
+
+// lagCount returns what the range adds to Snapshot.lagging: 1 if a replica other than an observer is behind.
+func (e *entry) lagCount() int {
+	for i, r := range e.replicas[:e.numReplicas] {
+		if e.behind&(1<<i) != 0 && r.kind != Observer {
+			return 1
+		}
+	}
+	return 0
 }
 
 func (s *Snapshot) newRow() row {
@@ -154,7 +165,7 @@ func (s *Snapshot) Delete(id base.RangeID) {
 	s.dequeue(at)
 	s.removeReplicas(at)
 	s.rules[s.entries[at].rules].ranges--
-	s.lagging -= int(min(1, s.entries[at].behind))
+	s.lagging -= s.entries[at].lagCount()
 	delete(s.byRange, id)
 	delete(s.extra, at)
 	s.entries[at].flags &= isDirty
@@ -174,11 +185,13 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		Converted:  e.converted,
 		Generation: e.generation,
 		Bytes:      e.bytes,
+		MinCopies:  int(e.minCopies),
 		Load:       float64(e.load) / loadUnit,
 	}
 	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
 	for i := range e.numReplicas {
-		r.Replicas = append(r.Replicas, Replica{Node: s.nodes[e.replicas[i].node].ID, Role: e.replicas[i].role})
+		x := e.replicas[i]
+		r.Replicas = append(r.Replicas, Replica{s.idOf(x.node), x.role, x.kind, x.sync, x.neverLeads})
 		if e.behind&(1<<i) != 0 {
 			r.Behind = append(r.Behind, s.nodes[e.replicas[i].node].ID)
 		}
@@ -220,16 +233,16 @@ func (s *Snapshot) updateNodeSums(at row, sign int64) {
 	leader := e.leader
 	if e.flags&isInFlight != 0 {
 		u := s.inFlight[at]
-		for _, n := range u.effect.voters.slice() {
+		for i, n := range u.effect.voters.slice() {
 			s.nodes[n].sum[dimReplicas] += sign
-			s.nodes[n].sum[dimBytes] += sign * e.bytes
+			s.nodes[n].sum[dimBytes] += sign * e.bytesAs(u.effect.voters.kinds[i])
 		}
 		leader = u.effect.leader
 	} else {
 		for i := range e.numReplicas {
 			n := &s.nodes[e.replicas[i].node]
 			n.sum[dimReplicas] += sign
-			n.sum[dimBytes] += sign * e.bytes
+			n.sum[dimBytes] += sign * e.bytesAs(e.replicas[i].kind)
 		}
 	}
 	if leader != none {

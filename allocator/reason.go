@@ -39,6 +39,10 @@ const (
 	reasonInFailingZone
 	reasonNoBetter
 	reasonSharesZone
+	// Reasons that concern the kinds of replicas.
+	reasonNoCopyInSync
+	reasonNotInSync
+	reasonObserverBehind
 	numReasons
 )
 
@@ -82,6 +86,9 @@ func (r reason) String() string {
 		reasonInFailingZone:        "is in a failing zone",
 		reasonNoBetter:             "would violate more constraints, or be closer to the other voters",
 		reasonSharesZone:           "shares a zone with another replica, while a zone fails",
+		reasonNoCopyInSync:         "waiting because every copy that is in sync is down; the others may lack acknowledged writes",
+		reasonNotInSync:            "waiting because the copies that would remain are not all in sync",
+		reasonObserverBehind:       "waiting because the observer that would remain has not caught up",
 	}[r]
 }
 

@@ -70,12 +70,15 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 		case from != none && out != from:
 		case moves && (c.goal != decided.Goal || out != none && !slices.Contains(decided.Removes, p.snap.idOf(out))):
 		case q == nil, c.goal == q.goal && c.keep.size == q.keep.size &&
-			p.snap.costOf(v, c.keep).compare(p.snap.costOf(v, q.keep)) < 0:
+			p.snap.costOf(c.view, c.keep).compare(p.snap.costOf(q.view, q.keep)) < 0:
 			q = c // prefer the search whose remaining voters have the lowest cost
 		}
 	}
 	if q != nil {
 		return q, false
+	}
+	if v.observers.has(from) {
+		return new(p.newSearch(v.observerView(), GoalObserver, from)), false
 	}
 	stays := func(n slot) bool {
 		return p.snap.nodes[n].hasRecord && p.snap.nodes[n].State == Active && !p.snap.nodes[n].slowTooLong
@@ -84,7 +87,7 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 		from = v.voters.slots[i]
 	}
 	if q = p.defaultSearch(v); from != none {
-		q.keep = v.voters.without(from)
+		q.keep, q.kind = v.voters.without(from), v.voters.kindOf(from)
 	}
 	return q, q.replacedVoter() != none && stays(q.replacedVoter())
 }
@@ -124,15 +127,19 @@ func (f *sieveBuilder) byNode(alwaysList bool, why reason, name, text string) {
 	f.apply(alwaysList, Rule{Name: name, Text: text}, func(n slot) bool { return f.nodeRejection(f.search, n) == why })
 }
 
-func (f *sieveBuilder) cost(n slot) cost { return f.snap.costOf(f.search.view, f.search.keep.with(n)) }
+func (f *sieveBuilder) cost(n slot) cost { return f.snap.costOf(f.search.view, f.search.result(n)) }
 
 // byClass excludes nodes because of their locality or attributes.
 func (f *sieveBuilder) byClass() {
-	for b, k := range f.search.view.rules.Constraints {
-		if k.Kind != Preferred {
-			f.apply(listAlways, Rule{Name: "constraint", Text: "meets the constraint " + k.String(), Constraint: &k},
-				func(n slot) bool { return f.excludingConstraint(n) == b })
+	for b, k := range f.search.view.rules.voterConstraints {
+		if k.Kind != Preferred && k.on == f.search.kind {
+			rule := Rule{Name: "constraint", Text: "meets the constraint " + k.String(), Constraint: &k.Constraint}
+			f.apply(listAlways, rule, func(n slot) bool { return f.excludingConstraint(n) == b })
 		}
+	}
+	if f.search.view.rules.hasRoles {
+		f.apply(listIfExcluding, Rule{Name: "roles", Text: "leaves a copy that may lead, and suits the other voters"},
+			func(n slot) bool { return f.costRejection(f.search, f.cost(n)) == reasonConstraints })
 	}
 	zoneRule := Rule{Name: "zone", Text: "is neither in a failing zone nor in that of another voter"}
 	f.apply(f.search.zone != nil, zoneRule, func(n slot) bool {
@@ -154,11 +161,12 @@ func (f *sieveBuilder) excludingConstraint(n slot) int {
 	if why != reasonConstraints && (why != reasonNoBetter || f.search.goal != GoalConstraint) {
 		return first
 	}
-	for b, k := range v.rules.Constraints {
-		switch violations := f.snap.violationsOf(v, f.search.keep.with(n), b); {
+	for b, k := range v.rules.voterConstraints {
+		switch violations := f.snap.violationsOf(v, f.search.result(n), b); {
 		case violations > f.snap.violationsOf(v, v.voters, b):
 			return b
-		case violations > 0 && first < 0 && f.snap.classes[f.snap.nodes[n].class].matches(k) == (k.Kind == Forbidden):
+		case violations > 0 && first < 0 && k.on == f.search.kind &&
+			!f.snap.classes[f.snap.nodes[n].class].satisfies(k.Constraint):
 			first = b
 		}
 	}
@@ -175,7 +183,7 @@ func (f *sieveBuilder) byDiversity(limit cost) {
 func (f *sieveBuilder) byBalance(from slot) {
 	f.byDiversity(f.cost(from))
 	f.apply(listAlways, Rule{Name: "balance", Text: "would improve the balance"}, func(n slot) bool {
-		delta, need := f.moveDelta(&f.snap.nodes[from], &f.snap.nodes[n], f.search.view)
+		delta, need := f.moveDelta(&f.snap.nodes[from], &f.snap.nodes[n], f.search.bytes())
 		return delta >= -need
 	})
 }

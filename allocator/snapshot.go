@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/invariants"
 )
 
 // Snapshot holds the facts that Decide works on: nodes, ranges, the policy, and decisions in flight. One scheduler may
@@ -98,9 +97,12 @@ type node struct {
 
 // replicaRef is a replica of a range. heldIndex is the range's position in node.held.
 type replicaRef struct {
-	node      slot
-	heldIndex int32
-	role      Role
+	node       slot
+	heldIndex  int32
+	role       Role
+	kind       Kind
+	sync       Sync
+	neverLeads bool
 }
 
 // The bits of entry.flags.
@@ -127,6 +129,7 @@ type entry struct {
 	behind          uint16 // bit i is set if replicas[i] is down or lagging
 	arrivedRound    uint16 // the balance round in which a replica last arrived; 0 if none did
 	numReplicas     uint8
+	minCopies       uint8
 	flags           uint8
 	converted       bool
 	bucket          uint8 // 0 if the range is in no bucket
@@ -165,33 +168,6 @@ type effect struct {
 	leader        slot
 }
 
-// set is a small set of nodes.
-type set struct {
-	size  int
-	slots [base.MaxReplicas]slot
-}
-
-func (s *set) slice() []slot { return s.slots[:s.size] }
-
-func (s *set) add(n slot) {
-	invariants.Check(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
-	s.slots[s.size] = n
-	s.size++
-}
-
-func (s *set) has(n slot) bool { return slices.Contains(s.slots[:s.size], n) }
-
-func (s set) without(n slot) (r set) {
-	for _, m := range s.slice() {
-		if m != n {
-			r.add(m)
-		}
-	}
-	return r
-}
-
-func (s set) with(n slot) set { s.add(n); return s }
-
 // NewSnapshot returns an empty snapshot with the default policy.
 func NewSnapshot() *Snapshot {
 	s := &Snapshot{
@@ -213,16 +189,16 @@ func NewSnapshot() *Snapshot {
 func (s *Snapshot) SetPolicy(p Policy) {
 	p.EnsureDefaults()
 	s.policy = p
-	s.rules = append(s.rules[:0], rules{Placement: p.Default})
+	s.rules = append(s.rules[:0], newRules(p.Default))
 	s.ruleOf = map[base.KeyspaceID]int32{}
 	for _, k := range slices.Sorted(maps.Keys(p.Keyspaces)) {
 		s.ruleOf[k] = int32(len(s.rules))
-		s.rules = append(s.rules, rules{Placement: p.Keyspaces[k]})
+		s.rules = append(s.rules, newRules(p.Keyspaces[k]))
 	}
 	s.ruleOfRange = map[base.RangeID]int32{}
 	for _, id := range slices.Sorted(maps.Keys(p.Ranges)) {
 		s.ruleOfRange[id] = int32(len(s.rules))
-		s.rules = append(s.rules, rules{Placement: p.Ranges[id]})
+		s.rules = append(s.rules, newRules(p.Ranges[id]))
 	}
 	for i := range s.rules {
 		s.rules[i].extend(&s.topology)
@@ -237,6 +213,7 @@ func (s *Snapshot) SetPolicy(p Policy) {
 	for i := range s.nodes {
 		s.refresh(slot(i))
 	}
+	s.reserveObserverNodes()
 	s.allDirty = true
 	s.topoKey = nil
 	s.retryExhausted()
@@ -274,6 +251,9 @@ func (s *Snapshot) SetNode(n Node) {
 		c := &s.classes[class]
 		i, _ := slices.BinarySearch(c.nodes, at)
 		c.nodes = slices.Insert(c.nodes, i, at)
+	}
+	if classChanged || before.State != n.State {
+		s.reserveObserverNodes()
 	}
 	if s.refresh(at) || classChanged || before.differs(&n) {
 		s.markNodeDirty(at)
@@ -322,6 +302,7 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 	s.leaveClass(at)
 	n := &s.nodes[at]
 	n.Node, n.hasRecord, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.unknownClass(), nil
+	s.reserveObserverNodes()
 	s.refresh(at)
 	s.markNodeDirty(at)
 	s.retryExhausted()
@@ -450,8 +431,8 @@ func (s *Snapshot) refreshTopology() {
 	key := make([]int32, len(s.classes))
 	maxReplicas, classes, constrained := 0, 0, false
 	for i := range s.rules {
-		maxReplicas = max(maxReplicas, s.rules[i].Replicas)
-		constrained = constrained || len(s.rules[i].Constraints) > 0
+		maxReplicas = max(maxReplicas, s.rules[i].Replicas+s.rules[i].Witnesses+s.rules[i].Observers)
+		constrained = constrained || len(s.rules[i].Constraints) > 0 || s.rules[i].hasRoles
 	}
 	for i := range s.classes {
 		key[i] = int32(2 * min(s.classes[i].eligible, base.MaxReplicas))

@@ -42,6 +42,7 @@ type inFlightState struct {
 	Voters, Adds, Removes []slot
 	Leader                slot
 	Uncertain             bool
+	Kinds                 [base.MaxReplicas]Kind `json:",omitzero"` // of Voters
 }
 
 // memory is what the planner remembers between passes. Snapshot documents the fields.
@@ -125,7 +126,7 @@ func (s *Snapshot) State() *State {
 	for at, u := range s.inFlight {
 		x := u.effect
 		st.Ranges[at].InFlight = &inFlightState{
-			u.decision, x.voters.slice(), x.adds.slice(), x.removes.slice(), x.leader, u.uncertain,
+			u.decision, x.voters.slice(), x.adds.slice(), x.removes.slice(), x.leader, u.uncertain, x.voters.kinds,
 		}
 	}
 	return st
@@ -180,9 +181,11 @@ func (r *rangeState) restore(s *Snapshot, at row) {
 	s.updateNodeSums(at, +1)
 	s.setReason(at, r.Goal, r.Reason)
 	if u := r.InFlight; u != nil {
+		voters := setOf(u.Voters)
+		voters.kinds = u.Kinds
 		s.begin(at, inFlight{
 			decision: u.Decision,
-			effect:   effect{setOf(u.Voters), setOf(u.Adds), setOf(u.Removes), u.Leader},
+			effect:   effect{voters, setOf(u.Adds), setOf(u.Removes), u.Leader},
 		})
 		if u.Uncertain {
 			s.MarkUncertain(r.ID)

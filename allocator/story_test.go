@@ -24,12 +24,14 @@ import (
 //	                  overloaded=io weight=2 lead-weight=1 disk=90/100
 //	               r1 ks=100 n1* n2 n3 n4l bytes=10 load=5 behind=n2,n3 busy=merge wanted=n1,n2 lead=n2
 //	           The suffix * marks the leader, and l, i and o mark learners, incoming and outgoing voters.
+//	           witnesses=n3, observers=n4 and out=n2 add or mark replicas; min=1 gives the range an in-sync set.
 //	           r1..r9 and n1..n9 stand for several ranges or nodes with the same settings.
 //	rm         removes nodes and ranges
 //	decide [limit=9] [seed=1] [begin]    prints the decisions; with begin, they are then in progress
 //	done, give-up                        completes or abandons all decisions in progress
 //	doubt r1                             marks the outcome of the range's decision as uncertain
 //	rest       carries out decisions until there are none, and prints the number of moves and the load of the nodes
+//	steps      is like rest, but prints each decision
 //	explain, safe, decommission, check   call Explain, SafeToStop, CanDecommission and CheckPlacement
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
@@ -67,6 +69,8 @@ func (s *story) run(t *testing.T, c *datadriven.TestData) string {
 		s.end(c.Cmd == "done")
 	case "doubt":
 		s.snap.MarkUncertain(base.RangeID(nodeID(t, c.CmdArgs[0].Key)))
+	case "steps":
+		s.steps(t)
 	case "rest":
 		s.rest(t)
 	case "explain":
@@ -152,6 +156,18 @@ func placement(t *testing.T, words []string) (p allocator.Placement) {
 			p.Replicas = int(number(t, v))
 		case "at-least":
 			p.AtLeast = int(number(t, v))
+		case "witnesses":
+			p.Witnesses = int(number(t, v))
+		case "observers":
+			p.Observers = int(number(t, v))
+		case "witness":
+			p.WitnessConstraints = append(p.WitnessConstraints, constraint(t, v))
+		case "observer":
+			p.ObserverConstraints = append(p.ObserverConstraints, constraint(t, v))
+		case "never-lead":
+			p.NeverLead = append(p.NeverLead, constraint(t, v))
+		case "voters-observe":
+			p.VotersObserve = true
 		case "leaders":
 			p.Leaders = append(p.Leaders, constraint(t, v))
 		default:
@@ -243,6 +259,15 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 		}
 		return ids
 	}
+	mark := func(list string, change func(*allocator.Replica)) {
+		for _, n := range nodes(list) {
+			i := slices.IndexFunc(r.Replicas, func(x allocator.Replica) bool { return x.Node == n })
+			if i < 0 {
+				i, r.Replicas = len(r.Replicas), append(r.Replicas, allocator.Replica{Node: n})
+			}
+			change(&r.Replicas[i])
+		}
+	}
 	for _, w := range words {
 		k, v, ok := strings.Cut(w, "=")
 		switch {
@@ -254,6 +279,14 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 			r.Load = number(t, v)
 		case k == "behind":
 			r.Behind = nodes(v)
+		case k == "min":
+			r.MinCopies = int(number(t, v))
+		case k == "witnesses":
+			mark(v, func(x *allocator.Replica) { x.Kind = allocator.Witness })
+		case k == "observers":
+			mark(v, func(x *allocator.Replica) { x.Role, x.Kind = allocator.Learner, allocator.Observer })
+		case k == "out":
+			mark(v, func(x *allocator.Replica) { x.Sync = allocator.SyncOut })
 		case k == "busy":
 			r.Busy = v
 		case k == "wanted":
@@ -280,7 +313,7 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 func goalName(g allocator.Goal) string {
 	return [...]string{
 		"none", "joint", "quorum", "wanted", "replace", "drain", "factor",
-		"constraint", "diversity", "balance", "leader", "split",
+		"constraint", "diversity", "balance", "leader", "split", "observer",
 	}[g]
 }
 
@@ -303,6 +336,12 @@ func (s *story) decision(d allocator.Decision) {
 	fmt.Fprintf(&s.out, "%s @%d %s:", d.Range, d.Generation, goalName(d.Goal))
 	if d.Voters != nil {
 		fmt.Fprintf(&s.out, " %v +%v -%v", d.Voters, d.Adds, d.Removes)
+	}
+	if d.Witnesses != nil {
+		fmt.Fprintf(&s.out, " witnesses %v", d.Witnesses)
+	}
+	if d.Observers != nil {
+		fmt.Fprintf(&s.out, " observers %v", d.Observers)
 	}
 	if d.Leader != 0 {
 		fmt.Fprintf(&s.out, " led by %s", d.Leader)
@@ -339,10 +378,7 @@ func (s *story) end(done bool) {
 // carriedOut returns the range after the decision.
 func carriedOut(r allocator.Range, d allocator.Decision) allocator.Range {
 	if d.Voters != nil {
-		r.Replicas = nil
-		for _, n := range d.Voters {
-			r.Replicas = append(r.Replicas, allocator.Replica{Node: n})
-		}
+		r.Replicas = d.Replicas()
 		if !slices.Contains(d.Voters, r.Leader) {
 			r.Leader = d.Voters[0]
 		}
@@ -352,6 +388,23 @@ func carriedOut(r allocator.Range, d allocator.Decision) allocator.Range {
 		r.Leader = d.Leader
 	}
 	return r
+}
+
+func (s *story) steps(t *testing.T) {
+	for range 50 {
+		got, held := allocator.Decide(s.snap, 1, 1000)
+		if len(got) == 0 {
+			s.withheld(held)
+			return
+		}
+		for _, d := range got {
+			s.decision(d)
+			s.snap.Begin(d)
+			s.begun[d.Range] = d
+		}
+		s.end(true)
+	}
+	t.Fatal("decisions do not end")
 }
 
 func (s *story) rest(t *testing.T) {
@@ -376,7 +429,7 @@ func (s *story) rest(t *testing.T) {
 		}
 		s.end(true)
 	}
-	for g := allocator.GoalNone; g <= allocator.GoalSplit; g++ {
+	for g := allocator.GoalNone; g <= allocator.GoalObserver; g++ {
 		if moves[g]+transfers[g] > 0 {
 			fmt.Fprintf(&s.out, "%s: %d moves, %d leadership transfers\n", goalName(g), moves[g], transfers[g])
 		}

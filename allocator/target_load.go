@@ -84,9 +84,9 @@ func (s *Snapshot) adjustForLocality(m *targetLoad, total float64) {
 	}
 	lo, hi := 0.0, 0.0
 	for i := range s.rules {
-		n := s.rules[i].Replicas
+		n := s.rules[i].Replicas + s.rules[i].Witnesses
 		lo += float64(s.rules[i].ranges * (n / zones))
-		hi += float64(s.rules[i].ranges * ((n + zones - 1) / zones))
+		hi += float64(s.rules[i].ranges * ((n+zones-1)/zones + s.rules[i].Observers))
 	}
 	m.localityFactor = make([]float64, len(s.names))
 	rest, weight := total, 0.0

@@ -127,37 +127,118 @@ func (c *class) matches(k Constraint) bool {
 	return slices.Contains(c.locality, Tier{Key: k.Key, Value: k.Value})
 }
 
+// satisfies reports whether nodes of this class are what the constraint asks for.
+func (c *class) satisfies(k Constraint) bool { return c.matches(k) != (k.Kind == Forbidden) }
+
+// admits reports whether nodes of this class pass the hard constraints that apply to every replica.
+func (c *class) admits(constraints []Constraint) bool {
+	return !slices.ContainsFunc(constraints, func(k Constraint) bool {
+		return k.Kind != Preferred && k.Replicas == 0 && !c.satisfies(k)
+	})
+}
+
 // rules is a Placement whose constraints are evaluated in advance for each class.
 type rules struct {
 	Placement
-	constraintMasks []uint32 // by class: bit i is set if the class matches Constraints[i]
-	leaderMasks     []uint32 // by class: bit i is set if the class matches Leaders[i]
-	ranges          int      // number of ranges that have this placement
+	voterConstraints []voterConstraint
+	classes          []classTraits
+	observerRules    *rules // has ObserverConstraints as its Constraints (see observerView)
+	hasRoles         bool   // roleCost applies
+	ranges           int    // number of ranges that have this placement
+
+	// reserveObserverNodes maintains these two fields.
+	reservesObserverNodes bool
+	copies                int // Replicas, or fewer if AtLeast allows it and the other nodes are reserved
 }
 
-// extend computes the masks of the classes that were added since the last call.
+// voterConstraint is a constraint on the voters of one kind.
+type voterConstraint struct {
+	Constraint
+	on Kind
+}
+
+// classTraits is what a placement says about the nodes of a class.
+type classTraits struct {
+	constraintMask uint32 // bit i is set if the class matches voterConstraints[i]
+	leaderMask     uint32 // bit i is set if the class matches Leaders[i]
+	admits         [numKinds]bool
+	neverLeads     bool
+	forObservers   bool
+}
+
+// seat is the place of a voter, as far as its cost is concerned.
+type seat struct {
+	class int32
+	kind  Kind
+}
+
+func newRules(p Placement) rules {
+	r := rules{
+		Placement:        p,
+		voterConstraints: constraintsOn(Copy, p.Constraints),
+		observerRules:    &rules{voterConstraints: constraintsOn(Copy, p.ObserverConstraints)},
+		hasRoles:         p.Witnesses+p.Observers+len(p.NeverLead) > 0,
+		copies:           p.Replicas,
+	}
+	r.observerRules.Constraints = p.ObserverConstraints
+	if p.Witnesses > 0 {
+		r.voterConstraints = append(r.voterConstraints, constraintsOn(Witness, p.WitnessConstraints)...)
+	}
+	return r
+}
+
+func constraintsOn(kind Kind, constraints []Constraint) (out []voterConstraint) {
+	for _, k := range constraints {
+		out = append(out, voterConstraint{k, kind})
+	}
+	return out
+}
+
+// extend computes the traits of the classes that were added since the last call.
 func (r *rules) extend(t *topology) {
-	for i := len(r.constraintMasks); i < len(t.classes); i++ {
-		var m, l uint32
-		for b, k := range r.Constraints {
-			if t.classes[i].matches(k) {
-				m |= 1 << b
+	for i := len(r.classes); i < len(t.classes); i++ {
+		c := &t.classes[i]
+		traits := classTraits{
+			admits: [numKinds]bool{
+				Copy:     c.admits(r.Constraints),
+				Witness:  c.admits(r.WitnessConstraints),
+				Observer: c.admits(r.ObserverConstraints),
+			},
+			neverLeads:   slices.ContainsFunc(r.NeverLead, c.satisfies),
+			forObservers: r.isForObservers(c),
+		}
+		for b, k := range r.voterConstraints {
+			if c.matches(k.Constraint) {
+				traits.constraintMask |= 1 << b
 			}
 		}
 		for b, k := range r.Leaders {
-			if t.classes[i].matches(k) {
-				l |= 1 << b
+			if c.matches(k) {
+				traits.leaderMask |= 1 << b
 			}
 		}
-		r.constraintMasks, r.leaderMasks = append(r.constraintMasks, m), append(r.leaderMasks, l)
+		r.classes = append(r.classes, traits)
+	}
+	if r.observerRules != nil {
+		r.observerRules.extend(t)
 	}
 }
 
-func (r *rules) minVoters() int {
-	if r.AtLeast > 0 {
-		return r.AtLeast
+// fewestCopies returns the number of voters with data that suffices if there are too few nodes.
+func (r *rules) fewestCopies() int { return cmp.Or(r.AtLeast, r.Replicas) }
+
+func (r *rules) minVoters() int { return r.fewestCopies() + r.Witnesses }
+
+// misplaced returns how many voters miss the constraint with index b.
+func (r *rules) misplaced(b int, voters []seat) int {
+	k, matching, n := &r.voterConstraints[b], 0, 0
+	for _, x := range voters {
+		if x.kind == k.on {
+			matching += int(r.classes[x.class].constraintMask >> b & 1)
+			n++
+		}
 	}
-	return r.Replicas
+	return countMisplaced(k.Constraint, matching, n)
 }
 
 // countMisplaced returns how many of a range's n replicas violate the constraint. matching is the number of replicas on
@@ -178,7 +259,7 @@ func countMisplaced(k Constraint, matching, n int) int {
 // preference comes next, and a forbidden class comes last.
 func (r *rules) rank(c int32) int {
 	for i, k := range r.Leaders {
-		if met := r.leaderMasks[c]&(1<<i) != 0; met {
+		if met := r.classes[c].leaderMask&(1<<i) != 0; met {
 			if k.Kind == Forbidden {
 				return len(r.Leaders) + 1
 			}
@@ -192,7 +273,10 @@ func (r *rules) rank(c int32) int {
 type cost struct {
 	violations        int   // replicas that violate required and forbidden constraints
 	missedPreferences int   // replicas that miss preferences
+	onObserverNodes   int   // voters on nodes that are reserved for observers
 	proximity         int64 // summed over all pairs
+	witnessProximity  int64 // summed over the pairs of a witness and a copy
+	drawbacks         int   // witnesses on nodes that could hold a copy, plus 1 if only one copy may lead
 }
 
 func (a cost) compare(b cost) int {
@@ -202,29 +286,34 @@ func (a cost) compare(b cost) int {
 	if a.missedPreferences != b.missedPreferences {
 		return cmp.Compare(a.missedPreferences, b.missedPreferences)
 	}
-	return cmp.Compare(a.proximity, b.proximity)
+	return cmp.Or(cmp.Compare(a.onObserverNodes, b.onObserverNodes), cmp.Compare(a.proximity, b.proximity),
+		cmp.Compare(a.witnessProximity, b.witnessProximity), cmp.Compare(a.drawbacks, b.drawbacks))
+}
+
+// ofConstraints returns the part of the cost that constraints cause. Only a set that misses fewer of them costs less.
+func (a cost) ofConstraints() cost {
+	return cost{violations: a.violations, missedPreferences: a.missedPreferences}
 }
 
 // worstCost returns a cost above all others.
 func worstCost() cost { return cost{violations: math.MaxInt} }
 
-// cost returns the cost of voters on nodes of these classes.
-func (s *Snapshot) cost(r *rules, classes []int32) (total cost) {
-	for i, a := range classes {
-		for _, b := range classes[:i] {
-			total.proximity += s.proximity(a, b)
+// cost returns the cost of a set of voters.
+func (s *Snapshot) cost(r *rules, voters []seat) (total cost) {
+	for i, a := range voters {
+		for _, b := range voters[:i] {
+			total.proximity += s.proximity(a.class, b.class)
 		}
 	}
-	for b, k := range r.Constraints {
-		matching := 0
-		for _, c := range classes {
-			matching += int(r.constraintMasks[c] >> b & 1)
-		}
+	for b, k := range r.voterConstraints {
 		if k.Kind == Preferred {
-			total.missedPreferences += countMisplaced(k, matching, len(classes))
+			total.missedPreferences += r.misplaced(b, voters)
 		} else {
-			total.violations += countMisplaced(k, matching, len(classes))
+			total.violations += r.misplaced(b, voters)
 		}
+	}
+	if r.hasRoles {
+		s.roleCost(r, voters, &total)
 	}
 	return total
 }

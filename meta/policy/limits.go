@@ -18,8 +18,6 @@ const (
 	maxFailoverAfter = 5 * time.Minute
 	// maxWitnesses keeps the witnesses a minority of the voters.
 	maxWitnesses = base.MaxVoters / 2
-	// maxObservers leaves room for all voters, and for one replica that replaces another.
-	maxObservers = base.MaxReplicas - base.MaxVoters - 1
 	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node
 	// reads periodically.
 	maxShardPolicies = 256

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -63,7 +64,7 @@ func roleKeys() []Key {
 			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).MinCopies },
 		).withDetails("With the value 2, a group with witnesses stops writes instead of continuing on a single copy."),
 		numberKey("observers", "the number of copies that never vote, acknowledge or lead",
-			0, maxObservers, perKeyspace,
+			0, allocator.MaxObservers, perKeyspace,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).Observers },
 		).withDetails("Nothing waits for an observer, so it can serve reports or run at a distant site."),
 		constraintsKey("observer_constraints", "which nodes must, must not, or should hold observers",
