@@ -68,6 +68,9 @@ func newMove(e env, s subject) *cobra.Command {
 keeps its quorum at every step. The operation waits while the new placement would violate more of the
 keyspace's constraints than the current one.
 
+Name the nodes of all voters, including witnesses, but not those of observers. Voters that stay keep their role,
+and the new nodes take over the roles of those that leave.
+
 A move does not pin the range: the cluster may move it again later. To keep a keyspace on certain nodes, set
 constraints (cairn policy set).`,
 		Example: `  cairn range move --range r104 --to n1,n2,n4 --dry-run

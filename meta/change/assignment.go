@@ -77,11 +77,13 @@ func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, no
 		active:     true,
 		withdrawn:  a.withdrawn,
 	}
-	a.goal = Goal{Leader: base.NodeID(m.Leader)}
-	for _, n := range m.Voters {
-		a.goal.Voters = append(a.goal.Voters, base.NodeID(n))
+	a.goal = Goal{
+		Voters:    sortedNodes(m.Voters),
+		Witnesses: sortedNodes(m.Witnesses),
+		Observers: sortedNodes(m.Observers),
+		Leader:    base.NodeID(m.Leader),
 	}
-	slices.Sort(a.goal.Voters)
+	a.goal.Awaited = a.goal.FilledInPlace(d)
 	return ""
 }
 
@@ -105,7 +107,8 @@ func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instan
 	}
 	goal := a.goal
 	if len(goal.Voters) == 0 {
-		goal.Voters = Voters(d)
+		goal = GoalOf(d)
+		goal.Leader = a.goal.Leader
 	}
 	step, a.done = Next(d, o, goal)
 	switch {
@@ -168,12 +171,20 @@ func (a *Assignment) expireIfInvalid(d *metapb.RangeDescriptor, now base.Instant
 	case d.Generation == a.generation:
 	case a.proposed != nil && proto.Equal(a.proposed, d):
 		a.generation, a.replicas, a.done = d.Generation, d.Replicas, false
-	case d.ShardLeader.GetClosed() &&
-		slices.EqualFunc(a.replicas, d.Replicas, func(x, y *metapb.Replica) bool { return proto.Equal(x, y) }):
+	case desc.HasInSyncSet(d) && (sameMembers(a.replicas, d) || sameMembers(a.proposed.GetReplicas(), d)):
+		a.generation, a.replicas = d.Generation, d.Replicas // the leader changes the in-sync set during a move
+	case d.ShardLeader.GetClosed() && sameMembers(a.replicas, d):
 		a.generation = d.Generation // the hand-over of a shard closes its epoch first
 	default:
 		a.active = false
 	}
+}
+
+// sameMembers reports whether a descriptor has these replicas, apart from the states that a shard's leader maintains.
+func sameMembers(replicas []*metapb.Replica, d *metapb.RangeDescriptor) bool {
+	return slices.EqualFunc(replicas, d.Replicas, func(x, y *metapb.Replica) bool {
+		return x.ReplicaId == y.ReplicaId && x.NodeId == y.NodeId && x.Role == y.Role && x.Kind == y.Kind
+	})
 }
 
 // Voters returns the nodes of the voters in ascending order. In a joint configuration, these are the new voters.

@@ -7,8 +7,8 @@
 //
 // Order: leave a joint configuration; remove unwanted learners; add missing replicas one by one, each as a learner that
 // becomes a voter after it has caught up, in a swap if a voter has to go; remove the remaining unwanted voters;
-// transfer leadership. Leadership moves before the leader's replica is removed, and inside the joint configuration if
-// that replica is swapped out.
+// add observers, and then remove those that they replace; transfer leadership. Leadership moves before the leader's
+// replica is removed, and inside the joint configuration if that replica is swapped out.
 //
 // If the live replicas form a quorum before a step, they also form a quorum after it; otherwise Next waits. A replica
 // that the goal includes is never removed, unless an earlier goal has started to swap it out. Outdated observations may
@@ -17,6 +17,7 @@
 package change
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -62,20 +63,6 @@ func Observe(s *raftgroup.Status, down []base.NodeID) Observed {
 	return o
 }
 
-// Goal lists the nodes that should have the range's voters. It must name at least one node. It is unrelated to
-// allocator.Goal, which is the reason for a decision.
-type Goal struct {
-	Voters []base.NodeID // ascending
-	Leader base.NodeID   // the wanted leader; 0 if any voter may lead
-}
-
-// VotersOn returns the goal of having voters on exactly these nodes.
-func VotersOn(nodes ...base.NodeID) Goal {
-	g := Goal{Voters: slices.Clone(nodes)}
-	slices.Sort(g.Voters)
-	return g
-}
-
 // Step is the next action. At most one of Propose and Transfer is set. If neither is set, the leader must wait, and
 // Reason explains why.
 type Step struct {
@@ -97,7 +84,8 @@ func Next(d *metapb.RangeDescriptor, o Observed, g Goal) (Step, bool) {
 		return wait("the range has no leader"), false
 	}
 	for _, rule := range []func() (Step, bool){
-		s.leaveJoint, s.dropLearner, s.promote, s.addLearner, s.removeVoter, s.transferToWantedLeader,
+		s.leaveJoint, s.dropLearner, s.makeCopy, s.promote, s.addLearner, s.removeVoter,
+		s.addObserver, s.awaitData, s.dropReplaced, s.transferToWantedLeader,
 	} {
 		if step, ok := rule(); ok {
 			return s.unlessBlocked(step), false
@@ -110,6 +98,9 @@ func Next(d *metapb.RangeDescriptor, o Observed, g Goal) (Step, bool) {
 func (s *state) unlessBlocked(step Step) Step {
 	if s.observed.Blocked != "" {
 		return wait("%s", s.observed.Blocked)
+	}
+	if desc.HasInSyncSet(s.desc) {
+		return step // writes need no majority of the copies, and package desc protects the set
 	}
 	if next := Voters(step.Propose); len(next) > 0 && (desc.Joint(s.desc) || !slices.Equal(next, Voters(s.desc))) {
 		complete := 0
@@ -155,24 +146,36 @@ func (s *state) leaveJoint() (Step, bool) {
 	return propose("leave the joint configuration")(desc.LeaveJoint(s.desc)), true
 }
 
-// dropLearner removes a learner from a node that should have no replica.
+// dropLearner removes a learner from a node that should have no replica. It keeps a working observer while its
+// successor catches up, and a learner that min_copies needs.
 func (s *state) dropLearner() (Step, bool) {
 	for _, r := range s.desc.Replicas {
-		if r.Role == learner && !s.wanted(r) {
-			return propose("remove the replica on %s", node(r))(desc.RemoveLearner(s.desc, id(r))), true
+		if r.Role != learner || s.wanted(r) || r.Kind == desc.Observer && s.alive(r) && len(s.goal.Awaited) > 0 {
+			continue
+		}
+		if step := s.removeLearner(r); step.Propose != nil {
+			return step, true
 		}
 	}
 	return Step{}, false
+}
+
+func (s *state) removeLearner(r *metapb.Replica) Step {
+	return propose("remove the replica on %s", node(r))(desc.RemoveLearner(s.desc, id(r)))
 }
 
 // promote makes the first up-to-date learner a voter. The learner replaces an unwanted voter if that voter is down, or
 // if the range already has enough voters.
 func (s *state) promote() (Step, bool) {
 	for _, r := range s.desc.Replicas {
-		if r.Role != learner || !s.caughtUp(r) {
+		if !s.awaitsPromotion(r) || !s.caughtUp(r) {
 			continue
 		}
-		if out := s.nextVoterToRemove(); out != nil && (!s.alive(out) || s.voterCount() >= len(s.goal.Voters)) {
+		out := s.nextVoterToRemove(r.Kind)
+		if out != nil && (!s.alive(out) || s.voterCount() >= len(s.goal.Voters)) {
+			if why := s.whyDataMustStay(out); why != "" && r.Kind == desc.Witness {
+				return wait("%s", why), true
+			}
 			return propose("replace the voter on %s with the one on %s",
 				node(out), node(r))(desc.BeginSwap(s.desc, id(r), id(out))), true
 		}
@@ -186,7 +189,7 @@ func (s *state) promote() (Step, bool) {
 func (s *state) addLearner() (Step, bool) {
 	var pendingLearner *metapb.Replica
 	for _, r := range s.desc.Replicas {
-		if r.Role == learner && (pendingLearner == nil || s.down(pendingLearner)) {
+		if s.awaitsPromotion(r) && (pendingLearner == nil || s.down(pendingLearner)) {
 			pendingLearner = r
 		}
 	}
@@ -194,12 +197,13 @@ func (s *state) addLearner() (Step, bool) {
 		return wait("%s has not caught up", node(pendingLearner)), true
 	}
 	var missing base.NodeID
-	for _, n := range s.goal.Voters {
+	copiesFirst := func(a, b base.NodeID) int { return cmp.Compare(s.goal.kindOn(a), s.goal.kindOn(b)) }
+	for _, n := range slices.SortedStableFunc(slices.Values(s.goal.Voters), copiesFirst) {
 		if desc.ReplicaOn(s.desc, n) != nil {
 			continue
 		}
 		if !slices.Contains(s.observed.Down, n) {
-			return propose("add a learner on %s", n)(desc.AddLearner(s.desc, n)), true
+			return propose("add a learner on %s", n)(desc.AddLearnerOfKind(s.desc, n, s.goal.kindOn(n))), true
 		}
 		missing = n
 	}
@@ -214,9 +218,12 @@ func (s *state) addLearner() (Step, bool) {
 
 // removeVoter removes an unwanted voter, if a quorum of the remaining ones is up to date.
 func (s *state) removeVoter() (Step, bool) {
-	r := s.nextVoterToRemove()
+	r := s.nextVoterToRemove(desc.Witness)
 	if r == nil {
 		return Step{}, false
+	}
+	if why := s.whyDataMustStay(r); why != "" {
+		return wait("%s", why), true
 	}
 	if id(r) == s.observed.Leader {
 		return s.moveLeader("the leader's replica is being removed"), true
@@ -245,24 +252,26 @@ func (s *state) transferToWantedLeader() (Step, bool) {
 		return Step{}, false
 	case !s.caughtUp(r):
 		return wait("%s should lead but has not caught up", node(r)), true
-	case s.observed.Obstacles[id(r)] != "":
-		return wait("%s should lead but cannot take over: %s", node(r), s.observed.Obstacles[id(r)]), true
+	case s.obstacle(r) != "":
+		return wait("%s should lead but cannot take over: %s", node(r), s.obstacle(r)), true
 	}
 	return Step{Transfer: id(r), Reason: fmt.Sprintf("transfer leadership to %s", node(r))}, true
 }
 
-// nextVoterToRemove returns the unwanted voter to remove next, or nil. Voters that are down come first, and the leader
-// last.
-func (s *state) nextVoterToRemove() *metapb.Replica {
+// nextVoterToRemove returns the unwanted voter to remove next, or nil. Voters that are down come first, then those of
+// the given kind, and the leader comes last.
+func (s *state) nextVoterToRemove(kind metapb.ReplicaKind) *metapb.Replica {
 	var best *metapb.Replica
 	rank := func(r *metapb.Replica) int {
 		switch {
+		case !s.alive(r):
+			return 0
 		case id(r) == s.observed.Leader:
+			return 3
+		case r.Kind != kind:
 			return 2
-		case s.alive(r):
-			return 1
 		}
-		return 0
+		return 1
 	}
 	for _, r := range s.desc.Replicas {
 		if r.Role == voter && !s.wanted(r) && (best == nil || rank(r) < rank(best)) {
@@ -288,15 +297,15 @@ func (s *state) moveLeader(reason string) Step {
 	for _, r := range s.desc.Replicas {
 		inNew, _ := desc.Votes(r.Role)
 		switch {
-		case !inNew || id(r) == s.observed.Leader || !s.caughtUp(r):
-		case s.observed.Obstacles[id(r)] != "":
+		case !inNew || r.Kind == desc.Witness || id(r) == s.observed.Leader || !s.caughtUp(r):
+		case s.obstacle(r) != "":
 			unfit = r
 		case best == nil || rank(r) > rank(best):
 			best = r
 		}
 	}
 	if best == nil && unfit != nil {
-		return wait("%s, but %s cannot take over: %s", reason, node(unfit), s.observed.Obstacles[id(unfit)])
+		return wait("%s, but %s cannot take over: %s", reason, node(unfit), s.obstacle(unfit))
 	}
 	if best == nil {
 		return wait("%s, but no other voter is up to date", reason)
@@ -313,7 +322,7 @@ func (s *state) voterCount() (n int) {
 	return n
 }
 
-func (s *state) wanted(r *metapb.Replica) bool { return slices.Contains(s.goal.Voters, node(r)) }
+func (s *state) wanted(r *metapb.Replica) bool { return s.goal.wants(r) }
 func (s *state) down(r *metapb.Replica) bool   { return slices.Contains(s.observed.Down, node(r)) }
 
 func (s *state) progress(r *metapb.Replica) raftgroup.Progress {
@@ -334,7 +343,7 @@ func (s *state) alive(r *metapb.Replica) bool {
 func (s *state) caughtUp(r *metapb.Replica) bool {
 	p := s.progress(r)
 	return s.alive(r) && p.State == "replicate" && p.Match+CaughtUpEntries >= s.observed.Last &&
-		!slices.Contains(s.observed.Lagging, id(r))
+		!slices.Contains(s.observed.Lagging, id(r)) && !s.isOutOfSync(r)
 }
 
 func id(r *metapb.Replica) base.ReplicaID { return base.ReplicaID(r.ReplicaId) }
@@ -368,7 +377,7 @@ func LaggingNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
 // UnfitNodes returns the nodes, ascending, whose replica has an obstacle to taking over.
 func UnfitNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
 	for _, r := range d.GetReplicas() {
-		if o.Obstacles[id(r)] != "" {
+		if r.Kind == desc.Copy && o.Obstacles[id(r)] != "" {
 			nodes = append(nodes, node(r))
 		}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
@@ -164,7 +165,7 @@ func nextRelocate(op *metapb.Operation, cluster *ClusterState, pace *Pace) Chang
 		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
 			voters = append(voters, r.NodeId)
 		}
-		if !slices.Contains(op.Voters, r.NodeId) {
+		if !slices.Contains(op.Voters, r.NodeId) && r.Kind != desc.Observer {
 			m.remaining++ // to be removed
 		}
 	}

@@ -19,7 +19,7 @@ func GoalName(g allocator.Goal) string {
 	names := [...]string{
 		"", "complete changes", "protect quorums", "requested", "replace failed nodes",
 		"drain", "replication factor", "constraints",
-		"diversity", "balance", "leaders", "hot ranges",
+		"diversity", "balance", "leaders", "hot ranges", "observers",
 	}
 	return names[min(int(g), len(names)-1)]
 }

@@ -126,18 +126,9 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	if r == nil {
 		return
 	}
-	out := allocator.Range{
-		ID: id, Keyspace: base.KeyspaceID(r.desc.KeyspaceId), Generation: base.Generation(r.desc.Generation),
-		Leader: r.leader, Bytes: r.bytes, Load: r.load, Behind: r.behind, Busy: s.whyBusy(id, r), CopyTime: r.copyTime,
-		Unfit:   r.cannotLead,
-		Refused: s.refusals[id].reasons, Converted: r.desc.Conversion == metapb.Conversion_CONVERSION_FINISHED,
-	}
-	for _, rep := range r.desc.Replicas {
-		out.Replicas = append(out.Replicas, allocator.Replica{
-			Node: base.NodeID(rep.NodeId),
-			Role: plannerRole(rep.Role),
-		})
-	}
+	out := PlannerRange(r.desc)
+	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
+	out.Behind, out.Unfit, out.Busy, out.Refused = r.behind, r.cannotLead, s.whyBusy(id, r), s.refusals[id].reasons
 	if op := s.relocations[id]; op != nil {
 		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
 	}

@@ -41,6 +41,8 @@ type entry struct {
 
 	// choseUnsteady is set if the new leader was unsteady already when the planner chose it, as a last resort.
 	choseUnsteady bool
+	// filledInPlace lists the nodes for which only the leader can tell that their data has arrived.
+	filledInPlace []base.NodeID
 }
 
 // request is a message that is renewed periodically.
@@ -76,6 +78,7 @@ func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 		seenGeneration: r.desc.Generation,
 		reservations:   make(map[base.NodeID]*request),
 		choseUnsteady:  s.isUnsteady(dec.Leader),
+		filledInPlace:  goalOf(&dec).FilledInPlace(r.desc),
 	}
 	for _, n := range dec.Adds {
 		// A shard needs a reservation even if its learner exists: the database may still be copying, and may yet refuse
@@ -150,7 +153,13 @@ func Describe(dec *allocator.Decision) string {
 			parts = append(parts, what+" "+formatNodes(nodes))
 		}
 	}
-	add("add a replica on", dec.Adds)
+	added := map[allocator.Kind][]base.NodeID{}
+	for _, n := range dec.Adds {
+		added[dec.KindOn(n)] = append(added[dec.KindOn(n)], n)
+	}
+	add("add a replica on", added[allocator.Copy])
+	add("add a witness on", added[allocator.Witness])
+	add("add an observer on", added[allocator.Observer])
 	add("remove the one on", dec.Removes)
 	if dec.Leader != 0 {
 		parts = append(parts, fmt.Sprintf("leader %s", dec.Leader))
@@ -172,15 +181,10 @@ func formatNodes(nodes []base.NodeID) string {
 // achieved reports whether the descriptor has the replicas that the decision asks for. It cannot check the leader,
 // which a descriptor does not record.
 func achieved(m *metapb.RangeDescriptor, dec *allocator.Decision) bool {
-	if desc.Joint(m) {
-		return false
+	if len(dec.Voters) == 0 {
+		return change.GoalOf(m).MatchesReplicas(m)
 	}
-	for _, r := range m.Replicas {
-		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
-			return false
-		}
-	}
-	return len(dec.Voters) == 0 || slices.Equal(change.Voters(m), dec.Voters)
+	return goalOf(dec).MatchesReplicas(m)
 }
 
 // advance takes the next step of one entry.
@@ -193,7 +197,8 @@ func (s *Scheduler) advance(e *entry) {
 	if r.desc.Generation != e.seenGeneration {
 		e.seenGeneration, e.progressAt = r.desc.Generation, s.now
 	}
-	if achieved(r.desc, &e.decision) && (e.decision.Leader == 0 || e.leaderDone || r.leader == e.decision.Leader) {
+	isLed := e.decision.Leader == 0 || r.leader == e.decision.Leader
+	if achieved(r.desc, &e.decision) && (e.leaderDone || isLed && len(e.filledInPlace) == 0) {
 		s.end(e, Done, Describe(&e.decision))
 		return
 	}
@@ -222,6 +227,8 @@ func (s *Scheduler) advance(e *entry) {
 			Seq:                e.seq,
 			ExpectedGeneration: uint64(e.decision.Generation),
 			Voters:             nodeIDsToProto(e.decision.Voters),
+			Witnesses:          nodeIDsToProto(e.decision.Witnesses),
+			Observers:          nodeIDsToProto(e.decision.Observers),
 			Leader:             uint64(e.decision.Leader),
 			Reason:             e.decision.Reason,
 			TimeoutMicros:      uint64(change.AssignTimeout / time.Microsecond),
@@ -342,7 +349,7 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 		}
 		a.markSent(s.now, reserveRenew)
 		s.send(Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: &rangepb.ReserveRequest{
-			Scheduler: uint64(s.cfg.Node), Seq: e.seq, RangeId: uint64(e.id), Bytes: uint64(e.decision.Bytes),
+			Scheduler: uint64(s.cfg.Node), Seq: e.seq, RangeId: uint64(e.id), Bytes: uint64(e.decision.BytesFor(n)),
 			TimeoutMicros: uint64(ReserveTimeout / time.Microsecond), Urgent: urgent(e.decision.Goal),
 		}})
 	}

@@ -50,9 +50,11 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 			placement = p.Default
 		}
 		overridePlacement(&placement, r.Placement)
+		setRoles(&placement, r)
 		p.Keyspaces[id] = withAgent(placement, r.ShardGroup)
 	}
 	p.EnsureDefaults()
+	observeOwnKeyspaces(&p)
 	for id, r := range stored {
 		if len(r.Shards) > 0 && p.Ranges == nil {
 			p.Ranges = make(map[base.RangeID]allocator.Placement)
@@ -71,12 +73,13 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 // withAgent restricts a placement to the nodes with a storage agent for a shard group. Without a group it returns p.
 func withAgent(p allocator.Placement, group string) allocator.Placement {
 	if group != "" {
-		p.Constraints = append(slices.Clip(p.Constraints), allocator.Constraint{
-			Kind:  allocator.Required,
-			Value: agentAttribute(group),
-		})
+		p.Constraints = append(slices.Clip(p.Constraints), requireAgent(group))
 	}
 	return p
+}
+
+func requireAgent(group string) allocator.Constraint {
+	return allocator.Constraint{Kind: allocator.Required, Value: agentAttribute(group)}
 }
 
 // agentAttribute returns the attribute of nodes with a storage agent for a shard group. It cannot collide with an

@@ -80,6 +80,7 @@ func (s *Scheduler) plan() {
 	}
 	s.reportBlocked()
 	s.abandonOnMassFailure()
+	s.yieldToVoterWork()
 	for _, dec := range decisions {
 		if e := s.addEntry(dec); e != nil {
 			s.advance(e)

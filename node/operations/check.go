@@ -158,7 +158,7 @@ func (c *cluster) checkRelocate(op *metapb.Operation) error {
 			return refuse(fmt.Sprintf("cannot change the replicas of %s: it has no quorum of live, up-to-date voters",
 				base.RangeID(r.RangeId)), "restart its nodes first")
 		}
-		return checkShardTargets(r.RangeDescriptor, c.nodes, op.Voters...)
+		return c.checkRolesAfterMove(r.RangeDescriptor, op)
 	}
 	return nil
 }
@@ -233,9 +233,9 @@ func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnin
 	s := c.snapshot()
 	required := placement
 	required.Leaders = nil
-	required.Constraints = slices.DeleteFunc(slices.Clone(placement.Constraints), func(k allocator.Constraint) bool {
-		return k.Kind == allocator.Preferred
-	})
+	isPreference := func(k allocator.Constraint) bool { return k.Kind == allocator.Preferred }
+	required.Constraints = slices.DeleteFunc(slices.Clone(placement.Constraints), isPreference)
+	required.WitnessConstraints = slices.DeleteFunc(slices.Clone(placement.WitnessConstraints), isPreference)
 	var violations []string
 	for _, shortfall := range allocator.CheckPlacement(s, required) {
 		if shortfall.Constraint { // every cluster starts with too few nodes, which is no reason to reject the policy

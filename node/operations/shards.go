@@ -11,7 +11,10 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -92,6 +95,38 @@ func (c *cluster) checkAgents(group string, copies int) error {
 				plural(agents, "replica", "replicas")))
 	}
 	return nil
+}
+
+// checkRolesAfterMove requires that a move keeps the number of each kind of replica. The request names only nodes:
+// voters that stay keep their kind, and the planner gives the new nodes the kinds of the voters that leave.
+func (c *cluster) checkRolesAfterMove(d *metapb.RangeDescriptor, op *metapb.Operation) error {
+	witnesses := desc.NodesOfKind(d, desc.Witness)
+	if voters := len(change.Voters(d)); len(witnesses) > 0 && len(op.Voters) != voters {
+		return refuse(fmt.Sprintf("the shard has %d voters, including the witness on %s, but the move names %d",
+			voters, operation.FormatNodes(witnesses), len(op.Voters)), "name the nodes of all copies and witnesses")
+	}
+	movingWitnesses := len(slices.DeleteFunc(witnesses, func(n uint64) bool { return slices.Contains(op.Voters, n) }))
+	placement := policy.Of(c.policies, base.KeyspaceID(d.KeyspaceId)).GetPlacement()
+	var copies []uint64
+	for _, n := range c.nodes {
+		id, leads := base.NodeID(n.NodeId), n.NodeId == op.Leader
+		switch r := desc.ReplicaOn(d, id); {
+		case !slices.Contains(op.Voters, n.NodeId):
+		case r.GetKind() == desc.Observer:
+			return refuse(fmt.Sprintf("%s has an observer, and a move changes only voters", id),
+				"leave it out, or change observers and observer_constraints with cairn policy set")
+		case leads && r.GetKind() == desc.Witness:
+			return refuse(fmt.Sprintf("%s has a witness, which cannot lead", id), "choose a copy as the leader")
+		case leads && policy.NeverLeads(placement, n):
+			return refuse(fmt.Sprintf("never_lead excludes %s", id), "choose another leader, or change the policy")
+		case r.GetKind() == desc.Witness:
+		case r == nil && !leads && movingWitnesses > 0 && !hasAgent(n, d.Shard.GetGroup()):
+			movingWitnesses--
+		default:
+			copies = append(copies, n.NodeId)
+		}
+	}
+	return checkShardTargets(d, c.nodes, copies...)
 }
 
 // checkShardTargets returns an error if d is a shard that cannot move to these nodes, or be led by them.

@@ -214,23 +214,8 @@ func (c *cluster) snapshot() *allocator.Snapshot {
 }
 
 func (r *rangeState) forPlanner() allocator.Range {
-	out := allocator.Range{
-		ID:         base.RangeID(r.RangeId),
-		Keyspace:   base.KeyspaceID(r.KeyspaceId),
-		Generation: base.Generation(r.Generation),
-		Leader:     base.NodeID(r.leader),
-		Bytes:      r.bytes,
-		Load:       r.rate,
-		Behind:     r.behind,
-		Unfit:      r.unfit,
-		Converted:  r.Conversion == metapb.Conversion_CONVERSION_FINISHED,
-	}
-	for _, p := range r.Replicas {
-		out.Replicas = append(out.Replicas, allocator.Replica{
-			Node: base.NodeID(p.NodeId),
-			Role: allocator.Role(max(p.Role, 1) - 1),
-		})
-	}
+	out := scheduler.PlannerRange(r.RangeDescriptor)
+	out.Leader, out.Bytes, out.Load, out.Behind, out.Unfit = base.NodeID(r.leader), r.bytes, r.rate, r.behind, r.unfit
 	return out
 }
 
@@ -271,7 +256,7 @@ func (c *cluster) describeSteps(op *metapb.Operation, marked []*metapb.NodeRecor
 			if slices.Contains(op.Nodes, p.NodeId) {
 				replicas, bytes = replicas+1, bytes+r.bytes
 			}
-			if r.RangeId == op.RangeId {
+			if r.RangeId == op.RangeId && p.Kind != desc.Observer {
 				currentNodes = append(currentNodes, p.NodeId)
 			}
 		}

@@ -166,7 +166,7 @@ func (c *cluster) forecast(s *allocator.Snapshot, keepGoing func() bool) *cluste
 		} else if o.Blocked != "" {
 			resp.Blocked++
 		}
-		resp.Moves, resp.Bytes = resp.Moves+uint64(len(f.Adds)), resp.Bytes+uint64(len(f.Adds))*uint64(o.After.Bytes)
+		resp.Moves, resp.Bytes = resp.Moves+uint64(len(f.Adds)), resp.Bytes+uint64(o.BytesCopied())
 		resp.Ranges = append(resp.Ranges, f)
 	}
 	slices.SortStableFunc(resp.Ranges, func(a, b *clusterpb.RangeForecast) int {
@@ -183,10 +183,11 @@ func severity(f *clusterpb.RangeForecast) int {
 	return min(len(f.Blocked), 1)
 }
 
-// onlyIn returns the nodes that have a replica in a, but none in b.
+// onlyIn returns the nodes that have a replica in a, but none of the same kind in b.
 func onlyIn(a, b allocator.Range) (nodes []uint64) {
 	for _, p := range a.Replicas {
-		if !slices.ContainsFunc(b.Replicas, func(q allocator.Replica) bool { return q.Node == p.Node }) {
+		same := func(q allocator.Replica) bool { return q.Node == p.Node && q.Kind == p.Kind }
+		if !slices.ContainsFunc(b.Replicas, same) {
 			nodes = append(nodes, uint64(p.Node))
 		}
 	}

@@ -71,12 +71,8 @@ func (c *Controller) unpublishMerged(ctx context.Context, index base.KeyspaceID,
 // align moves the replicas of a range that this node leads to the nodes of another range. The request expires after
 // alignTime; another call extends it.
 func (c *Controller) align(id base.RangeID, neighbor *metapb.RangeDescriptor) {
-	var nodes []base.NodeID
-	for _, rep := range neighbor.Replicas {
-		nodes = append(nodes, base.NodeID(rep.NodeId))
-	}
 	c.mu.Lock()
-	c.alignments[id] = alignment{change.VotersOn(nodes...), c.store.Now().Add(alignTime)}
+	c.alignments[id] = alignment{change.GoalOf(neighbor), c.store.Now().Add(alignTime)}
 	c.mu.Unlock()
 	c.enqueue(id)
 }

@@ -1,0 +1,104 @@
+package scheduler
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// This file translates the roles of replicas between descriptors, policies and the planner.
+
+// PlannerRange returns the part of a range's state that its descriptor holds.
+func PlannerRange(d *metapb.RangeDescriptor) allocator.Range {
+	out := allocator.Range{
+		ID:         base.RangeID(d.RangeId),
+		Keyspace:   base.KeyspaceID(d.KeyspaceId),
+		Generation: base.Generation(d.Generation),
+		Converted:  d.Conversion == metapb.Conversion_CONVERSION_FINISHED,
+	}
+	if desc.HasInSyncSet(d) {
+		out.MinCopies = max(1, int(d.Shard.MinCopies))
+	}
+	for _, r := range d.Replicas {
+		out.Replicas = append(out.Replicas, allocator.Replica{
+			Node:       base.NodeID(r.NodeId),
+			Role:       plannerRole(r.Role),
+			Kind:       allocator.Kind(r.Kind),
+			Sync:       plannerSync(d, r),
+			NeverLeads: r.NeverLeads,
+		})
+	}
+	return out
+}
+
+func plannerSync(d *metapb.RangeDescriptor, r *metapb.Replica) allocator.Sync {
+	switch {
+	case !desc.HasInSyncSet(d) || d.ShardLeader == nil || r.Kind != desc.Copy || r.Sync == desc.InSync:
+		return allocator.SyncComplete
+	case r.Sync == desc.Joining:
+		return allocator.SyncJoining
+	}
+	return allocator.SyncOut
+}
+
+func goalOf(dec *allocator.Decision) change.Goal {
+	return change.Goal{Voters: dec.Voters, Witnesses: dec.Witnesses, Observers: dec.Observers}
+}
+
+// setRoles adds the roles of a shard group's record to its placement. Observers need a storage agent, but witnesses do
+// not.
+func setRoles(p *allocator.Placement, r *metapb.PolicyRecord) {
+	m := r.GetPlacement()
+	p.NeverLead = constraints(m.GetNeverLead())
+	if p.Witnesses = int(m.GetWitnesses()); p.Witnesses > 0 {
+		p.WitnessConstraints = constraints(m.WitnessConstraints)
+	}
+	if p.Observers = int(m.GetObservers()); p.Observers > 0 {
+		p.ObserverConstraints = append(constraints(m.ObserverConstraints), requireAgent(r.ShardGroup))
+	}
+}
+
+// observeOwnKeyspaces gives Cairn's own keyspaces a replica at each site that a shard group requires for its observers.
+// Without these keyspaces, the cluster could not be recovered from that site.
+func observeOwnKeyspaces(p *allocator.Policy) {
+	var sites []allocator.Constraint
+	for _, id := range slices.Sorted(maps.Keys(p.Keyspaces)) {
+		group := p.Keyspaces[id]
+		for _, k := range group.ObserverConstraints {
+			isSite := k.Key != "" && k.Kind != allocator.Preferred && !slices.Contains(group.Constraints, k)
+			if k.Replicas = 1; isSite && !slices.Contains(sites, k) && len(sites) < allocator.MaxObservers {
+				sites = append(sites, k)
+			}
+		}
+	}
+	for id := base.KeyspaceRoot; id <= base.KeyspaceSys && len(sites) > 0; id++ {
+		own := p.Keyspaces[id]
+		own.Observers, own.ObserverConstraints, own.VotersObserve = len(sites), sites, true
+		p.Keyspaces[id] = own
+	}
+}
+
+// isFilling reports whether a decision only waits for a replica that is already in place to receive its data.
+func (e *entry) isFilling(d *metapb.RangeDescriptor) bool {
+	return slices.ContainsFunc(e.filledInPlace, func(n base.NodeID) bool {
+		r := desc.ReplicaOn(d, n)
+		return r != nil && r.Kind != desc.Witness
+	})
+}
+
+// yieldToVoterWork abandons the decisions that only wait for data, if their range needs another change. Such a
+// decision stays in flight so that it counts against the limits on concurrent moves, but it must not delay a repair or
+// a hand-over. The data continues to arrive.
+func (s *Scheduler) yieldToVoterWork() {
+	for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
+		if e := s.ledger[id]; e.abandoned == nil && e.isFilling(s.ranges[id].desc) &&
+			allocator.HasVoterWork(s.snap, id) {
+			s.abandon(e, "another change is more urgent than waiting for the data", 0 /* backoff */)
+		}
+	}
+}
