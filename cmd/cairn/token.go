@@ -26,7 +26,7 @@ func newToken(e env) *cobra.Command {
 		Short: "Create, list and revoke join tokens",
 		Long: `Create, list and revoke join tokens. A token lets new nodes join a secure cluster, and lets them verify
 that they have reached the right one. A node has all rights, so keep tokens secret. A token becomes invalid
-when it expires, when it is revoked, and when any node is removed.`,
+when it expires, when it is revoked, and by default when any node is removed.`,
 	}
 	c.AddCommand(newTokenCreate(e), newTokenLs(e), newTokenRevoke(e))
 	return c
@@ -57,10 +57,18 @@ nodes counted by --bootstrap-expect or listed in --join, and expires one hour af
 	ttl := c.Flags().Duration("ttl", authn.TokenLifetime, "the token expires after `DURATION`")
 	uses := c.Flags().Uint32("uses", authn.TokenUses, "admit at most `N` nodes")
 	bootstrap := c.Flags().Bool("bootstrap", false, "create the token of a cluster that does not exist yet")
+	survives := c.Flags().Bool("survive-removals", false,
+		"stay valid when a node is removed or replaced, for processes that restart without their disk; "+
+			"a removed node can then join again until you revoke the token")
+	c.MarkFlagsMutuallyExclusive("bootstrap", "survive-removals")
 	c.MarkFlagsMutuallyExclusive("bootstrap", "ttl")
 	c.MarkFlagsMutuallyExclusive("bootstrap", "uses")
 	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.CreateToken(ctx, &trustpb.CreateTokenRequest{TtlMicros: ttl.Microseconds(), Uses: *uses})
+		resp, err := cl.CreateToken(ctx, &trustpb.CreateTokenRequest{
+			TtlMicros:        ttl.Microseconds(),
+			Uses:             *uses,
+			SurvivesRemovals: *survives,
+		})
 		if err != nil {
 			return err
 		}

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"path/filepath"
 	"slices"
 	"time"
@@ -156,7 +157,9 @@ func (a *Authority) CreateToken(
 				Instead: "revoke some with cairn token revoke",
 			}
 		}
-		record.RemovedNodes = removed
+		if record.RemovedNodes = removed; req.SurvivesRemovals {
+			record.RemovedNodes = math.MaxUint32
+		}
 		for _, t := range a.creds.view.Load().tokens { // delete the tokens that a removal has ended
 			if t.RemovedNodes < removed {
 				txn.Delete(sysrecords.TokenKey(t.Id))
