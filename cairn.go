@@ -66,6 +66,7 @@ type Config struct {
 	// called, and for the process to start again. If Restart is nil, "cairn restart" fails before it changes anything.
 	Restart func()
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
+	// It is implied if the storage of each of the node's groups is a shard.Owner.
 	ReplaceLost bool
 	// SupportInterval is how often the node asks other nodes for support, which is their promise not to replace the
 	// node's leaders. SupportDuration is how long such a promise lasts. The defaults, 80 and 240 ms, adapt to slow
@@ -94,7 +95,7 @@ type Config struct {
 }
 
 // ShardGroup is the storage of this process for a shard group. The group itself is created once, with cairn shard-group
-// create or client.CreateShardGroup.
+// create or client.CreateShardGroup, unless Shards is set.
 type ShardGroup struct {
 	Name     string
 	Endpoint string // HOST:PORT at which the database's clients and its other nodes reach this process
@@ -104,6 +105,9 @@ type ShardGroup struct {
 	Socket string
 	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
 	Document string
+	// Shards is the number of shards, if Storage is a shard.Owner. Start then creates the group, or fails if it exists
+	// with another number. Endpoint is optional for such a group. See docs/how-to/owners.md.
+	Shards int
 }
 
 // Node is a running node.
@@ -209,6 +213,7 @@ func (n *Node) Fatal() <-chan error { return n.inner.Fatal() }
 
 // Stop hands the leadership of all shards over, then stops the node. It returns at most a few seconds after ctx ends.
 // With a context that has already ended, it hands nothing over.
+// If the function of a shard.Owner does not return, Stop reports that, and the process should exit.
 func (n *Node) Stop(ctx context.Context) error { return n.inner.Stop(ctx) }
 
 // WatchConfig yields the settings that this node has for a document, and then each change, until ctx ends or the node

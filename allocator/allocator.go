@@ -164,6 +164,8 @@ type Placement struct {
 	// Leaders lists the preferred places of the leader, best first. If it is empty, the planner prefers a voter with
 	// short round trips to a majority.
 	Leaders []Constraint
+	// Dataless is set if the replicas have no data to copy.
+	Dataless bool
 	// FailedAfter is how long a node is suspect before its replicas of this keyspace are replaced.
 	FailedAfter time.Duration
 

@@ -75,6 +75,15 @@ func (p *pass) movesPerNode(slow bool) int {
 	return p.snap.policy.MovesPerNode
 }
 
+// replicasPerMove returns how many arriving replicas count as one move of their new node. Replicas without data arrive
+// within milliseconds, and a node grants four times as many reservations for such small ones.
+func (p *Placement) replicasPerMove() int {
+	if p.Dataless {
+		return 4
+	}
+	return 1
+}
+
 // movesLeft returns how many more moves the scheduler may start now.
 func (p *pass) movesLeft(slow bool) int {
 	n := p.snap.policy.Moves
@@ -109,7 +118,7 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 		return reasonInFailingZone
 	case n.Overloaded != "" && (!q.allowOverloaded || q.lastResort && !n.PersistentlyOverloaded):
 		return reasonNodeOverloaded
-	case n.moves >= p.movesPerNode(q.slow):
+	case n.moves >= p.movesPerNode(q.slow)*q.view.rules.replicasPerMove():
 		return reasonNodeBusy
 	}
 	return reasonNone

@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -100,6 +101,12 @@ type Config struct {
 // EnsureDefaults sets fields that are zero.
 func (c *Config) EnsureDefaults() {
 	c.Advertise = cmp.Or(c.Advertise, c.Listen)
+	c.Shards = slices.Clone(c.Shards)
+	for i := range c.Shards {
+		if g := &c.Shards[i]; g.IsDataless() { // the service may have no clients
+			g.Endpoint = cmp.Or(g.Endpoint, c.Advertise)
+		}
+	}
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)
 	c.SupportInterval = cmp.Or(c.SupportInterval, support.SupportInterval)
@@ -157,7 +164,7 @@ func (c *Config) Validate() error {
 		}
 	}
 	for _, err := range shards.CheckGroups(c.Shards) {
-		errs = append(errs, base.Settings{"agent", "postgres"}.Wrap(err))
+		errs = append(errs, base.Settings{"agent", "postgres", "owner"}.Wrap(err))
 	}
 	errs = append(errs, c.checkLimits()...)
 	supportConfig := support.Config{Self: 1, Incarnation: 1, Interval: c.SupportInterval, Duration: c.SupportDuration}

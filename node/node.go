@@ -67,6 +67,7 @@ type Node struct {
 	serving     chan struct{} // closed when the node first serves
 	servingOnce sync.Once
 	ready       chan struct{}
+	unready     atomic.Pointer[error] // the latest result of tryPrepareOwners
 	stopping    atomic.Bool
 	fatal       chan error
 	fatalOnce   sync.Once
@@ -110,7 +111,7 @@ func (n *Node) Start(ctx context.Context) error {
 	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support
 	// for MaxLoan. Without support the node would lose any leadership that it was given, so it serves no connection
 	// until then.
-	usesAgent := func(g shards.Group) bool { return g.Socket != "" }
+	usesAgent := func(g shards.Group) bool { return g.Storage == nil }
 	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, usesAgent) {
 		<-time.After(n.lockedAt.Add(lending.MaxLoan).Sub(n.faults.clock()))
 	}
@@ -176,7 +177,7 @@ func (n *Node) open() (err error) {
 		Lineage:       n.disk.Lineage(),
 		Addresses:     n.cfg.Join,
 		Expect:        n.cfg.BootstrapExpect,
-		ReplaceLost:   n.cfg.ReplaceLost,
+		ReplaceLost:   n.cfg.ReplaceLost || n.cfg.isDisposable() && n.disk.Node() == 0,
 		OnMemberFound: n.onNodeFound,
 		Dial:          n.dialMembers(),
 		Logger:        n.cfg.Logger,
@@ -201,6 +202,7 @@ func (n *Node) open() (err error) {
 		Tracer:          n.tracer,
 		UnixMicros:      n.faults.unixMicros,
 		Leaving:         n.isLeaving,
+		Preparing:       n.isPreparing,
 	})
 	if err != nil {
 		return err
@@ -264,7 +266,7 @@ func (n *Node) isLeaving() bool {
 	return state == metapb.NodeState_NODE_STATE_LEAVING || state == metapb.NodeState_NODE_STATE_LEFT
 }
 
-// awaitReady closes n.ready when the node serves, and clients can verify its certificate.
+// awaitReady closes n.ready when the node serves, clients can verify its certificate, and its owners are prepared.
 func (n *Node) awaitReady() {
 	for _, event := range []<-chan struct{}{n.serving, n.creds.Certified()} {
 		select {
@@ -273,7 +275,10 @@ func (n *Node) awaitReady() {
 			return
 		}
 	}
-	close(n.ready)
+	if n.prepareOwners() {
+		n.server.UpdateHealth()
+		close(n.ready)
+	}
 }
 
 // checkFiles periodically checks that the store's files still exist, which an idle engine would not notice. It also
@@ -294,8 +299,13 @@ func (n *Node) checkFiles() {
 // Ready returns a channel that is closed when the node has joined its cluster and serves its APIs.
 func (n *Node) Ready() <-chan struct{} { return n.ready }
 
-// NotMember returns why the node has not joined its cluster yet. Call it only after Start, and before Ready.
-func (n *Node) NotMember() error { return n.joiner.NotMember() }
+// NotMember returns why the node is not ready yet. Call it only after Start, and before Ready.
+func (n *Node) NotMember() error {
+	if err := n.unready.Load(); err != nil && *err != nil {
+		return *err
+	}
+	return n.joiner.NotMember()
+}
 
 // Delivery returns the part that delivers configuration documents on this node. Call it only after Ready.
 func (n *Node) Delivery() *configsync.Delivery { return n.member.Load().delivery }
@@ -332,6 +342,7 @@ func (n *Node) Stop(ctx context.Context) error {
 	}
 	n.cancel()
 	stopServer(ctx, n.server)
+	var ownersErr error
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -345,13 +356,14 @@ func (n *Node) Stop(ctx context.Context) error {
 			}
 			m.passes.Close()
 			m.transport.Close()
+			ownersErr = m.shards.StopOwners()
 		}
 	}()
 	limit := time.NewTimer(n.cfg.StopTimeout)
 	defer limit.Stop()
 	select {
 	case <-ended:
-		return n.disk.Close()
+		return errors.Join(ownersErr, n.disk.Close())
 	case <-limit.C:
 		// After a disk error a write may never return. Synced data is safe, and the process is about to exit.
 		return fmt.Errorf("the node's parts did not end within %s", n.cfg.StopTimeout)

@@ -10,6 +10,7 @@ import (
 	"net/http/pprof"
 	"path/filepath"
 	"runtime/debug"
+	"strconv"
 	"strings"
 	"time"
 
@@ -252,6 +253,8 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	problems = append(problems, flatten(err)...)
 	agents, err := parseAgents(f.agents)
 	problems = append(problems, flatten(err)...)
+	owners, err := parseOwners(f.owners)
+	problems = append(problems, flatten(err)...)
 	files, err := parseConfigFiles(f.configFiles)
 	problems = append(problems, flatten(err)...)
 	keep, err := retention.Parse(f.compactMode, f.compactKeep)
@@ -277,7 +280,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		Retention:             keep,
 		Locality:              locality,
 		Attributes:            f.attributes,
-		Shards:                agents,
+		Shards:                append(agents, owners...),
 		Receivers:             files,
 		UnsafeTesting:         f.unsafeTesting,
 		Version:               version,
@@ -358,6 +361,33 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 				continue
 			}
 			*to = value
+		}
+		out = append(out, g)
+	}
+	return out, errors.Join(errs...)
+}
+
+// parseOwners parses group=NAME,shards=N,endpoint=HOST:PORT.
+func parseOwners(all []string) (out []shards.Group, err error) {
+	var errs []error
+	for _, s := range all {
+		g, valid := shards.Group{}, true
+		for part := range strings.SplitSeq(s, ",") {
+			switch key, value, _ := strings.Cut(part, "="); key {
+			case "group":
+				g.Name = value
+			case "endpoint":
+				g.Endpoint = value
+			case "shards":
+				g.Shards, _ = strconv.Atoi(value) // 0 is refused below
+			default:
+				valid = false
+			}
+		}
+		if !valid || g.Shards <= 0 {
+			errs = append(errs, base.Settings{"owner"}.Errorf(
+				"{owner} %s: want group=NAME,shards=N, and optionally endpoint=HOST:PORT", s))
+			continue
 		}
 		out = append(out, g)
 	}

@@ -24,6 +24,7 @@ type startFlags struct {
 	join                     []string
 	locality                 string
 	attributes, agents       []string
+	owners                   []string
 	expect                   int
 	replaceLost              bool
 	unsafeTesting            bool
@@ -126,6 +127,9 @@ func (f *startFlags) databaseFlags(fs *pflag.FlagSet) {
 		"manage a database through its agent, given as `group=NAME,socket=PATH,endpoint=HOST:PORT`; Cairn connects to "+
 			"the Unix socket, and clients to the endpoint; append ,document=NAME if the database's configuration "+
 			"document is not named after the shard group; the flag can be repeated")
+	fs.StringArrayVar(&f.owners, "owner", nil,
+		"let a local service without data own shards, given as `group=NAME,shards=N`; the node creates the group; "+
+			"append ,endpoint=HOST:PORT if the service has clients; the flag can be repeated")
 	fs.StringArrayVar(&f.configFiles, "document-file", nil,
 		"write a document of cairn config to a file for another program, given as `document=NAME,path=FILE`; append "+
 			",reload=COMMAND to run a command after each change; the flag can be repeated, and its former name "+

@@ -44,7 +44,7 @@ const termBits = 40
 
 // Epoch returns the epoch of a leader that was elected in the given term.
 func Epoch(d *metapb.RangeDescriptor, term uint64) uint64 {
-	return d.GetRecovery()<<termBits | term&(1<<termBits-1)
+	return d.GetRecovery()<<termBits | (d.GetShard().GetEpochBase()+term)&(1<<termBits-1)
 }
 
 // Position is a position in the log of a shard's data: the epoch of the last synced record, and its offset.
@@ -245,6 +245,9 @@ func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
 
 // takeOver begins a new epoch, if the local copy has every acknowledged write.
 func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
+	if f.Descriptor.GetShard().GetDataless() {
+		return c.takeOverDataless(f)
+	}
 	own, answered := c.answers[f.Replica]
 	if last.GetClosed() { // a planned hand-over
 		if !answered && !c.ownFenceFailed {

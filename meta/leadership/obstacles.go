@@ -26,7 +26,7 @@ func Obstacles(f Facts, reported map[base.ReplicaID]string) map[base.ReplicaID]s
 		id := base.ReplicaID(desc.ReplicaOn(d, n).GetReplicaId())
 		return reported[id] == "" && !slices.Contains(f.Down, id)
 	}
-	if first < 0 || desc.HasQuorum(d, canFollow) {
+	if first < 0 || d.GetShard().GetDataless() || desc.HasQuorum(d, canFollow) {
 		return out
 	}
 	example := d.Replicas[first]

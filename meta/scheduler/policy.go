@@ -51,6 +51,10 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 		}
 		overridePlacement(&placement, r.Placement)
 		setRoles(&placement, r)
+		placement.Dataless = r.Dataless
+		if r.Dataless && r.Placement.GetReplicas() == 0 { // a replica costs little, so use as many nodes as there are
+			placement.Replicas, placement.AtLeast = base.MaxVoters, 1
+		}
 		p.Keyspaces[id] = withAgent(placement, r.ShardGroup)
 	}
 	p.EnsureDefaults()

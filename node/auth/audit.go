@@ -99,6 +99,9 @@ func isAudited(p *Pass) bool {
 	if p.Method.Name == clusterpb.Cluster_Join_FullMethodName {
 		return true
 	}
+	if own, ok := p.Request.(*clusterpb.OwnRequest); ok {
+		return own.Cursor == 0 // the other requests of a session only renew it, many times per second
+	}
 	return p.needs&^(Root|Operator|Admin) == 0 && !strings.Contains(method, "List") && !strings.Contains(method, "Get")
 }
 

@@ -1,6 +1,7 @@
 package operations
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -226,7 +227,7 @@ func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnin
 		}
 	}
 	if p.ShardGroup != "" {
-		if err := c.checkAgents(p.ShardGroup, placement.Replicas); err != nil {
+		if err := c.checkAgents(p.ShardGroup, cmp.Or(placement.AtLeast, placement.Replicas)); err != nil {
 			return nil, err
 		}
 	}

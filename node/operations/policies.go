@@ -64,6 +64,7 @@ func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord,
 	updated := proto.CloneOf(p)
 	updated.KeyspaceId = uint64(s.keyspace)
 	updated.Generation, updated.ShardGroup, updated.Shards = old.Generation, old.ShardGroup, old.Shards
+	updated.Dataless = old.Dataless
 	if err := cmp.Or(policy.Check(updated), policy.CheckGroup(updated.Placement, s.group)); err != nil || s.shard == nil {
 		return updated, err
 	}

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
@@ -25,9 +26,10 @@ import (
 //
 // It returns nil if the name is already in use. A database may try to create its group at each start, and must then get
 // the error that the group exists, not an error about placement.
-func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *metapb.PlacementPolicy) error {
+func (m *Manager) CheckShardGroup(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) error {
+	name, dataless := req.Name, req.ShardGroup.GetDataless()
 	ks := base.KeyspaceID(base.FirstFreeID).AsManaged() // any id of a group will do
-	p := &metapb.PolicyRecord{KeyspaceId: uint64(ks), Placement: placement, ShardGroup: name}
+	p := &metapb.PolicyRecord{KeyspaceId: uint64(ks), Placement: req.Placement, ShardGroup: name, Dataless: dataless}
 	if err := policy.Check(p); err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -36,7 +37,8 @@ func TestCheckShardGroup(t *testing.T) {
 			if c.exists {
 				w.set(sysrecords.KeyspaceKey("orders"), &metapb.KeyspaceRecord{KeyspaceId: 101, Name: "orders"})
 			}
-			if err := w.manager(false).CheckShardGroup(t.Context(), "orders", nil); (err != nil) != c.refused {
+			req := &clusterpb.CreateKeyspaceRequest{Name: "orders"}
+			if err := w.manager(false).CheckShardGroup(t.Context(), req); (err != nil) != c.refused {
 				t.Errorf("%s: got error %v, want a refusal: %t", c.name, err, c.refused)
 			}
 		})

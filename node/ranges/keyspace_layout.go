@@ -24,7 +24,7 @@ type layout struct {
 // there are too few others.
 //
 // If the cluster has too few nodes, a keyspace starts with fewer voters than its policy asks for, as Cairn's own ranges
-// do. A shard group is refused instead.
+// do. A shard group is refused instead, unless it has no data.
 func planLayout(
 	req *clusterpb.CreateKeyspaceRequest, p *metapb.PlacementPolicy, up, down []*metapb.NodeRecord,
 ) (l layout, err error) {
@@ -45,6 +45,9 @@ func planLayout(
 		if l.copies = len(hosts); l.copies > 2 && l.copies%2 == 0 { // the planner also stops at an odd number
 			l.copies--
 		}
+	}
+	if req.ShardGroup.GetDataless() && req.Placement.GetReplicas() == 0 {
+		l.copies = min(l.copies, len(hosts))
 	}
 	voters := l.copies + int(p.Witnesses)
 	running := min(len(without(hosts, down)), l.copies) + min(len(without(witnesses, down)), int(p.Witnesses))

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -30,7 +31,7 @@ func (m *Keyspaces) awaitLayout(ctx context.Context, req *clusterpb.CreateKeyspa
 	if err != nil {
 		return layout{}, err
 	}
-	own := &metapb.PolicyRecord{Placement: req.Placement}
+	own := &metapb.PolicyRecord{Placement: req.Placement, Dataless: req.ShardGroup.GetDataless()}
 	effective := policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0 /* ks: the whole cluster */)).Placement
 	for deadline := time.Now().Add(majorityWait); ; {
 		up, down := m.cfg.Nodes(ctx)
@@ -86,6 +87,9 @@ func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDe
 			MinCopies: rec.First.Shard.GetMinCopies(),
 			Upstream:  g.Upstream,
 			Dataless:  g.Dataless,
+		}
+		if g.Dataless {
+			d.Shard.GroupShards, d.Shard.EpochBase = g.Shards, leadership.EpochBase(rec.CreatedUnixMicros)
 		}
 		if i > 0 {
 			d.Start = desc.ShardKey(uint32(i))

@@ -187,7 +187,7 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 		if req.Placement != nil || req.ShardGroup != nil {
 			p := &metapb.PolicyRecord{KeyspaceId: rec.KeyspaceId, Generation: 1, Placement: req.Placement}
 			if req.ShardGroup != nil {
-				p.ShardGroup = req.Name
+				p.ShardGroup, p.Dataless = req.Name, req.ShardGroup.Dataless
 			}
 			t.PutMessage(sysrecords.PolicyKey(base.KeyspaceID(rec.KeyspaceId)), p)
 		}

@@ -137,7 +137,7 @@ func rejectedWhenFenced(method string) bool {
 	case clusterpb.Cluster_Join_FullMethodName, clusterpb.Cluster_Announce_FullMethodName,
 		clusterpb.Cluster_Status_FullMethodName, clusterpb.Cluster_NodeStatus_FullMethodName,
 		clusterpb.Cluster_ListNodes_FullMethodName, clusterpb.Cluster_ListShards_FullMethodName,
-		clusterpb.Cluster_ListEvents_FullMethodName,
+		clusterpb.Cluster_ListEvents_FullMethodName, clusterpb.Cluster_Own_FullMethodName,
 		clusterpb.Cluster_WatchConfig_FullMethodName, clusterpb.Cluster_Bundle_FullMethodName:
 		return false
 	}

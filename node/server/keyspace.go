@@ -89,7 +89,7 @@ func (s *clusterService) CreateKeyspace(
 	ctx context.Context, req *clusterpb.CreateKeyspaceRequest,
 ) (*clusterpb.CreateKeyspaceResponse, error) {
 	if req.ShardGroup != nil {
-		if err := s.services.node().Operations.CheckShardGroup(ctx, req.Name, req.Placement); err != nil {
+		if err := s.services.node().Operations.CheckShardGroup(ctx, req); err != nil {
 			return nil, err
 		}
 	}

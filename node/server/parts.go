@@ -157,6 +157,7 @@ type Shards interface {
 	SurveyCopies(context.Context, *recoverypb.Survey)
 	Inspect(context.Context, *clusterpb.ListShardsRequest) ([]*clusterpb.AgentStatus, []*clusterpb.ShardStatus)
 	Copying() []*clusterpb.ShardCopying
+	Own(context.Context, *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error)
 }
 
 // Delivery has the settings of this node. configsync.Delivery implements it.

@@ -57,6 +57,9 @@ type Config struct {
 	// Leaving reports whether the node is being decommissioned. Call Server.UpdateHealth when that changes. Default:
 	// never.
 	Leaving func() bool
+	// Preparing reports whether the node serves, but a deployment must not continue yet. It may be nil. Call
+	// Server.UpdateHealth when its result changes.
+	Preparing func() bool
 
 	MaxRequestBytes int           // the maximum size of a write
 	MaxTxnOps       int           // the maximum number of operations in a transaction
@@ -253,7 +256,7 @@ func (s *Server) UpdateHealth() {
 	s.healthMu.Lock()
 	defer s.healthMu.Unlock()
 	st := healthpb.HealthCheckResponse_NOT_SERVING
-	if s.serving.Load() && !s.services.Leaving() {
+	if s.serving.Load() && !s.services.Leaving() && (s.services.Preparing == nil || !s.services.Preparing()) {
 		st = healthpb.HealthCheckResponse_SERVING
 	}
 	s.health.SetServingStatus("", st)

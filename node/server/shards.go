@@ -116,6 +116,11 @@ func (s *clusterService) checkPromotion(
 	return resp, err
 }
 
+// Own tells a service which shards it owns. It also works while the node stops, which waits for their release.
+func (s *clusterService) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
+	return s.services.node().Shards.Own(ctx, req)
+}
+
 // shardGroups returns the records of all shard groups. Without a quorum of `sys` they may be stale.
 func (c *services) shardGroups(ctx context.Context) (records []*metapb.KeyspaceRecord, err error) {
 	for _, from := range []sysrecords.Reader{c.node().Router, sysrecords.Serializable(c.node().Router)} {

@@ -25,6 +25,9 @@ func (s *Shards) RequireCapability(
 // checkCapabilities returns an error if the local storage must not run a copy of the shard, because it would ignore
 // a field of shard.Copy. Fence and Follow check it, and a copy leads only after Fence.
 func (c *localCopy) checkCapabilities(d *metapb.RangeDescriptor) error {
+	if err := c.checkDataless(d.Shard); err != nil {
+		return err
+	}
 	if desc.HasInSyncSet(d) {
 		if err := c.require(shard.InSync); err != nil {
 			return err

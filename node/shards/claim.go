@@ -60,8 +60,10 @@ func (s *Shards) claim(c *localCopy, replica uint64) error {
 		return errClaimed
 	}
 	record := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
-	if err := s.store.SetShardCopy(c.id, record); err != nil {
-		return err
+	if !c.group.IsDataless() { // without data, a restart leaves nothing to claim
+		if err := s.store.SetShardCopy(c.id, record); err != nil {
+			return err
+		}
 	}
 	c.record = record
 	return nil

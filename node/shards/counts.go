@@ -33,6 +33,9 @@ func (s *Shards) Counts() (out []GroupCounts) {
 		g := &s.cfg.Groups[i]
 		a, remote := g.Storage.(*agent)
 		n := GroupCounts{Group: g.Name, Attached: !remote || a.session.Load() != nil}
+		if v, ok := g.Storage.(*service); ok {
+			n.Attached = v.unavailable() == nil
+		}
 		for _, c := range s.copiesOfGroup(g) {
 			s.countRoles(&n, c)
 			if !s.store.Has(c.id) || s.kindOf(c) == desc.Witness {

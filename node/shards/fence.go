@@ -88,7 +88,7 @@ func (s *Shards) fenceReplica(c *localCopy, f leadership.Facts, r *metapb.Replic
 	var err error
 	if to := base.NodeID(r.NodeId); to == s.cfg.Node {
 		resp, err = s.Fence(ctx, req)
-	} else {
+	} else if err = c.knownRefusal(f.Descriptor, r); err == nil {
 		resp, err = nodepb.NewShardsClient(s.router.Conn(to)).Fence(ctx, req)
 	}
 	if err != nil {

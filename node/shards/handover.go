@@ -91,6 +91,9 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	c.setServing(nil)
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
+	if c.group.IsDataless() {
+		defer time.AfterFunc(ownerSlotTimeout, c.releaseSlot).Stop()
+	}
 	at, err := c.group.Storage.Yield(ctx, c.shard, epoch, to)
 	if err != nil {
 		s.cfg.Logger.Info("hand-over failed; the leader continues", "shard", c.shardName, "reason", reasonOf(err))
@@ -160,7 +163,9 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 // at once would prolong each outage. It returns false if the request has expired.
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	weight := int64(1)
-	if s.store.Rate(c.id) > 0 {
+	if c.group.IsDataless() {
+		weight = idleHandOvers / ownerHandOvers
+	} else if s.store.Rate(c.id) > 0 {
 		weight = idleHandOvers // a shard in use takes as much room as this many idle ones
 	}
 	c.mu.Lock()

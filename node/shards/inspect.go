@@ -24,6 +24,8 @@ func (s *Shards) Inspect(
 		requested, err := readStatus(ctx, g, req.First, req.Limit)
 		if err != nil {
 			a.Problem = reasonOf(err)
+		} else if v, ok := g.Storage.(*service); ok {
+			a.Problem = reasonOf(v.unavailable())
 		}
 		var roles GroupCounts
 		for _, c := range s.copiesOfGroup(g) {

@@ -79,7 +79,7 @@ func (m *monitor) run() {
 
 func (m *monitor) onTick(sweep bool) {
 	var active []shard.ID
-	inUse := false // some shard on this node serves requests, in any group
+	inUse := m.shards.hasOwners() // some shard on this node serves requests, in any group
 	for id := range m.shards.store.Rates() {
 		if c := m.shards.findCopy(id); c != nil {
 			if inUse = true; c.group == m.group {

@@ -18,6 +18,8 @@
 //	inspect.go   answers for operators
 //	configure.go settings and health, for node/configsync
 //	agent.go     a storage in another process
+//	dataless.go  groups whose shards have owners, but no data
+//	service.go   an owner in another process
 package shards
 
 import (
@@ -25,6 +27,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math"
 	"net"
 	"runtime"
 	"slices"
@@ -55,6 +58,9 @@ type Group struct {
 	Socket string
 	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
 	Document string
+	// Shards is the number of shards of a dataless group, which the node creates if necessary. Without Storage and
+	// Socket, the owner is a separate process, which calls Own.
+	Shards int
 }
 
 // CheckGroups returns the errors of a configuration.
@@ -66,7 +72,14 @@ func CheckGroups(groups []Group) (errs []error) {
 				fmt.Errorf("shard group %q: endpoint %q: %w: want the HOST:PORT at which others reach the database",
 					g.Name, g.Endpoint, err))
 		}
-		if (g.Storage == nil) == (g.Socket == "") {
+		if g.Shards < 0 || g.Shards > math.MaxInt32 {
+			errs = append(errs, fmt.Errorf("shard group %q: invalid number of shards: %d", g.Name, g.Shards))
+		}
+		if g.Shards > 0 && g.Storage != nil && !shard.Supports(g.Storage, shard.Dataless) {
+			errs = append(errs, fmt.Errorf("shard group %q: only a shard.Owner can name its number of shards: "+
+				"create a group with data with cairn shard-group create", g.Name))
+		}
+		if g.Storage != nil && g.Socket != "" || g.Storage == nil && g.Socket == "" && g.Shards == 0 {
 			errs = append(errs,
 				fmt.Errorf("shard group %q: want either the storage of this process, or the socket of another one",
 					g.Name))
@@ -164,6 +177,9 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 		obstacleChanged: make(chan struct{}, 1),
 	}
 	for i := range cfg.Groups {
+		if g := &cfg.Groups[i]; g.Storage == nil {
+			g.Storage = newService(sh, g)
+		}
 		sh.monitors[&cfg.Groups[i]] = newMonitor(sh, &cfg.Groups[i])
 	}
 	sh.SetPolicies(nil)

@@ -1,0 +1,288 @@
+package shards
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/shard"
+)
+
+// service is the storage of a dataless group whose owner is a separate process that calls Own in a loop. It is a
+// shard.Owner whose function stands in for that process: the function returns when the process has released the shard.
+//
+// The process borrows the leases as a storage agent does (meta/lending), but with the directions reversed. Each
+// response is a request of the lender, and the next request is the answer to it.
+type service struct {
+	shard.Storage
+	shards  *Shards
+	group   *Group
+	lender  *store.Lender
+	changed chan struct{} // capacity 1: ends the wait of a request
+
+	mu      sync.Mutex
+	session *serviceSession // nil while no process is attached
+}
+
+// serviceSession lasts until the process stops, abandons a request, or stays silent for too long.
+type serviceSession struct {
+	ctx     context.Context
+	end     context.CancelCauseFunc
+	silence *time.Timer
+	cursor  uint64 // expected in the next request; 0 during a request
+	renewAt time.Time
+	tasks   map[uint32]*task
+	leased  map[uint32]uint64 // epochs by shard
+
+	stopping   bool
+	handedOver atomic.Bool // the remaining shards have no successor
+}
+
+// task is the work of the process on one shard at one epoch.
+type task struct {
+	shard.Ownership
+	ctx         context.Context
+	rangeID     base.RangeID
+	announced   bool       // a response has listed the shard
+	withdrawnAt time.Time  // when a response first omitted the shard
+	released    chan error // capacity 1
+}
+
+var (
+	errNoService       = errors.New("the service is not connected to this node")
+	errServiceStopping = errors.New("the service is stopping")
+	errServiceClosed   = errors.New("the service has closed its connection")
+	errServiceSilent   = errors.New("the service has stopped calling its node")
+	errSessionEnded    = &base.Refused{
+		For:     base.RefusedState,
+		Reason:  "the session has ended",
+		Instead: "end all work, and start again with cursor 0",
+	}
+	errSessionTaken = &base.Refused{
+		For:     base.RefusedState,
+		Reason:  "another process owns this node's shards of the group",
+		Instead: "run one process per node; if the other one has ended, try again in a few seconds",
+	}
+)
+
+// newService returns the service of a group. The store must not have started.
+func newService(s *Shards, g *Group) *service {
+	v := &service{shards: s, group: g, lender: s.store.NewLender(g.Name), changed: make(chan struct{}, 1)}
+	v.Storage = shard.Owner(v.runTask)
+	return v
+}
+
+// Own answers one request of a service in another process. It waits until there is news, or the lease needs renewal.
+func (s *Shards) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
+	for i := range s.cfg.Groups {
+		if v, ok := s.cfg.Groups[i].Storage.(*service); ok && v.group.Name == req.Group {
+			return v.poll(ctx, req)
+		}
+	}
+	return nil, &base.Refused{
+		For:     base.RefusedUnknown,
+		Reason:  "this node expects no service for the group " + req.Group,
+		Instead: "start it with --owner group=" + req.Group + ",shards=N",
+	}
+}
+
+// Supports implements shard.Capable.
+func (v *service) Supports(c shard.Capability) bool { return shard.Supports(v.Storage, c) }
+
+// Fence implements shard.Storage.
+func (v *service) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+	held, err := v.Storage.Fence(ctx, id, e)
+	return held, cmp.Or(v.unavailable(), err)
+}
+
+// Status implements shard.Storage.
+func (v *service) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	all, err := v.Storage.Status(ctx, ids...)
+	if obstacle := v.unavailable(); obstacle != nil {
+		for i := range all {
+			all[i].Obstacle, all[i].Warnings = obstacle.Error(), []string{obstacle.Error()}
+		}
+	}
+	return all, err
+}
+
+// unavailable returns the reason why the service takes no more shards, or nil.
+func (v *service) unavailable() error {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	switch {
+	case v.session == nil:
+		return errNoService
+	case v.session.stopping:
+		return errServiceStopping
+	}
+	return nil
+}
+
+// runTask lends a shard to the process, and returns when the process has released it, or its session has ended.
+func (v *service) runTask(ctx context.Context, o shard.Ownership) error {
+	c := v.shards.owner(shardName{v.group.Name, o.ID})
+	right := c.serving.Load()
+	if right == nil || right.epoch != uint64(o.Epoch) { // the epoch is already ending
+		<-ctx.Done()
+		return nil
+	}
+	t := &task{Ownership: o, ctx: ctx, rangeID: c.id, released: make(chan error, 1)}
+	v.mu.Lock()
+	if v.session == nil {
+		t.released <- errNoService
+	} else {
+		v.session.tasks[uint32(o.ID)] = t
+		v.lender.Grant(c.id, lending.Right{Shard: uint32(o.ID), Epoch: right.epoch, Term: right.term})
+	}
+	v.mu.Unlock()
+	defer context.AfterFunc(ctx, func() { signal(v.changed) })()
+	return <-t.released
+}
+
+func (v *service) poll(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
+	arrived := v.shards.store.Now()
+	session, wait, err := v.receive(req)
+	if err != nil {
+		return nil, err
+	}
+	select {
+	case <-time.After(wait):
+	case <-v.changed:
+	case <-v.lender.Due():
+	case <-ctx.Done():
+		session.end(errServiceClosed)
+	}
+	return v.respond(session, arrived)
+}
+
+// receive applies a request, and returns how long its response may wait.
+func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait time.Duration, _ error) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	switch {
+	case req.Cursor == 0 && v.session != nil:
+		return nil, 0, errSessionTaken
+	case req.Cursor == 0:
+		v.attach()
+	case v.session == nil || req.Cursor != v.session.cursor:
+		return nil, 0, errSessionEnded
+	default:
+		v.lender.OnAnswered()
+	}
+	session := v.session
+	session.cursor, wait = 0, time.Until(session.renewAt)
+	session.silence.Reset(lending.Timeout + v.shards.failoverAfter(v.group))
+	for id, t := range session.tasks {
+		t.AddLoad(req.Load[id])
+		if t.announced && req.Running[id] != uint64(t.Epoch) {
+			v.release(t, req.Failures[id])
+		} else if !t.withdrawnAt.IsZero() {
+			// The next owner waits for a release, which only the next request can bring.
+			wait = min(wait, time.Since(t.withdrawnAt)/2)
+		}
+	}
+	if req.Stopping && !session.stopping {
+		session.stopping = true
+		v.onAvailabilityChanged()
+		go func() {
+			v.shards.handOver(session.ctx, func() []*localCopy { return v.shards.copiesOfGroup(v.group) })
+			session.handedOver.Store(true)
+			signal(v.changed)
+		}()
+	}
+	return session, wait, nil
+}
+
+// respond returns the shards that the process owns now. The lease counts from the arrival of the request. The process
+// counts it from an earlier moment, when it sent the request, so no delay or pause can extend the lease.
+func (v *service) respond(session *serviceSession, arrived base.Instant) (*clusterpb.OwnResponse, error) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if session.ctx.Err() != nil {
+		return nil, errSessionEnded
+	}
+	resp, handedOver := &clusterpb.OwnResponse{Owned: map[uint32]uint64{}}, session.handedOver.Load()
+	for id, t := range session.tasks {
+		switch {
+		case t.ctx.Err() == nil && !handedOver:
+			resp.Owned[id], t.announced = uint64(t.Epoch), true
+		case !t.announced:
+			v.release(t, "" /* failure */)
+		case t.withdrawnAt.IsZero():
+			t.withdrawnAt = time.Now()
+			v.lender.Revoke(t.rangeID)
+		}
+	}
+	if handedOver && len(session.tasks) == 0 {
+		session.end(errServiceStopping)
+		return resp, nil
+	}
+	loan, renewIn := v.lender.Next()
+	for _, right := range loan.Changes {
+		if session.leased[right.Shard] = right.Epoch; right.Epoch == 0 {
+			delete(session.leased, right.Shard)
+		}
+	}
+	session.cursor, session.renewAt = store.RandomID(), time.Now().Add(renewIn)
+	resp.Cursor, resp.Leased = session.cursor, maps.Clone(session.leased)
+	resp.LeaseMicros = uint32(base.Instant(loan.Until).Sub(arrived).Microseconds())
+	return resp, nil
+}
+
+// release ends a task that the process does not run. v.mu is held.
+func (v *service) release(t *task, failure string) {
+	v.lender.Revoke(t.rangeID)
+	delete(v.session.tasks, uint32(t.ID))
+	t.released <- errors.New(cmp.Or(failure, "the service has released the shard"))
+}
+
+// attach starts a session. v.mu is held.
+func (v *service) attach() {
+	session := &serviceSession{tasks: map[uint32]*task{}, leased: map[uint32]uint64{}}
+	session.ctx, session.end = context.WithCancelCause(v.shards.ctx)
+	session.silence = time.AfterFunc(lending.Timeout, func() { session.end(errServiceSilent) })
+	context.AfterFunc(session.ctx, v.detach)
+	v.session = session
+	v.lender.OnAttached()
+	v.record(eventpb.Kind_KIND_AGENT_ATTACHED, "the service has connected")
+	v.onAvailabilityChanged()
+}
+
+// detach cleans up after the session has ended. The process may only be paused, so the lender keeps other nodes from
+// taking over until the last lease has expired.
+func (v *service) detach() {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	cause := context.Cause(v.session.ctx)
+	v.session.silence.Stop()
+	v.lender.OnDetached()
+	for _, t := range v.session.tasks {
+		t.released <- cause
+	}
+	if v.session = nil; v.shards.ctx.Err() == nil {
+		v.record(eventpb.Kind_KIND_AGENT_DETACHED, cause.Error())
+		v.onAvailabilityChanged()
+	}
+}
+
+func (v *service) record(kind eventpb.Kind, message string) {
+	v.shards.cfg.Logger.Info("session of a service changed", "group", v.group.Name, "reason", message)
+	v.shards.cfg.Events.Record(&eventpb.Event{Kind: kind, Group: v.group.Name, Message: message})
+}
+
+// onAvailabilityChanged makes the copies report their obstacle, or its end, to the other nodes.
+func (v *service) onAvailabilityChanged() {
+	for _, c := range v.shards.copiesOfGroup(v.group) {
+		v.shards.notify(v.group, c.shard)
+	}
+}
