@@ -36,6 +36,7 @@ var needReal = map[string]string{
 	"TestNodesStartFromSettingsFiles":               "the permissions of files",
 	"TestNodesStartFromVariables":                   "the environment of a process",
 	"TestOverloadDoesNotSustainItself":              "a shortage of CPU",
+	"TestOwnerExamples":                             "Python",
 	"TestReleasedClusterKeepsWorking":               "the last release",
 	"TestReleasedCommandsExist":                     "the last release",
 	"TestReleasedRoutesExist":                       "the last release",

@@ -1,0 +1,109 @@
+// Command ownerprobe is a service without data for the tests of node/e2e. It prints when it owns which shard, and can
+// misbehave.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/signal"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn"
+	"github.com/cairndb/cairn/internal/daemon"
+	"github.com/cairndb/cairn/shard"
+)
+
+// probe is the behavior of the owner's function.
+type probe struct {
+	every, linger time.Duration
+	flaw, hot     string
+}
+
+func main() {
+	if err := run(); err != nil {
+		daemon.PrintError(os.Stderr, "ownerprobe", err)
+		os.Exit(1)
+	}
+}
+
+func run() error {
+	var p probe
+	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
+	defer stopLog()
+	cfg := cairn.Config{Logger: log, Token: os.Getenv("CAIRN_TOKEN")}
+	f := flag.NewFlagSet("ownerprobe", flag.ExitOnError)
+	f.StringVar(&cfg.Store, "store", "", "directory of the node")
+	f.StringVar(&cfg.Name, "name", "", "name of the node")
+	f.StringVar(&cfg.Listen, "listen", "", "address of the node")
+	join := f.String("join", "", "addresses of the first nodes")
+	shards := f.Int("shards", 20, "number of shards")
+	f.DurationVar(&p.every, "every", 50*time.Millisecond, "interval between two actions on a shard")
+	f.DurationVar(&p.linger, "linger", 0, "time that the function needs to return")
+	f.StringVar(&p.flaw, "flaw", "", "what the function does for shard 0: panic, return or ignore")
+	f.StringVar(&p.hot, "hot", "", "file that lists the shards with a high load")
+	if err := f.Parse(os.Args[1:]); err != nil {
+		return err
+	}
+	cfg.Join, cfg.Insecure = strings.Split(*join, ","), cfg.Token == ""
+	cfg.Shards = []cairn.ShardGroup{{Name: "jobs", Shards: *shards, Storage: shard.Owner(p.own)}}
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	node, err := cairn.Start(ctx, cfg)
+	if err != nil {
+		return err
+	}
+	log.Info("the probe is ready")
+	select {
+	case err := <-node.Fatal():
+		return err
+	case <-ctx.Done():
+		return node.Stop(context.Background())
+	}
+}
+
+func (p *probe) own(ctx context.Context, o shard.Ownership) error {
+	record := func(what string, at time.Time) { fmt.Println("owner", what, o.ID, o.Epoch, at.UnixNano()) }
+	act := func() {
+		// The lease was valid before the call, and is valid after the clock is read. So no pause can falsify a record.
+		if at := time.Now(); o.Held() {
+			record("acts", at)
+			o.AddLoad(p.load(o.ID))
+		}
+	}
+	act()
+	switch {
+	case o.ID != 0:
+	case p.flaw == "panic":
+		panic("a planted flaw")
+	case p.flaw == "return":
+		return nil
+	case p.flaw == "ignore":
+		ctx = context.WithoutCancel(ctx)
+	}
+	for {
+		select {
+		case <-time.After(p.every):
+			act()
+		case <-ctx.Done():
+			record("cancelled", time.Now())
+			<-time.After(p.linger)
+			record("returns", time.Now())
+			return nil
+		}
+	}
+}
+
+func (p *probe) load(id shard.ID) uint64 {
+	if p.hot != "" {
+		if list, _ := os.ReadFile(p.hot); slices.Contains(strings.Fields(string(list)), fmt.Sprint(id)) {
+			return 20
+		}
+	}
+	return 1
+}
