@@ -36,6 +36,8 @@ var clockAllowed = map[string]string{
 	"kv/engine/diskfaults.go":   "injects delays of a slow disk in tests of real processes",
 	"client/clock.go":           "a session renews its lease, and tracks how long it is valid",
 	"client/pause.go":           "backoff between retries, with jitter against synchronized clients",
+	"shard/owner.go":            "runs the functions of a service, with a watchdog and backoff",
+	"shard/ownership.go":        "an owner waits for its lease",
 	"transport/peer.go":         "backoff before a reconnect, with jitter against synchronized nodes",
 	"node/tracing/operation.go": "ids of spans, which decide nothing",
 }
