@@ -2442,7 +2442,7 @@ type PlacementPolicy struct {
 	MinCopies           uint32        `protobuf:"varint,7,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"` // see ShardSettings.min_copies
 	Observers           uint32        `protobuf:"varint,8,opt,name=observers,proto3" json:"observers,omitempty"`
 	ObserverConstraints []*Constraint `protobuf:"bytes,9,rep,name=observer_constraints,json=observerConstraints,proto3" json:"observer_constraints,omitempty"`
-	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"` // copies on nodes that satisfy one of these vote, but do not serve clients
+	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"` // copies on nodes that satisfy one of these vote, but lead only to pass on their writes
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }

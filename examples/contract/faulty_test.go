@@ -23,10 +23,11 @@ type faulty struct {
 }
 
 type faults struct {
-	before  func(ctx context.Context, call string) error
-	lie     func(*shard.Held)
-	report  func(*shard.Status)
-	latency time.Duration
+	before    func(ctx context.Context, call string) error
+	lie       func(*shard.Held)
+	report    func(*shard.Status)
+	latency   time.Duration
+	incapable bool // like a storage that was written for version 0.2
 
 	// The following fields record Cairn's calls.
 	latest   shard.Copy
@@ -52,6 +53,8 @@ func (f *faulty) call(ctx context.Context, name string, do func() error) error {
 	}
 	return do()
 }
+
+func (f *faulty) Supports(c shard.Capability) bool { return !f.with(nil).incapable && f.DB.Supports(c) }
 
 // fail makes one kind of call fail.
 func (f *faulty) fail(name, reason string) {

@@ -158,6 +158,8 @@ func checkIdle(d *metapb.RangeDescriptor) error {
 	switch {
 	case Joint(d):
 		return errJoint
+	case ConvertingAcks(d):
+		return errConverting
 	case IsFrozen(d):
 		return errFrozen
 	case d.GetAbsorbing() != 0:

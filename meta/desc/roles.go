@@ -87,6 +87,12 @@ func ChangeCopies(
 		}
 		r.Sync, r.NeverLeads = to.Sync, to.NeverLeads
 	}
+	if err := checkConversion(d, next); err != nil {
+		return nil, err
+	}
+	if d.Shard.Acks != settings.Acks {
+		next.Shard.Converted = HasInSyncSet(next)
+	}
 	return checkedSet(d, next)
 }
 
@@ -156,6 +162,8 @@ func validateKinds(d *metapb.RangeDescriptor) error {
 			problem = "is an observer, which cannot vote"
 		case kind == Witness && !HasInSyncSet(d):
 			problem = "is a witness, which needs a shard with an in-sync set"
+		case sync == Joining && r.Role == voter && HasMajorityAcks(d): // see ConvertingAcks
+			continue
 		case sync != Out && (kind != Copy || !HasInSyncSet(d)):
 			problem = "cannot be in an in-sync set"
 		default:

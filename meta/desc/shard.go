@@ -23,6 +23,11 @@ func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.R
 	if next.Shard.GetAcceptLoss() { // this leader may be below the position of the promotion
 		next.Shard.AcceptLoss, next.Shard.PromotedAt = false, nil
 	}
+	if ConvertingAcks(d) { // the new leader must not wait for its predecessor
+		for _, r := range next.Replicas {
+			r.Sync = Out
+		}
+	}
 	return next
 }
 

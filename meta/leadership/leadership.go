@@ -101,10 +101,13 @@ type Facts struct {
 	UseLeadDelay bool // all nodes report Held.LeadDelay, and choose by it
 
 	Policy *metapb.PlacementPolicy // of the shard's group; nil while it is unknown
+	// NeverLeads tells for each replica whether Policy.NeverLead excludes its node. It omits the replicas for which
+	// that is unknown, and may be nil if neither the policy nor the descriptor bans any.
+	NeverLeads map[base.ReplicaID]bool
+	Now        base.Instant
 
 	// The remaining fields are only needed for a shard with an in-sync set.
 	LeaveReason   string // why writes should not wait for the local copy, or ""
-	Now           base.Instant
 	HasLease      bool
 	FailoverAfter time.Duration
 	Peers         map[base.ReplicaID]Peer
@@ -125,6 +128,8 @@ const (
 	Follow                 // let the local copy follow Leader, then call OnFollowing
 	Change                 // propose Change, in the term of the facts; Replicas leave the in-sync set
 	Leave                  // ask the node of Leader to call OnLeaveRequested
+	Convert                // like Change, but only if all copies have caught up, and can run with an in-sync set
+	Resign                 // make any replica the Successor that could take over; until there is one, Reason applies
 )
 
 // Step is the next step of a copy.
@@ -150,6 +155,8 @@ type Copy struct {
 	ownFenceFailed      bool                    // the local copy could not answer Fence
 	leading             bool                    // the copy has completed Lead
 	confirmedGeneration uint64                  // the latest generation whose members acknowledge writes
+	failedGeneration    uint64                  // the latest generation whose Confirm has failed
+	avoidBannedUntil    base.Instant            // see banPatience
 	yieldedAt           *Position               // where the copy stopped for a hand-over, or nil
 	transfers           int                     // transfer attempts since the epoch ended
 	peers               map[base.ReplicaID]*peerHistory
@@ -217,12 +224,14 @@ func (c *Copy) Next(f Facts) Step {
 		return Step{Action: Lead, Epoch: epoch}
 	case c.yieldedAt != nil:
 		return c.propose(f, &metapb.ShardLeader{Position: c.yieldedAt.Proto(), History: last.History, Closed: true})
+	case desc.ConvertingAcks(f.Descriptor):
+		return c.continueConversion(f)
 	case c.confirmedGeneration < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: epoch}
 	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 && f.canLead(f.Successor):
 		return Step{Action: Yield, Epoch: epoch, To: f.Successor}
 	}
-	return Step{}
+	return c.followPolicy(f)
 }
 
 // follow makes the copy follow the shard's leader, but only a leader of the current term. The copy may have promised to
@@ -253,20 +262,25 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 		if !answered && !c.ownFenceFailed {
 			return Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}}
 		}
-		if own.Whole && own.Position == PositionOf(last.Position) {
+		if own.Whole && own.Position == PositionOf(last.Position) && !f.banned(f.Replica) {
 			return c.openEpoch(f, own)
 		}
 	}
 	mostAdvanced, wait := c.choose(f)
-	best := c.preferQuickest(f, mostAdvanced)
+	best := c.prefer(f, mostAdvanced)
 	if reason := c.adoptionBlocker(f); reason != "" {
 		best, wait = 0, reason
+	}
+	if step, ok := c.avoidBanned(f, best); ok {
+		return step
 	}
 	switch {
 	case best == f.Replica:
 		return c.openEpoch(f, own)
 	case best != 0 && pinnedLeader(f.Descriptor) != 0:
 		wait = desc.ShardPaused
+	case best != 0 && best != mostAdvanced && f.banned(mostAdvanced):
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "never_lead allows it"}
 	case best != 0 && best != mostAdvanced:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy can serve sooner"}
 	case best != 0:
@@ -490,7 +504,8 @@ func (c *Copy) Serves(f Facts) bool {
 // Confirmed reports whether the members that the current descriptor lists acknowledge writes, so that the next change
 // of members is safe.
 func (c *Copy) Confirmed(f Facts) bool {
-	return (c.Serves(f) || c.isElected(f)) && c.confirmedGeneration >= f.Descriptor.Generation
+	return (c.Serves(f) || c.isElected(f)) && c.confirmedGeneration >= f.Descriptor.Generation &&
+		!desc.ConvertingAcks(f.Descriptor)
 }
 
 // PossibleLoss describes the acknowledged writes that the new leader l may lack, or returns "" if it has all of them.

@@ -12,6 +12,9 @@ const (
 	// in-sync set. After a pause of the leader itself, all other copies look faulty until their next messages arrive.
 	// Together with shard.StallTimeout, it leaves a third of a second to resume writes within one second.
 	faultGrace = 150 * time.Millisecond
+	// banPatience is how long an election waits for further answers before it chooses a copy that never_lead excludes.
+	// It allows for several attempts, because a node may answer only when it has learned of the new term.
+	banPatience = 2 * time.Second
 	// leaveTTL is how long the request of a copy to leave the set counts. The copy repeats it more often than that.
 	leaveTTL = 2 * base.RetryMax
 	// A copy that has left the set stays out for minRejoinDelay. Each of its failures interrupts the writes, so the

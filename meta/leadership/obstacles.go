@@ -20,7 +20,13 @@ func Obstacles(f Facts, reported map[base.ReplicaID]string) map[base.ReplicaID]s
 	first := slices.IndexFunc(d.Replicas, func(r *metapb.Replica) bool {
 		return isVoter(r) && reported[base.ReplicaID(r.ReplicaId)] != ""
 	})
-	out := maps.Clone(reported)
+	out := map[base.ReplicaID]string{}
+	maps.Copy(out, reported)
+	for _, r := range d.Replicas {
+		if f.banned(idOf(r)) {
+			out[idOf(r)] = banObstacle
+		}
+	}
 	delete(out, f.Replica)
 	canFollow := func(n base.NodeID) bool {
 		id := base.ReplicaID(desc.ReplicaOn(d, n).GetReplicaId())

@@ -20,7 +20,7 @@ const delayMargin = 250 * time.Millisecond
 // positions still count, so the result is equally safe. Replicas that have the same answers reach the same result, and
 // so do not pass the leadership back and forth.
 func (c *Copy) preferQuickest(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
-	if mostAdvanced == 0 || !f.UseLeadDelay || pinnedLeader(f.Descriptor) != 0 {
+	if !f.UseLeadDelay {
 		return mostAdvanced
 	}
 	var delays []time.Duration
@@ -36,13 +36,17 @@ func (c *Copy) preferQuickest(f Facts, mostAdvanced base.ReplicaID) base.Replica
 			h.Whole = h.Whole && h.LeadDelay-delay <= delayMargin
 			quick.answers[id] = h
 		}
-		best, _ := quick.choose(f)
-		if best != 0 &&
-			(majorityHasAllWrites(f.Descriptor) || c.answers[best].Position == c.answers[mostAdvanced].Position) {
+		if best, _ := quick.choose(f); c.losesNothing(f, best, mostAdvanced) {
 			return best
 		}
 	}
 	return mostAdvanced
+}
+
+// losesNothing reports whether best, which choose has returned for fewer complete copies, may replace mostAdvanced.
+func (c *Copy) losesNothing(f Facts, best, mostAdvanced base.ReplicaID) bool {
+	return best != 0 &&
+		(majorityHasAllWrites(f.Descriptor) || c.answers[best].Position == c.answers[mostAdvanced].Position)
 }
 
 // majorityHasAllWrites reports whether each majority of the copies is known to include every acknowledged write.
@@ -56,5 +60,5 @@ func majorityHasAllWrites(d *metapb.RangeDescriptor) bool {
 // answer may show that a quicker copy is safe too.
 func (c *Copy) ChoiceIsSlow(f Facts) bool {
 	mostAdvanced, _ := c.choose(f)
-	return f.UseLeadDelay && mostAdvanced != 0 && c.answers[c.preferQuickest(f, mostAdvanced)].LeadDelay > delayMargin
+	return f.UseLeadDelay && mostAdvanced != 0 && c.answers[c.prefer(f, mostAdvanced)].LeadDelay > delayMargin
 }

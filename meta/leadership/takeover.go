@@ -42,6 +42,9 @@ func (c *Copy) takeOverSet(f Facts) Step {
 	case !f.canLead(f.Replica):
 		return c.passOn(f, Step{Reason: waitForSet(d)})
 	case own.Whole:
+		if step, ok := c.avoidBanned(f, f.Replica); ok {
+			return step
+		}
 		return c.openEpoch(f, own)
 	case answered:
 		return c.passOn(f, Step{Reason: waitForSet(d) + " (the local copy is not complete)"})

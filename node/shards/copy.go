@@ -32,6 +32,8 @@ type localCopy struct {
 	recordLock *semaphore.Weighted
 	record     *metapb.ShardCopy // the stored claim (see claim.go); nil if the storage has no data of this range
 
+	postponed postponed // used only by the copy's steps
+
 	mu         sync.Mutex
 	core       leadership.Copy
 	running    bool         // a goroutine is executing Shards.run for this copy
@@ -189,6 +191,10 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		return false, s.propose(ctx, c, f, next)
 	case leadership.Change:
 		return false, s.changeCopies(ctx, c, f, next)
+	case leadership.Convert:
+		return false, s.startConversion(ctx, c, f, next)
+	case leadership.Resign:
+		return false, s.resign(ctx, c, next)
 	case leadership.Leave:
 		return false, s.requestLeave(ctx, c, f, next)
 	case leadership.Follow:
@@ -196,6 +202,9 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	case leadership.Lead:
 		return false, s.lead(ctx, c, f)
 	case leadership.Confirm:
+		if desc.ConvertingAcks(f.Descriptor) {
+			return false, s.confirmConversion(ctx, c, f, next)
+		}
 		return false, s.confirm(ctx, c, f, next)
 	case leadership.Yield:
 		return false, s.yield(ctx, c, f, next)
@@ -217,6 +226,8 @@ func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.Rep
 
 		UseLeadDelay: s.store.AllowsLeadDelays(),
 		Policy:       s.policyOf(d),
+		NeverLeads:   s.neverLeads(d),
+		Now:          s.store.Now(),
 	}
 	if desc.HasInSyncSet(d) {
 		s.addSetFacts(c, &f)

@@ -86,7 +86,7 @@ func (s *Shards) addSetFacts(c *localCopy, f *leadership.Facts) {
 	}
 	lease, ok := s.store.Lease(c.id)
 	f.HasLease = ok && lease.Term() == f.Term
-	f.Now, f.FailoverAfter = s.store.Now(), s.store.FailoverAfter(base.KeyspaceID(f.Descriptor.KeyspaceId))
+	f.FailoverAfter = s.store.FailoverAfter(base.KeyspaceID(f.Descriptor.KeyspaceId))
 	f.Peers = map[base.ReplicaID]leadership.Peer{}
 	for _, r := range f.Descriptor.Replicas {
 		silence, silent := s.store.SilenceOf(base.NodeID(r.NodeId))

@@ -50,6 +50,15 @@ const (
 	// reports, and ends even if the report of its end is lost.
 	obstacleInterval = 2 * time.Second
 	obstacleTTL      = 4 * obstacleInterval
+	// convertTimeout limits the Confirm of a conversion, and so the time for which one failed copy can hold up writes.
+	// A copy that has caught up needs a round trip, a sync, and perhaps a reload of its leader's settings.
+	convertTimeout = 2 * time.Second
+	// convertRecheck is the interval at which a leader asks whether all copies are ready for a conversion. They may
+	// wait for an upgrade for days.
+	convertRecheck = 5 * time.Second
+	// policyRetry is the pause after a failed conversion, or a failed hand-over for never_lead. It is many times as
+	// long as the attempt can delay clients.
+	policyRetry = 30 * time.Second
 	// prepareTimeout limits PrepareYield, which may write a large buffer pool to disk.
 	prepareTimeout = time.Minute
 	// coresPerHandOver limits a node's concurrent hand-overs to one per this many CPU cores. A

@@ -104,6 +104,7 @@ func (m *monitor) onTick(sweep bool) {
 			active = append(active, c.shard)
 		}
 	}
+	m.shards.refreshBans(m.group, m.sweep[:n])
 	m.sweep = m.sweep[n:]
 	m.markStale(active...)
 }

@@ -36,7 +36,7 @@ func (s *Shards) Obstacles(d *metapb.RangeDescriptor) map[base.ReplicaID]string 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.peerObstacles, func(_ base.ReplicaID, o obstacle) bool { return time.Now().After(o.until) })
-	if len(c.peerObstacles) == 0 && c.status.Obstacle == "" {
+	if len(c.peerObstacles) == 0 && c.status.Obstacle == "" && !hasBans(d) {
 		return nil
 	}
 	f := s.facts(c, d, base.ReplicaID(own.ReplicaId), role{leads: true})

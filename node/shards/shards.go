@@ -11,6 +11,7 @@
 //	insync.go    changes of the in-sync set
 //	obstacles.go which copies could not take over
 //	failover.go  how long to wait for an unresponsive leader
+//	policy.go    conversion to an in-sync set, and never_lead
 //	claim.go     which range owns the data of a shard, and its deletion
 //	recovery.go  before and after cairn recover
 //	monitor.go   reads the status of a storage, and paces its copying

@@ -243,7 +243,7 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 		Generation:    d.Generation,
 		GroupID:       d.KeyspaceId,
 		Async:         d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC,
-		All:           desc.HasInSyncSet(d),
+		All:           desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
 		Notify:        func() { s.notify(c.group, c.shard) },
 		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
 		HasLease:      func() bool { return s.lease(c, leader.GetEpoch()) != nil },

@@ -1,0 +1,123 @@
+package leadership
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// Copies that should never lead
+//
+// The policy never_lead bans the copies on some nodes from leading. The leader records the bans in the descriptor, so
+// that all replicas choose alike. A ban only selects among the copies that can lead without losing a write:
+//
+//   - If such a copy is not banned, it leads.
+//   - Otherwise, if the node of a copy without a ban is up, a banned copy leads until that copy has caught up.
+//   - Otherwise the shard waits, until such a node returns or the operator lifts the ban.
+
+// The reasons that a ban gives.
+const (
+	banObstacle = "the policy never_lead excludes its node"
+	banWait     = "the policy never_lead excludes all copies that are up: start another one, or reset that policy"
+	banLeads    = "the policy never_lead excludes this leader, but no other copy can take over yet"
+)
+
+// banned reports whether a replica should not lead. Bans that cover all voting copies do not count.
+func (f *Facts) banned(id base.ReplicaID) bool {
+	return f.hasBan(desc.Replica(f.Descriptor, id)) && slices.ContainsFunc(f.Descriptor.Replicas, f.isAllowed)
+}
+
+// hasBan reports whether both the descriptor and the policy ban a replica. So a ban ends as soon as the policy lifts
+// it, even if there is no leader that could update the descriptor.
+func (f *Facts) hasBan(r *metapb.Replica) bool {
+	excluded, known := f.NeverLeads[base.ReplicaID(r.GetReplicaId())]
+	return r.GetNeverLeads() && (excluded || !known)
+}
+
+// isAllowed reports whether a replica is a voting copy without a ban.
+func (f *Facts) isAllowed(r *metapb.Replica) bool {
+	return isVoter(r) && r.Kind == desc.Copy && !f.hasBan(r)
+}
+
+func (f *Facts) reachesAllowedCopy() bool {
+	return slices.ContainsFunc(f.otherCopies(), func(r *metapb.Replica) bool {
+		return f.isAllowed(r) && f.reaches(idOf(r))
+	})
+}
+
+// followPolicy returns the step of a serving leader towards the policy of its group, or an Idle step.
+func (c *Copy) followPolicy(f Facts) Step {
+	if step := c.recordBans(f); step.Action == Change {
+		return step
+	}
+	if f.banned(f.Replica) && pinnedLeader(f.Descriptor) == 0 {
+		return Step{Action: Resign, Epoch: c.epoch, Reason: banLeads}
+	}
+	return c.startConversion(f)
+}
+
+// recordBans returns the Change that copies the bans from the policy to the descriptor, if they differ.
+func (c *Copy) recordBans(f Facts) Step {
+	if len(f.NeverLeads) == 0 {
+		return Step{}
+	}
+	next := newSetChange(f)
+	for _, r := range next.after.Replicas {
+		if excluded, known := f.NeverLeads[idOf(r)]; known {
+			r.NeverLeads = excluded && r.Kind == desc.Copy
+		}
+	}
+	return next.step(c.epoch)
+}
+
+// prefer returns the best of the replicas that may lead a shard without an in-sync set. mostAdvanced is the result of
+// choose. Like preferQuickest, it repeats choose as if some copies were incomplete.
+func (c *Copy) prefer(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
+	if mostAdvanced == 0 || pinnedLeader(f.Descriptor) != 0 {
+		return mostAdvanced
+	}
+	allowed := Copy{answers: maps.Clone(c.answers)}
+	for id, h := range c.answers {
+		h.Whole = h.Whole && !f.banned(id)
+		allowed.answers[id] = h
+	}
+	if best, _ := allowed.choose(f); c.losesNothing(f, best, mostAdvanced) {
+		return allowed.preferQuickest(f, best)
+	}
+	return c.preferQuickest(f, mostAdvanced)
+}
+
+// avoidBanned returns the step to take instead of letting the replica best lead, and reports whether there is one.
+func (c *Copy) avoidBanned(f Facts, best base.ReplicaID) (_ Step, ok bool) {
+	if !f.banned(best) || pinnedLeader(f.Descriptor) != 0 {
+		return Step{}, false
+	}
+	if c.avoidBannedUntil == 0 {
+		c.avoidBannedUntil = f.Now.Add(banPatience)
+	}
+	var missing []base.ReplicaID
+	for _, r := range f.Descriptor.Replicas {
+		switch h, answered := c.answers[idOf(r)]; {
+		case !f.canLead(idOf(r)) || idOf(r) != f.Replica && !f.reaches(idOf(r)):
+		case !answered:
+			missing = append(missing, idOf(r))
+		case r.Sync == desc.InSync && h.Whole && f.isAllowed(r):
+			return Step{Action: Transfer, Epoch: c.epoch, To: idOf(r), Reason: "never_lead allows it"}, true
+		}
+	}
+	switch {
+	case len(missing) > 0 && f.Now < c.avoidBannedUntil:
+		const reason = "looking for a copy that never_lead allows"
+		return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: reason}, true
+	case best != f.Replica || f.reachesAllowedCopy():
+		return Step{}, false
+	}
+	c.avoidBannedUntil = 0 // a copy that returns gets the full time to answer
+	if desc.HasInSyncSet(f.Descriptor) {
+		return c.passOn(f, Step{Reason: banWait}), true
+	}
+	return Step{Reason: banWait}, true
+}
