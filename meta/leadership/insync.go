@@ -43,6 +43,10 @@ type peerHistory struct {
 	rejoinDelay time.Duration
 	leaveReason string // why the copy has asked to leave, which counts until leaveUntil
 	leaveUntil  base.Instant
+
+	// Silences add up, and each second without silence forgives one second, as for a leader (raftgroup/patience.go).
+	silentSince base.Instant // the start of the present silence, moved back by what was not forgiven; or 0
+	forgivenAt  base.Instant
 }
 
 // OnLeaveRequested records that another copy has taken a Leave step.
@@ -59,7 +63,7 @@ func (c *Copy) Opened(f Facts) bool {
 		c.epoch > c.endedEpoch && c.yieldedAt == nil
 }
 
-// Review returns the Change that the in-sync set needs now, or an Idle step. Next includes it. Also call it when the
+// Review returns the step that the in-sync set needs now, or an Idle step. Next includes it. Also call it when the
 // facts change during another step, because Lead, Confirm and Yield may be waiting for a copy that has to leave the
 // set.
 func (c *Copy) Review(f Facts) Step {
@@ -72,7 +76,24 @@ func (c *Copy) Review(f Facts) Step {
 	c.grow(f, next, len(faults))
 	next.remove(faults)
 	next.fill()
-	return next.step(c.epoch)
+	step := next.step(c.epoch)
+	if step.Action == Idle && blocksRepair(f, faults) {
+		c.endedEpoch, c.leading = c.epoch, false
+		return c.handOver(f, "the outgoing leader cannot replace a faulty copy")
+	}
+	return step
+}
+
+// blocksRepair reports whether the leader should end its epoch, because min_copies keeps faulty copies in the set while
+// the leader is being swapped out. No replacement can be added before the swap ends, and a planned hand-over would wait
+// for those copies forever.
+func blocksRepair(f Facts, faults map[base.ReplicaID]string) bool {
+	if stays, _ := desc.Votes(desc.Replica(f.Descriptor, f.Replica).GetRole()); stays || len(faults) == 0 {
+		return false
+	}
+	return pinnedLeader(f.Descriptor) == 0 && slices.ContainsFunc(f.otherCopies(), func(r *metapb.Replica) bool {
+		return f.canLead(idOf(r)) && f.reaches(idOf(r)) && faults[idOf(r)] == ""
+	})
 }
 
 // ReviewAt returns when the latest Review must be repeated although no fact has changed, or 0.
@@ -101,7 +122,8 @@ func (c *Copy) lastingFaults(f Facts) map[base.ReplicaID]string {
 	faults := map[base.ReplicaID]string{}
 	for _, r := range f.otherCopies() {
 		h := c.historyOf(idOf(r))
-		h.observe(r, f.Now)
+		h.observeState(r, f.Now)
+		h.observeSilence(f.Peers[idOf(r)], f.Now)
 		switch fault := c.fault(f, r); {
 		case fault == "":
 			h.removeAt = 0
@@ -120,8 +142,8 @@ func (c *Copy) lastingFaults(f Facts) map[base.ReplicaID]string {
 	return faults
 }
 
-// observe starts the back-off of a copy that has left the set since the last review.
-func (h *peerHistory) observe(r *metapb.Replica, now base.Instant) {
+// observeState starts the back-off of a copy that has left the set since the last review.
+func (h *peerHistory) observeState(r *metapb.Replica, now base.Instant) {
 	if h.counted && r.Sync == desc.Out {
 		if now.Sub(h.leftAt) > flapMemory {
 			h.rejoinDelay = 0
@@ -131,6 +153,17 @@ func (h *peerHistory) observe(r *metapb.Replica, now base.Instant) {
 	h.counted = r.Sync != desc.Out
 }
 
+func (h *peerHistory) observeSilence(p Peer, now base.Instant) {
+	switch {
+	case !h.counted: // the silence delays no write
+		h.silentSince, h.forgivenAt = 0, 0
+	case p.Silent:
+		h.silentSince = p.SilentSince.Add(-max(0, h.forgivenAt.Sub(p.SilentSince)))
+	case h.silentSince != 0:
+		h.silentSince, h.forgivenAt = 0, now.Add(min(now.Sub(h.silentSince), flapMemory))
+	}
+}
+
 // fault returns why writes should stop waiting for a copy, or "".
 func (c *Copy) fault(f Facts, r *metapb.Replica) string {
 	switch p, h := f.Peers[idOf(r)], c.historyOf(idOf(r)); {
@@ -138,6 +171,7 @@ func (c *Copy) fault(f Facts, r *metapb.Replica) string {
 	case !c.isDue(f, h.leaveUntil):
 		return h.leaveReason
 	case p.Silent: // a silent node gets as much time as a silent leader, although its copy stalls
+		p.SilentSince = h.silentSince
 		return c.nodeFault(f, p)
 	case p.Stalled:
 		return "it does not acknowledge writes"

@@ -164,7 +164,8 @@ type Copy struct {
 	chosen              bool         // the copy was chosen to lead at epoch
 	followedEpoch       uint64       // epoch that the copy follows
 	memberGeneration    uint64       // generation that the copy knows, if the database elects its leaders
-	// endedEpoch is the latest epoch in which the copy was chosen to lead before its storage restarted.
+	// endedEpoch is the latest epoch in which the copy was chosen to lead before its storage restarted,
+	// or that it has given up (see blocksRepair).
 	endedEpoch uint64
 	followedAs duty // what the latest Follow step has told the copy
 	relay      relay
@@ -194,7 +195,7 @@ func (c *Copy) Next(f Facts) Step {
 		c.acceptLoss = accept
 		clear(c.answers) // ask again: the setting changes what a copy that lost its data answers
 	}
-	if step := c.Review(f); step.Action == Change {
+	if step := c.Review(f); step.Action != Idle {
 		return step
 	}
 	last := f.Descriptor.GetShardLeader()
@@ -216,7 +217,7 @@ func (c *Copy) Next(f Facts) Step {
 	case last.Closed:
 		return c.handOver(f, "planned hand-over")
 	case epoch <= c.endedEpoch:
-		return c.handOver(f, "the storage has restarted")
+		return c.handOver(f, "the copy has stopped leading")
 	case desc.HasInSyncSet(f.Descriptor) && desc.SpareCopies(f.Descriptor) < 0:
 		return Step{Reason: "the shard has fewer copies than min_copies: add a node, or lower that policy"}
 	case !c.leading:

@@ -45,12 +45,12 @@ func (s *Shards) review(c *localCopy) {
 		next = c.core.Review(s.facts(c, d, base.ReplicaID(d.ShardLeader.ReplicaId), c.role))
 		s.scheduleReview(c)
 	}
-	shrinks := len(next.Replicas) > 0
-	if next.Action == leadership.Change && (c.awaitsVoters() || shrinks && c.action == leadership.Yield) {
+	blocked := len(next.Replicas) > 0 || next.Action == leadership.Transfer
+	if next.Action != leadership.Idle && (c.awaitsVoters() || blocked && c.action == leadership.Yield) {
 		c.cancel()
 	}
 	c.mu.Unlock()
-	if next.Action == leadership.Change {
+	if next.Action != leadership.Idle {
 		s.wake(c)
 	}
 }
