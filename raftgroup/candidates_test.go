@@ -6,6 +6,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -79,5 +80,19 @@ func TestQueuedCandidatesWaitForLateVotes(t *testing.T) {
 	}
 	if preVotes >= 2*many {
 		t.Errorf("got %d campaigns in %d ranges, want fewer than two in each", preVotes, many)
+	}
+}
+
+func TestStaleCopyAndWitnessCampaignLast(t *testing.T) {
+	for id := range base.RangeID(3) {
+		g := &group{id: id, fortification: fortification{replica: 1}}
+		g.log.desc = descriptor(id, 1, 2, 3, 4)
+		g.log.desc.Replicas[1].Kind = metapb.ReplicaKind_REPLICA_KIND_WITNESS
+		g.log.desc.Replicas[3].Sync = metapb.SyncState_SYNC_STATE_IN_SYNC
+		for want, replica := range []base.ReplicaID{4, 3, 2} {
+			if g.replica = replica; g.takeoverOrder() != want {
+				t.Errorf("%s, replica %d: got position %d, want %d", id, replica, g.takeoverOrder(), want)
+			}
+		}
 	}
 }
