@@ -2,7 +2,7 @@
 //
 // Cairn decides where the copies of a shard are and which of them leads. The database stores and replicates the data.
 // If the database keeps this contract, at most one copy of a shard serves at any time, and a new leader has every write
-// that a majority of the copies had acknowledged.
+// that was committed (see [Copy.Committed]).
 //
 // A service without data needs none of this. It passes a function to [Owner], which is called for each shard that the
 // process owns.
@@ -70,6 +70,10 @@
 //  2. Report a voter that holds up a write as [Follower.Stalled].
 //  3. Expect Lead and Confirm to be cancelled and repeated, and ignore the calls that arrive late.
 //  4. Declare the capability [InSync]. Package shardtest then checks the points above.
+//
+// In such a group, a failover calls Fence only on the new leader. Follow is repeated within an epoch when the copy's
+// own [Member.Voter] or [Member.Observer] changes. A voter whose [Status] is not whole is taken out of the set, so that
+// writes do not wait while it is rebuilt.
 //
 // # Testing a storage
 //

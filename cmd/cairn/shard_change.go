@@ -36,6 +36,8 @@ func newShardRecover(e env) *cobra.Command {
 that answers becomes the leader. It may lack acknowledged writes, so first start every node that still has the
 data, and check the copies with cairn shard show.
 
+In a group with witnesses, use this command when all copies that were in sync are lost.
+
 If the Cairn nodes of most copies are lost too, use cairn recover.`,
 			Example: `  cairn shard recover orders/112 --accept-data-loss`,
 		})
