@@ -14,7 +14,7 @@ import (
 // obstacles that the copies have reported (see shard.Status.Obstacle), including the leader's own.
 //
 // A successor serves only when a majority follows it. So if the copies that are up and have no obstacle are not a
-// majority, no replica may take over.
+// majority, no replica may take over. A shard with an in-sync set needs min_copies such copies instead.
 func Obstacles(f Facts, reported map[base.ReplicaID]string) map[base.ReplicaID]string {
 	d := f.Descriptor
 	first := slices.IndexFunc(d.Replicas, func(r *metapb.Replica) bool {
@@ -32,14 +32,19 @@ func Obstacles(f Facts, reported map[base.ReplicaID]string) map[base.ReplicaID]s
 		id := base.ReplicaID(desc.ReplicaOn(d, n).GetReplicaId())
 		return reported[id] == "" && !slices.Contains(f.Down, id)
 	}
-	if first < 0 || d.GetShard().GetDataless() || desc.HasQuorum(d, canFollow) {
+	enough, shortage := desc.HasQuorum(d, canFollow), "no majority of the copies"
+	if desc.HasInSyncSet(d) {
+		able := slices.DeleteFunc(desc.InSyncNodes(d), func(n uint64) bool { return !canFollow(base.NodeID(n)) })
+		enough, shortage = len(able) >= int(d.Shard.MinCopies), "fewer copies than min_copies"
+	}
+	if first < 0 || d.GetShard().GetDataless() || enough {
 		return out
 	}
 	example := d.Replicas[first]
 	for _, r := range d.Replicas {
 		if id := base.ReplicaID(r.ReplicaId); id != f.Replica && out[id] == "" {
-			out[id] = fmt.Sprintf("no majority of the copies could follow it; on %s: %s",
-				base.NodeID(example.NodeId), reported[base.ReplicaID(example.ReplicaId)])
+			out[id] = fmt.Sprintf("%s could follow it; on %s: %s",
+				shortage, base.NodeID(example.NodeId), reported[base.ReplicaID(example.ReplicaId)])
 		}
 	}
 	return out
