@@ -147,7 +147,7 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 				continue // it gets no data from this node
 			}
 			p.Unfit = obstacles[base.ReplicaID(p.ReplicaId)] != ""
-			p.Copying = desc.OutOfSync(r.Descriptor_, replica) || p.ReplicaId != r.ReplicaId &&
+			p.Copying = p.ReplicaId != r.ReplicaId &&
 				(err != nil || slices.Contains(lagging, base.ReplicaID(p.ReplicaId)))
 		}
 	}

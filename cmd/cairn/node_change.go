@@ -106,7 +106,8 @@ without the node, because such a range can recover only if its nodes return.`,
 	completeArgs(c, e, listNodes)
 	dry := dryRunFlag(c)
 	force := c.Flags().Bool("force", false,
-		"remove the node even if it is alive, as when its disk was stolen; its ranges still need a quorum without it")
+		"remove the node even if it is alive, as when its disk was stolen, "+
+			"or has the only copy of a shard that is in sync; its ranges still need a quorum without it")
 	confirmed := c.Flags().String("yes-it-is-dead", "", "repeat the `NODE` to confirm: this cannot be undone")
 	completeFlag(c, "yes-it-is-dead", completer(e, listNodes))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {

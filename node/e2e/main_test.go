@@ -41,6 +41,7 @@ var needReal = map[string]string{
 	"TestReleasedCommandsExist":                     "the last release",
 	"TestReleasedRoutesExist":                       "the last release",
 	"TestRestartReadsSettingsAgain":                 "exec",
+	"TestRolesWaitForClusterVersion":                "a store of the previous version",
 	"TestSecureCluster":                             "a shell, and etcdctl",
 	"TestStoreOfPreviousVersionOpens":               "the previous version",
 	"TestUpgradeByRolloutUnderLoad":                 "the previous version",

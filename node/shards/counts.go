@@ -106,7 +106,8 @@ func (s *Shards) countFollowers(n *GroupCounts, d *metapb.RangeDescriptor, statu
 	var acknowledging uint32
 	for _, r := range d.Replicas {
 		f, node := follower(status, r), base.NodeID(r.NodeId)
-		switch connected := f.Replica != 0 && (f.CaughtUp || f.BytesLeft > 0); {
+		// A storage may list a follower that it cannot reach as lacking all data.
+		switch connected := f.CaughtUp || f.Replica != 0 && f.BytesLeft > 0 && s.store.SupportedBy(node); {
 		case r.Kind == desc.Observer && connected:
 			n.ObserverLag = max(n.ObserverLag, f.BytesLeft)
 		case r.Kind == desc.Observer:

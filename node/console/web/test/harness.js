@@ -72,11 +72,11 @@ export class Cluster {
     await this.cairn('shard-group', 'create', 'orders', '--shards', `${shards}`, ...flags)
   }
 
-  /** replicated waits until every range has three voters, and no shard has a copy on the given node. */
+  /** replicated waits until every range has three voters, and no shard has a copy on the given node, if any. */
   replicated(without) {
     return eventually(async () => {
       const { nodes, ranges } = await (await fetch(`http://${this.host}/api/v1/status?ranges=true`)).json()
-      const id = nodes.find(n => n.node.name === without).node.node_id
+      const id = nodes.find(n => n.node.name === without)?.node.node_id
       for (const { descriptor, replicas } of ranges) {
         assert.ok(replicas.filter(r => r.role === 'REPLICA_ROLE_VOTER').length >= 3)
         assert.ok(!descriptor.shard || replicas.every(r => r.node !== id))
