@@ -139,14 +139,14 @@ func Adjacent(left, right *metapb.RangeDescriptor) bool {
 		len(left.GetEnd()) > 0 && bytes.Equal(left.GetEnd(), right.GetStart())
 }
 
-// SameNodes reports whether two ranges have voters on the same nodes, and no other replicas.
+// SameNodes reports whether two ranges have voters and observers on the same nodes, and no other replicas.
 func SameNodes(a, b *metapb.RangeDescriptor) bool {
 	if len(a.GetReplicas()) != len(b.GetReplicas()) {
 		return false
 	}
 	for _, r := range a.GetReplicas() {
 		other := ReplicaOn(b, base.NodeID(r.NodeId))
-		if r.Role != voter || other == nil || other.Role != voter {
+		if r.Role != voter && r.Kind != Observer || other.GetRole() != r.Role || other.Kind != r.Kind {
 			return false
 		}
 	}

@@ -15,6 +15,7 @@ package merge
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -105,7 +106,8 @@ func Finish(left *metapb.RangeDescriptor) *Run {
 	if left.Absorbing == 0 {
 		return r.end(left, nil)
 	}
-	nodes := nodesOf(left)
+	isObserver := func(n base.NodeID) bool { return desc.ReplicaOn(left, n).Kind == desc.Observer }
+	nodes := slices.DeleteFunc(nodesOf(left), isObserver)
 	r.confirm(left, nodes, len(nodes)/2+1)
 	return r
 }

@@ -79,7 +79,7 @@ func (m *Keyspaces) awaitStable(ctx context.Context, ks base.KeyspaceID, key []b
 	for {
 		d, err := m.cfg.Cluster.Descriptor(ctx, ks, key)
 		moving := slices.ContainsFunc(d.GetReplicas(), func(r *metapb.Replica) bool {
-			return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
+			return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER && r.Kind != desc.Observer
 		})
 		switch {
 		case err != nil || !desc.IsFrozen(d) && d.Absorbing == 0 && !moving:

@@ -175,6 +175,11 @@ func (c *Controller) mayMerge(ctx context.Context, left, right *metapb.RangeDesc
 	if left == nil || right == nil || right.Sticky || desc.Mergeable(left, right) != nil {
 		return false
 	}
+	for _, n := range c.unreachable() {
+		if desc.ReplicaOn(right, n).GetKind() == desc.Observer {
+			return false // every replica must confirm the freeze, so the attempt would only block writes
+		}
+	}
 	for _, d := range []*metapb.RangeDescriptor{left, right} {
 		id := base.RangeID(d.RangeId)
 		c.mu.Lock()
