@@ -35,6 +35,8 @@ such as a failed node, and the expected results. The simulation uses the same pl
 each event, it prints how many replicas moved, the minimum number that had to move, how long it took, how
 balanced the nodes were, and which ranges lacked replicas or violated a constraint.
 
+The simulation leaves out observers and shards with witnesses. Use cairn what-if for those.
+
 With --from-cluster, the simulation starts with the nodes, ranges and policies of the cluster at --host, and
 FILE contains only events, policies and expectations. This only reads from the cluster. Range sizes are
 estimates.

@@ -109,31 +109,12 @@ func (l *liveCluster) addRanges(state *clusterpb.StatusResponse, listed *cluster
 	}
 	for id, r := range descriptors {
 		d, entry := r.Descriptor_, seen[id]
-		out := allocator.Range{
-			ID:         base.RangeID(id),
-			Keyspace:   base.KeyspaceID(d.KeyspaceId),
-			Generation: base.Generation(d.Generation),
-			Leader:     base.NodeID(entry.GetLeaderNode()),
-			Load:       entry.GetRate(),
-			Bytes:      l.estimateBytes(d),
-		}
-		for _, p := range d.Replicas {
-			out.Replicas = append(out.Replicas, allocator.Replica{
-				Node: base.NodeID(p.NodeId),
-				Role: replicaRoles[p.Role],
-			})
-		}
+		out := scheduler.PlannerRange(d)
+		out.Leader, out.Load, out.Bytes = base.NodeID(entry.GetLeaderNode()), entry.GetRate(), l.estimateBytes(d)
 		l.live.Ranges = append(l.live.Ranges, out)
 		l.live.Names[out.Keyspace] = r.Keyspace
 	}
 	slices.SortFunc(l.live.Ranges, func(a, b allocator.Range) int { return cmp.Compare(a.ID, b.ID) })
-}
-
-var replicaRoles = map[metapb.ReplicaRole]allocator.Role{
-	metapb.ReplicaRole_REPLICA_ROLE_VOTER:    allocator.Voter,
-	metapb.ReplicaRole_REPLICA_ROLE_LEARNER:  allocator.Learner,
-	metapb.ReplicaRole_REPLICA_ROLE_INCOMING: allocator.Incoming,
-	metapb.ReplicaRole_REPLICA_ROLE_OUTGOING: allocator.Outgoing,
 }
 
 // estimateBytes estimates the size of a range, as the average replica size on its nodes.
