@@ -11,7 +11,7 @@ import (
 type Outcome struct {
 	Before, After Range
 	Unavailable   bool   // the range has no quorum, no copy in sync, or fewer copies than a write needs
-	Blocked       string // why a necessary change is impossible; empty if none is blocked
+	Blocked       string // why the range is unavailable, or a necessary change impossible; otherwise empty
 }
 
 // BytesCopied returns the amount of data that the range's new replicas receive.
@@ -46,10 +46,10 @@ func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished 
 	for _, id := range slices.Sorted(maps.Keys(s.byRange)) {
 		var v view
 		s.fillView(s.byRange[id], &v)
-		o := Outcome{
-			Unavailable: v.caughtUp.size < quorum(v.voters.size) || s.lacksCopyInSync(&v) || s.lacksMinCopies(&v),
-		}
-		if v.entry.reason != reasonNone && (v.entry.goal <= GoalConstraint || v.entry.goal == GoalObserver) {
+		o := Outcome{Blocked: s.whyUnavailable(&v)}
+		o.Unavailable = o.Blocked != ""
+		isNecessary := v.entry.goal <= GoalConstraint || v.entry.goal == GoalObserver
+		if !o.Unavailable && v.entry.reason != reasonNone && isNecessary {
 			o.Blocked = p.reasonText(v.entry.goal, v.entry.reason)
 		}
 		initial, changed := before[id]
@@ -78,6 +78,19 @@ func (s *Snapshot) assumeLeadersFollowPolicy() {
 			s.markDirty(row(i))
 		}
 	}
+}
+
+// whyUnavailable returns why a range accepts no writes, or "".
+func (s *Snapshot) whyUnavailable(v *view) string {
+	switch {
+	case s.lacksCopyInSync(v):
+		return "no copy in sync"
+	case v.caughtUp.size < quorum(v.voters.size):
+		return "no quorum"
+	case s.lacksMinCopies(v):
+		return "fewer copies than min_copies"
+	}
+	return ""
 }
 
 // carryOut updates the snapshot as if the decision had been executed.

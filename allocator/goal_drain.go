@@ -62,7 +62,7 @@ func (p *pass) vacate(v *view, out slot) (*proposal, reason) {
 		}
 	}
 	change, why := p.replaceVoter(v, GoalDrain, out, fmt.Sprintf("%s is leaving", id))
-	if change == nil && why == reasonNoNode && v.voters.size > v.rules.minVoters() {
+	if change == nil && why == reasonNoNode && v.mayShrink() {
 		return p.removeVoter(v, GoalDrain, out,
 			fmt.Sprintf("%s is leaving, no node can take its replica, and %d voters suffice", id, v.voters.size-1))
 	}

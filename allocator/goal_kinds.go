@@ -100,9 +100,10 @@ func (p *pass) replaceCopyByWitness(v *view) (*proposal, reason) {
 		copies = copies.without(v.entry.leader).with(v.entry.leader)
 	}
 	var best *proposal
-	bestCost, blockedBy := worstCost(), reasonNotInSync
+	bestCost, blockedBy := worstCost(), reasonNone
 	for _, out := range copies.slice() {
 		if !s.mayGiveUp(v, out) {
+			blockedBy = reasonNotInSync
 			continue
 		}
 		change, finalCost, why := p.giveUpCopy(v, out)
@@ -110,7 +111,7 @@ func (p *pass) replaceCopyByWitness(v *view) (*proposal, reason) {
 		case change == nil && !why.isPermanent():
 			return nil, why // this may be the best choice, and a deleted copy is expensive to get back
 		case change == nil:
-			blockedBy = why
+			blockedBy = cmp.Or(blockedBy, why)
 		case finalCost.compare(bestCost) < 0:
 			best, bestCost = change, finalCost
 		}

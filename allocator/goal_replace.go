@@ -70,7 +70,7 @@ func planReplace(p *pass, v *view) (change *proposal, blockedBy reason) {
 		return p.shrink(v, lost)
 	}
 	if out := lost.slots[0]; blockedBy == reasonNoNode && lost.size == 1 &&
-		p.snap.nodes[out].State == Left && v.voters.size > v.rules.minVoters() {
+		p.snap.nodes[out].State == Left && v.mayShrink() {
 		return p.removeVoter(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice",
 			p.snap.lostReason(out), v.voters.size-1))
 	}

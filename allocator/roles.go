@@ -1,6 +1,7 @@
 package allocator
 
 import (
+	"math"
 	"slices"
 )
 
@@ -60,6 +61,9 @@ func (v *view) missing(k Kind) int { return v.wanted(k) - v.voters.ofKind(k).siz
 func (v *view) isSurplus(n slot) bool {
 	return v.voters.size > v.wantedVoters() && v.missing(v.voters.kindOf(n)) < 0
 }
+
+// mayShrink reports whether the range can do without any one of its voters, if no node can take that replica.
+func (v *view) mayShrink() bool { return v.voters.size > v.rules.minVoters() && !v.involvesWitnesses() }
 
 // copiesInSync returns the voters that are alive and have every acknowledged write of a shard with an in-sync set.
 func (s *Snapshot) copiesInSync(v *view) (copies set) {
@@ -138,6 +142,7 @@ func (s *Snapshot) roleCost(r *rules, voters []seat, total *cost) {
 		if traits.admits[Copy] {
 			total.drawbacks++
 		}
+		total.sharedByCopies = s.sharedByCopies(voters)
 		for _, b := range voters {
 			if b.kind == Copy {
 				total.witnessProximity += s.proximity(a.class, b.class)
@@ -151,6 +156,19 @@ func (s *Snapshot) roleCost(r *rules, voters []seat, total *cost) {
 	case leaders == 1: // no failover is possible
 		total.drawbacks++
 	}
+}
+
+// sharedByCopies returns the proximity of the localities that contain all copies. The loss of such a locality destroys
+// the data, which is worse than losing the quorum with a witness and a copy.
+func (s *Snapshot) sharedByCopies(voters []seat) int64 {
+	shared := int64(math.MaxInt64)
+	first := slices.IndexFunc(voters, func(x seat) bool { return x.kind == Copy })
+	for _, x := range voters {
+		if x.kind == Copy {
+			shared = min(shared, s.proximity(voters[first].class, x.class))
+		}
+	}
+	return shared
 }
 
 // zoneSharedByWitness returns a locality whose loss would take a witness together with a copy, or "". It looks at the

@@ -275,6 +275,7 @@ type cost struct {
 	missedPreferences int   // replicas that miss preferences
 	onObserverNodes   int   // voters on nodes that are reserved for observers
 	proximity         int64 // summed over all pairs
+	sharedByCopies    int64 // if there is a witness: the proximity of the two copies that are furthest apart
 	witnessProximity  int64 // summed over the pairs of a witness and a copy
 	drawbacks         int   // witnesses on nodes that could hold a copy, plus 1 if only one copy may lead
 }
@@ -287,7 +288,8 @@ func (a cost) compare(b cost) int {
 		return cmp.Compare(a.missedPreferences, b.missedPreferences)
 	}
 	return cmp.Or(cmp.Compare(a.onObserverNodes, b.onObserverNodes), cmp.Compare(a.proximity, b.proximity),
-		cmp.Compare(a.witnessProximity, b.witnessProximity), cmp.Compare(a.drawbacks, b.drawbacks))
+		cmp.Compare(a.sharedByCopies, b.sharedByCopies), cmp.Compare(a.witnessProximity, b.witnessProximity),
+		cmp.Compare(a.drawbacks, b.drawbacks))
 }
 
 // ofConstraints returns the part of the cost that constraints cause. Only a set that misses fewer of them costs less.

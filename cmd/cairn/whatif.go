@@ -25,7 +25,7 @@ type whatIfView struct {
 	Moves       uint64 `json:"moves"`
 	Bytes       uint64 `json:"bytes"`
 	Incomplete  bool   `json:"incomplete"`
-	// Risk is the probability that two random node failures leave some range without a quorum, before and after the
+	// Risk is the probability that two random node failures make some range unavailable, before and after the
 	// change.
 	Risk   [2]float64          `json:"risk"`
 	Nodes  []nodeForecastView  `json:"nodes"`
@@ -55,7 +55,7 @@ func newWhatIf(e env) *cobra.Command {
 		Short: "Show what the planner would do if nodes left or a placement changed",
 		Long: `Run the planner on a copy of the cluster until it has nothing left to do, and show the result. The real
 cluster does not change. If you give several flags and policies, the planner assumes all of them together. KEY
-is one of the policies replicas, constraints and leaders, as in cairn policy set. To see how long a change
+is a policy on placement, such as replicas or witnesses, as in cairn policy set. To see how long a change
 takes, use cairn sim --from-cluster.`,
 		Example: `  cairn what-if --stop n3
   cairn what-if --decommission n5 --shard orders/112 constraints=+dedicated:2
@@ -89,7 +89,7 @@ takes, use cairn sim --from-cluster.`,
 			empty := &metapb.ClusterPolicy{}
 			if !proto.Equal(cmp.Or(before.Cluster, empty), cmp.Or(change.Policy.Cluster, empty)) {
 				return usageErrorf(
-					"only replicas, constraints and leaders can be assumed: " +
+					"only keys on placement, such as replicas, constraints and leaders, can be assumed: " +
 						"for other keys use cairn sim --from-cluster")
 			}
 			req.Keyspace, req.Shard = change.Keyspace, change.Shard
@@ -128,12 +128,12 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 		})
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would have no quorum, and %d would be blocked\n",
+	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would be unavailable, and %d would be blocked\n",
 		plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
 		plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
 	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
 	fmt.Fprintf(&b,
-		"Two random node failures would leave a range without a quorum in %.0f%% of the cases (now: %.0f%%)\n",
+		"Two random node failures would make a range unavailable in %.0f%% of the cases (now: %.0f%%)\n",
 		100*resp.RiskAfter, 100*resp.RiskBefore)
 	for i, r := range resp.Ranges { // ranges with a problem come first
 		v.Ranges = append(v.Ranges, rangeForecastView{
@@ -144,7 +144,7 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 			name = shardName(r.Keyspace, *r.Shard)
 		}
 		if r.Unavailable {
-			problem = "no quorum"
+			problem = cmp.Or(problem, "no quorum")
 		}
 		if problem != "" && i < shownForecasts {
 			fmt.Fprintf(&b, "  %s: %s\n", name, p.nodes.withNames(problem))

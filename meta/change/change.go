@@ -218,7 +218,7 @@ func (s *state) addLearner() (Step, bool) {
 
 // removeVoter removes an unwanted voter, if a quorum of the remaining ones is up to date.
 func (s *state) removeVoter() (Step, bool) {
-	r := s.nextVoterToRemove(desc.Witness)
+	r := s.nextVoterToRemove(desc.Copy)
 	if r == nil {
 		return Step{}, false
 	}
@@ -259,16 +259,16 @@ func (s *state) transferToWantedLeader() (Step, bool) {
 }
 
 // nextVoterToRemove returns the unwanted voter to remove next, or nil. Voters that are down come first, then those of
-// the given kind, and the leader comes last.
+// the given kind, of which the leader is the last.
 func (s *state) nextVoterToRemove(kind metapb.ReplicaKind) *metapb.Replica {
 	var best *metapb.Replica
 	rank := func(r *metapb.Replica) int {
 		switch {
 		case !s.alive(r):
 			return 0
-		case id(r) == s.observed.Leader:
-			return 3
 		case r.Kind != kind:
+			return 3
+		case id(r) == s.observed.Leader:
 			return 2
 		}
 		return 1

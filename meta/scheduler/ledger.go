@@ -212,7 +212,7 @@ func (s *Scheduler) advance(e *entry) {
 		return
 	}
 	if why := s.whyInfeasible(e, r); why != "" {
-		s.abandon(e, why, failureBackoff) // the obstacle will last for a while
+		s.abandon(e, why, e.backoffAfterFailure())
 		return
 	}
 	s.reserve(e, r)

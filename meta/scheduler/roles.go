@@ -3,6 +3,7 @@ package scheduler
 import (
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
@@ -91,14 +92,23 @@ func (e *entry) isFilling(d *metapb.RangeDescriptor) bool {
 	})
 }
 
-// yieldToVoterWork abandons the decisions that only wait for data, if their range needs another change. Such a
-// decision stays in flight so that it counts against the limits on concurrent moves, but it must not delay a repair or
-// a hand-over. The data continues to arrive.
+// yieldToVoterWork abandons decisions that concern an observer or only wait for data, if their range needs another
+// change. Such a decision stays in flight so that it counts against the limits on concurrent moves, but it must not
+// delay a repair or a hand-over. The data continues to arrive.
 func (s *Scheduler) yieldToVoterWork() {
 	for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
-		if e := s.ledger[id]; e.abandoned == nil && e.isFilling(s.ranges[id].desc) &&
-			allocator.HasVoterWork(s.snap, id) {
-			s.abandon(e, "another change is more urgent than waiting for the data", 0 /* backoff */)
+		e := s.ledger[id]
+		canWait := e.decision.Goal == allocator.GoalObserver || e.isFilling(s.ranges[id].desc)
+		if e.abandoned == nil && canWait && allocator.HasVoterWork(s.snap, id) {
+			s.abandon(e, "another change is more urgent", 0 /* backoff */)
 		}
 	}
+}
+
+// backoffAfterFailure returns how long a range is left alone after its decision turned out to be infeasible.
+func (e *entry) backoffAfterFailure() time.Duration {
+	if e.decision.Goal == allocator.GoalObserver {
+		return 0 // the voters must remain free to change
+	}
+	return failureBackoff // the obstacle will last for a while
 }

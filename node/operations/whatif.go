@@ -114,6 +114,9 @@ func (c *cluster) assume(
 		if slices.Contains(req.Stopped, from.leader) {
 			r.Leader = 0
 		}
+		if r.MinCopies > 0 && req.Placement != nil && req.Shard == nil && req.Keyspace == from.Shard.Group {
+			r.MinCopies = max(1, int(req.Placement.MinCopies))
+		}
 		if from.Shard.GetPaused() {
 			r.Busy = desc.ShardPaused
 		}
