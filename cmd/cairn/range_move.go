@@ -303,7 +303,7 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 	if v.Scheduler != 0 {
 		scheduler = p.nodes.name(v.Scheduler)
 	}
-	nodes := p.nodes.list(replicaNodes(descriptor))
+	nodes := p.replicaList(descriptor)
 	head := [][]string{
 		{noun, fmt.Sprintf("%s, generation %d, on %s", p.rangeLabel(id), v.Generation, nodes)},
 		{"scheduler", scheduler},
@@ -376,12 +376,4 @@ func candidateRank(c candidateView) int {
 		return 1
 	}
 	return 2
-}
-
-// replicaNodes returns the nodes that have a replica of the range.
-func replicaNodes(d *metapb.RangeDescriptor) (ids []uint64) {
-	for _, r := range d.GetReplicas() {
-		ids = append(ids, r.NodeId)
-	}
-	return ids
 }

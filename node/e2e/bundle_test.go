@@ -48,7 +48,7 @@ func TestBundleAndReplay(t *testing.T) {
 	mustDo(t, os.WriteFile(document, []byte("password: hunter2-document"), 0o600))
 	want("error: <nil>", "config set app --file "+document)
 	want(`holds no replica of it yet +db1,db\d,db\d`, "range why r4")
-	want(`4 ranges would have no quorum`, "what-if --stop db2,db3")
+	want(`4 ranges would be unavailable`, "what-if --stop db2,db3")
 
 	want(`(db\d +\S+ +\d+ +-\n){3}`, "debug bundle BUNDLE")
 	files := readBundle(t, bundle)
