@@ -153,6 +153,9 @@ type Constraint struct {
 	Kind       ConstraintKind
 	Key, Value string
 	Replicas   int
+	// Strict marks a constraint without which a replica cannot work at all. The planner may exchange the violation of
+	// one ordinary constraint for that of another, but it never places a replica against a strict one.
+	Strict bool `json:",omitzero"`
 }
 
 // Placement is the policy for the ranges of a keyspace.

@@ -9,10 +9,10 @@ import (
 func TestParseConstraints(t *testing.T) {
 	for text, want := range map[string][]Constraint{
 		"":           nil,
-		"+region=eu": {{Required, "region", "eu", 0}},
-		"+region=eu:2,-zone=a,~ssd": {{Required, "region", "eu", 2},
-			{Forbidden, "zone", "a", 0}, {Preferred, "", "ssd", 0}},
-		"~ssd:1": {{Preferred, "", "ssd", 1}},
+		"+region=eu": {{Required, "region", "eu", 0, false}},
+		"+region=eu:2,-zone=a,~ssd": {{Required, "region", "eu", 2, false},
+			{Forbidden, "zone", "a", 0, false}, {Preferred, "", "ssd", 0, false}},
+		"~ssd:1": {{Preferred, "", "ssd", 1, false}},
 	} {
 		got, err := ParseConstraints(text)
 		if err != nil || !slices.Equal(got, want) || FormatConstraints(got) != text {

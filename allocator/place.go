@@ -179,7 +179,8 @@ func (s *Snapshot) violationsOf(v *view, voters set, b int) int {
 // costRejection returns the reason why the search rejects a set of voters with this cost, or reasonNone.
 func (p *pass) costRejection(q *search, newCost cost) reason {
 	switch {
-	case newCost.violations > q.maxViolations:
+	case newCost.violations > q.maxViolations,
+		newCost.strictViolations > 0 && newCost.strictViolations > p.snap.costOf(q.view, q.keep).strictViolations:
 		return reasonConstraints
 	case q.costLimit != nil && newCost.compare(*q.costLimit) >= 0:
 		return reasonNoBetter

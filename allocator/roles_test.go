@@ -91,7 +91,7 @@ func (w *roleWorld) changeNode() {
 
 func (w *roleWorld) changePolicy() {
 	voters := rapid.SampledFrom([][2]int{{2, 1}, {3, 0}, {4, 1}, {3, 2}, {5, 0}}).Draw(w.t, "voters")
-	db := allocator.Constraint{Value: "db"}
+	db := allocator.Constraint{Value: "db", Strict: true}
 	site := allocator.Constraint{Key: "zone", Value: fmt.Sprint(rapid.IntRange(0, 2).Draw(w.t, "site"))}
 	w.placement = allocator.Placement{
 		Replicas:            voters[0],

@@ -278,6 +278,8 @@ type cost struct {
 	sharedByCopies    int64 // if there is a witness: the proximity of the two copies that are furthest apart
 	witnessProximity  int64 // summed over the pairs of a witness and a copy
 	drawbacks         int   // witnesses on nodes that could hold a copy, plus 1 if only one copy may lead
+
+	strictViolations int // the part of violations that concerns strict constraints; compare ignores it
 }
 
 func (a cost) compare(b cost) int {
@@ -308,10 +310,14 @@ func (s *Snapshot) cost(r *rules, voters []seat) (total cost) {
 		}
 	}
 	for b, k := range r.voterConstraints {
+		n := r.misplaced(b, voters)
 		if k.Kind == Preferred {
-			total.missedPreferences += r.misplaced(b, voters)
+			total.missedPreferences += n
 		} else {
-			total.violations += r.misplaced(b, voters)
+			total.violations += n
+		}
+		if k.Strict {
+			total.strictViolations += n
 		}
 	}
 	if r.hasRoles {

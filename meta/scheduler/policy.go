@@ -83,7 +83,7 @@ func withAgent(p allocator.Placement, group string) allocator.Placement {
 }
 
 func requireAgent(group string) allocator.Constraint {
-	return allocator.Constraint{Kind: allocator.Required, Value: agentAttribute(group)}
+	return allocator.Constraint{Kind: allocator.Required, Value: agentAttribute(group), Strict: true}
 }
 
 // agentAttribute returns the attribute of nodes with a storage agent for a shard group. It cannot collide with an
