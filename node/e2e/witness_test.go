@@ -84,6 +84,7 @@ func (c *witnessed) heal() {
 			link := c.machines[p].LinkTo(c.machines[other])
 			link.Cut, link.Port.Cut = false, false
 		}
+		c.machines[p].StallDisk(false)
 		if !slices.Contains(c.alive(), p) {
 			p.start()
 		}
@@ -239,6 +240,15 @@ func TestWitnessedSitesSurviveEachFault(t *testing.T) {
 	c.survives("the witness loses power", unnoticed, 4, c.machines[c.witness].LosePower)
 	c.survives("cut between the sites", afterSilence, 2, func() { c.cut(a, b) })
 	c.survives("a site loses its data", afterSilence, 4, func() { c.loseData(a[0]); c.loseData(a[1]) })
+}
+
+// A leader whose own disk hangs must not blame the standby, which is the only copy that could take over.
+func TestWitnessedPairSurvivesHungDisk(t *testing.T) {
+	const limit = afterSilence + time.Second // a node falls silent only when it has noticed that its disk hangs
+	c := startWitnessed(t, 2, "")
+	for _, p := range slices.Repeat(c.copies, 3) {
+		c.survives("the disk of "+p.name+" hangs", limit, 1, func() { c.machines[p].StallDisk(true) })
+	}
 }
 
 func TestWitnessedSetOutlastsShortSilence(t *testing.T) {
