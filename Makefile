@@ -165,7 +165,7 @@ search: ## run N (300) clusters of real nodes in virtual time; SUITE=scenarios r
 	$(suite)
 
 .PHONY: jepsen
-jepsen: build ## inject faults into real processes; SUITE=quick, watch, shards, postgres or endurance (needs root)
+jepsen: build ## inject faults into real processes; SUITE=quick, watch, shards, postgres, witness or endurance (root)
 	go build -o bin/jepsen ./cmd/jepsen
 	tools/jepsen.sh $(or $(SUITE),default) $(if $(FOR),--for $(FOR)) $(JEPSEN_FLAGS)
 

@@ -34,6 +34,14 @@ define postgres-pairs --for 200s "${postgres[@]}" --nemesis postgres --mix
 define postgres-admin --for 120s "${postgres[@]}" --nemesis none --busy-admin
 define postgres-admin-faults --for 220s "${postgres[@]}" --nemesis postgres --busy-admin
 
+# PostgreSQL with a witness.
+scenarios=linearizability/jepsen/testdata/postgres
+witness=(--clients 12 --min-rate 50 --min-quiet-rate 20 --max-recovery 1m)
+define witness-2+1-faults --scenario $scenarios/2+1.json "${witness[@]}" --min-operations 200000
+define witness-2+1-moves --scenario $scenarios/2+1-moves.json "${witness[@]}"
+define witness-2+2+1-faults --scenario $scenarios/2+2+1.json "${witness[@]}" --min-operations 200000
+define witness-2+2+1-moves --scenario $scenarios/2+2+1-moves.json "${witness[@]}"
+
 define quick-keys --for 130s --workload register,set,append,bank,monotonic,liveness
 define quick-ranges --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix \
 	--nemesis splits-merges,kill-one
@@ -46,6 +54,6 @@ define quick-postgres --for 50s "${postgres[@]}" --busy-admin \
 	--nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
 
 if ! $matched; then
-	echo "unknown suite \"$suite\" (valid suites: quick postgres ${names[*]})" >&2
+	echo "unknown suite \"$suite\" (valid suites: quick postgres witness ${names[*]})" >&2
 	exit 2
 fi

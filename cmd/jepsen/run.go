@@ -42,6 +42,8 @@ type runFlags struct {
 	report, output           string
 	binary, database         string
 	flaw, topology           string
+	scenarioFile             string
+	scenario                 *jepsen.Scenario // nil without scenarioFile
 	minRate, minQuietRate    float64
 	maxRecovery              time.Duration
 	logger                   *slog.Logger
@@ -84,6 +86,8 @@ Nemeses that this machine cannot run are skipped.`,
 			"`MODE` is postgres, or a way to run shardkv: embedded, agent (as a separate process) or mixed")
 	fs.StringVar(&f.topology, "topology", "",
 		"give the database's shards a witness; `NAME` is 2+1 or 2+2+1, and further nodes are spares")
+	fs.StringVar(&f.scenarioFile, "scenario", "",
+		"`FILE` of a scenario with PostgreSQL, which sets the cluster, the workloads and the order of the faults")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
 		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes during the run")
@@ -105,7 +109,24 @@ Nemeses that this machine cannot run are skipped.`,
 	fs.DurationVar(&f.maxRecovery, "max-recovery", limits.Recovery,
 		"maximum time after a fault until all clients succeed")
 	fs.StringVarP(&f.output, "output", "o", "text", "text or json")
+	for _, name := range []string{"nodes", "for", "workload", "nemesis", "database", "topology", "mix", "endurance"} {
+		c.MarkFlagsMutuallyExclusive("scenario", name)
+	}
 	return c
+}
+
+func (f *runFlags) readScenario() error {
+	if f.scenarioFile == "" {
+		return nil
+	}
+	s, err := jepsen.ReadScenario(f.scenarioFile)
+	if err != nil {
+		return usagef("--scenario: %w", err)
+	} else if s.Database != jepsen.Postgres {
+		return usagef("--scenario: %s is for virtual time: pass it to jepsen search", f.scenarioFile)
+	}
+	f.scenario, f.nodes, f.database, f.workloads = &s, s.Nodes, string(s.Database), s.Workloads
+	return nil
 }
 
 // selectWorkloads returns the workloads with the given names.
@@ -230,6 +251,9 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[j
 }
 
 func (f *runFlags) run(ctx context.Context, out io.Writer) error {
+	if err := f.readScenario(); err != nil {
+		return err
+	}
 	ks, err := f.check()
 	if err != nil {
 		return err
@@ -288,7 +312,7 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 		return nil, fmt.Errorf("report: %w", err)
 	}
 	stores := filepath.Join(dir, "cluster")
-	c, err := jepsen.Start(ctx, jepsen.Config{
+	cfg := jepsen.Config{
 		Nodes:     f.nodes,
 		Dir:       stores,
 		Binary:    f.binary,
@@ -299,7 +323,13 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 		Endurance: f.endurance,
 		BusyAdmin: f.busyAdmin,
 		Logger:    f.logger,
-	})
+	}
+	if f.scenario != nil {
+		if err := f.scenario.Apply(&cfg, &o); err != nil {
+			return nil, err
+		}
+	}
+	c, err := jepsen.Start(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}

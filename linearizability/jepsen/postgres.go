@@ -1,6 +1,7 @@
 package jepsen
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -14,6 +15,8 @@ import (
 	"strconv"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -88,7 +91,7 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 	if cfg.BusyAdmin {
 		c.admin = newAdministrator(c)
 	}
-	for _, n := range c.allNodes() {
+	for _, n := range c.databaseNodes() {
 		m := c.network.machine(n.Index)
 		n.machine, n.endpoint = m, serverAddress(n.IP, 0)
 		file := filepath.Join(cfg.Dir, n.Name+".yaml")
@@ -108,7 +111,7 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 // connectPostgres creates the group's client, and the table in each shard.
 func (c *Cluster) connectPostgres(ctx context.Context, flaw Flaw) (err error) {
 	var hosts []string
-	for _, n := range c.allNodes() {
+	for _, n := range c.databaseNodes() {
 		hosts = append(hosts, n.IP)
 	}
 	if c.sql, err = newSQLClient(hosts, flaw, c.logger); err != nil {
@@ -160,9 +163,11 @@ func (c *Cluster) listShards(ctx context.Context) (shards []*clusterpb.ShardStat
 func (c *Cluster) checkStandbysCaughtUp(ctx context.Context) error {
 	shards, err := c.listShards(ctx)
 	for _, s := range shards {
+		isWitness := func(r *metapb.Replica) bool { return r.Kind == desc.Witness }
+		copies := slices.DeleteFunc(slices.Clone(s.Descriptor_.GetReplicas()), isWitness)
 		isHealthyPrimary := func(p *clusterpb.CopyStatus) bool {
 			behind := slices.ContainsFunc(p.Followers, func(f *clusterpb.FollowerStatus) bool { return !f.CaughtUp })
-			return p.Serves && !behind && len(p.Followers) == len(s.Descriptor_.GetReplicas())-1
+			return p.Serves && !behind && len(p.Followers) == len(copies)-1
 		}
 		if !slices.ContainsFunc(s.Copies, isHealthyPrimary) {
 			err = errors.Join(err,
@@ -185,8 +190,8 @@ func (c *Cluster) checkCopiesIdentical(ctx context.Context) error {
 			}
 			digests[digest] = append(digests[digest], host)
 		}
-		if len(digests) != 1 || len(copies) < zones {
-			return fmt.Errorf("shard %d: want %d identical copies, got %v", id, zones, digests)
+		if want := cmp.Or(c.config.Topology.Copies, zones); len(digests) != 1 || len(copies) < want {
+			return fmt.Errorf("shard %d: want %d identical copies, got %v", id, want, digests)
 		}
 	}
 	return nil

@@ -142,7 +142,7 @@ func (w choreTarget) breakConfig(ctx context.Context, file string) error {
 
 // repairFiles removes the bad line from the files of all copies of a shard. It truncates, which works on a full disk.
 func (a *administrator) repairFiles(id shard.ID) {
-	for _, n := range a.cluster.Nodes {
+	for _, n := range a.cluster.databaseNodes() {
 		for _, file := range []string{"postgresql.conf", "pg_hba.conf"} {
 			path := filepath.Join(n.machine.dataDir(id), file)
 			text, _ := os.ReadFile(path) // a nemesis may have deleted the file

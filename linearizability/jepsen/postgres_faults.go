@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -62,6 +63,13 @@ func postgresNemeses() []Nemesis {
 			"restarts a primary's machine without data and without the agent's state",
 			exclusive(disturb("replaced the disk of", leader, emptyDisk))),
 		row("pg-transfer", rangeClass, "transfers each shard to a standby", transferPrimaries),
+		{
+			Name:  "pg-cut-port",
+			Class: cutPairClass,
+			About: "cuts only PostgreSQL's connections between the sites",
+			Needs: []Capability{PostgresServers, Witnesses},
+			Begin: survived("pg-cut-port", cutPostgresPorts),
+		},
 	}
 }
 
@@ -137,6 +145,30 @@ func unplugged(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, er
 	return linksBetween(chosen, append(nodesExcept(c.Len(), chosen), Clients)), "unplugged " + c.names(chosen), err
 }
 
+// cutPostgresPorts drops the packets of all connections to servers at the other site, with routing rules.
+func cutPostgresPorts(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+	links, what, err := betweenSites(ctx, c, r)
+	changeRules := func(verb string) (err error) {
+		for _, link := range links {
+			for _, end := range []string{"sport", "dport"} {
+				err = errors.Join(err, runIP(fmt.Sprintf("-n %s rule %s to %s ipproto tcp %s %d-%d blackhole",
+					c.network.namespace(link[0]), verb, c.network.address(link[1]),
+					end, postgresPort, postgresPort+postgresShards-1)))
+			}
+		}
+		return err
+	}
+	what += ", only for PostgreSQL's ports"
+	shrinks := c.audit.report().Shrinks
+	heal := func(context.Context) error {
+		if c.isOnlyNemesis() && !c.config.Topology.needsAllCopies() && c.audit.report().Shrinks == shrinks {
+			c.recordViolation("nemeses have an effect", "%s, but no copy has left the in-sync set", what)
+		}
+		return changeRules("del")
+	}
+	return what, heal, errors.Join(err, changeRules("add"))
+}
+
 // maxSpareSegments exceeds the number of WAL segments that a server has allocated in advance.
 const maxSpareSegments = 16
 
@@ -177,7 +209,7 @@ func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, h
 	for _, s := range shards {
 		d := s.Descriptor_
 		standbys := slices.DeleteFunc(d.GetReplicas(), func(x *metapb.Replica) bool {
-			return x.NodeId == d.GetShardLeader().GetNodeId()
+			return x.NodeId == d.GetShardLeader().GetNodeId() || x.Kind != desc.Copy
 		})
 		if len(standbys) == 0 {
 			err = errors.Join(err, fmt.Errorf("shard %d has no standby", s.Shard))

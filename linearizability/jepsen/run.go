@@ -34,6 +34,8 @@ type Options struct {
 	Finale    []Chore // run once each, after all other checks
 	MinOK     int     // successful operations that the run needs to pass; it repeats stages to reach them
 	Logger    *slog.Logger
+
+	stages []stage // from a scenario; nil: they are drawn from Nemeses
 }
 
 // DefaultLimits returns thresholds for a small machine that runs all nodes. They are several times below its normal
@@ -74,6 +76,9 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 	if o.Clients < 1 || len(o.Workloads) == 0 || o.Clients < len(o.Workloads) {
 		return nil, fmt.Errorf("%d clients for %d workloads: need at least one client per workload",
 			o.Clients, len(o.Workloads))
+	}
+	if o.stages != nil {
+		return newRun(c, o).runStages(ctx, o.stages)
 	}
 	if c.endurance {
 		o.Skipped = slices.DeleteFunc(o.Skipped, func(s Skip) bool {

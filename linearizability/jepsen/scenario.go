@@ -19,7 +19,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
-// Scenario describes a run in virtual time. Its JSON encoding is the format of scenario files.
+// Scenario describes a run in virtual time or, with PostgreSQL, a run of real processes. Its JSON encoding is the
+// format of scenario files.
 type Scenario struct {
 	// Seed determines everything else: the targets of faults, the requests, and the order in which goroutines run.
 	Seed            uint64   `json:"seed"`
@@ -186,12 +187,13 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 func (s *Scenario) missingCapabilities() map[Capability]string {
 	const why = "not in this scenario"
 	missing := s.Topology.MissingCapabilities()
-	missing[PostgresServers] = why
 	for capability, has := range map[Capability]bool{
-		Secure:     s.Secure,
-		NoDatabase: s.Database == "",
-		Shards:     s.Database != "",
-		Agents:     s.Database == Agent || s.Database == Mixed,
+		Secure:          s.Secure,
+		NoDatabase:      s.Database == "",
+		Shards:          s.Database != "" && s.Database != Postgres,
+		PostgresServers: s.Database == Postgres,
+		Virtual:         s.Database != Postgres,
+		Agents:          s.Database == Agent || s.Database == Mixed,
 		Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
 			k, _ := workloads.Named(name)
 			return k.SplitKey != nil && (s.Database == "" || !slices.Contains(s.Database.Workloads(), name))
@@ -249,6 +251,9 @@ func (s *Scenario) config() (cfg Config, err error) {
 			return cfg, fmt.Errorf("%s needs a running cluster: use %s or %v", name, wrongClocks, formationNemeses)
 		}
 	}
+	if s.Database == Postgres && (s.RoundTripMillis > 0 || len(s.Formation.Nemeses)+len(s.FirstChores) > 0) {
+		return cfg, errors.New("round_trip_ms, formation and first_chores need virtual time, which PostgreSQL lacks")
+	}
 	if s.Secure && len(s.FirstChores) > 0 {
 		return cfg, errors.New("a secure cluster cannot have first_chores, because clients have no certificate yet")
 	}
@@ -264,8 +269,8 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 	if s.Nodes < zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
 		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", zones, maxNodes)
 	}
-	if !slices.Contains([]Database{"", Embedded, Agent, Mixed}, s.Database) {
-		return o, only, fmt.Errorf("unknown database %q: use embedded, agent or mixed", s.Database)
+	if !slices.Contains([]Database{"", Embedded, Agent, Mixed, Postgres}, s.Database) {
+		return o, only, fmt.Errorf("unknown database %q: use embedded, agent, mixed or postgres", s.Database)
 	}
 	describeKind := func(k linearizability.Kind) (string, []Capability) { return k.Name, nil }
 	if o.Workloads, err = lookUpByName(s, workloads.Kinds(), s.Workloads, describeKind); err != nil {
@@ -301,12 +306,37 @@ func (s *Scenario) Validate() error {
 	return cmp.Or(err, errConfig)
 }
 
+// Apply makes a run of real processes play the scenario, instead of drawing its faults. Consecutive rounds with the
+// same nemeses form a stage.
+func (s *Scenario) Apply(cfg *Config, o *Options) error {
+	planned, only, err := s.plan()
+	if err != nil {
+		return err
+	}
+	cfg.Nodes, cfg.Database, cfg.Topology = s.Nodes, s.Database, s.Topology
+	cfg.Secure, cfg.Flags, cfg.failoverMillis = s.Secure, s.Flags, s.FailoverMillis
+	o.Workloads, o.Chores, o.Finale, o.Skipped = planned.Workloads, planned.Chores, planned.Finale, nil
+	o.stages = []stage{{Name: nemesisNone, Rest: minStage}}
+	for i, rd := range only.Rounds {
+		if i == 0 || !only.Rounds[i-1].SkipRecovery && names(only.Rounds[i-1].Nemeses) != names(rd.Nemeses) {
+			next := stage{Number: len(o.stages), Name: names(rd.Nemeses), Class: classes(rd.Nemeses), Rest: only.Rest}
+			o.stages = append(o.stages, next)
+		}
+		last := &o.stages[len(o.stages)-1]
+		last.Rounds = append(last.Rounds, rd)
+	}
+	return nil
+}
+
 // play runs a scenario in a world, and writes its report into the working directory.
 func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) {
 	o, only, err := s.plan()
 	cfg, errConfig := s.config()
 	if err = cmp.Or(err, errConfig); err != nil {
 		return nil, err
+	}
+	if s.Database == Postgres {
+		return nil, errors.New("PostgreSQL cannot run in virtual time: use jepsen run --scenario")
 	}
 	web, err := net.Listen("tcp", webAddress)
 	if err != nil {

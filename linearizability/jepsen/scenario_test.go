@@ -74,7 +74,7 @@ func TestInvalidScenarioFiles(t *testing.T) {
 }
 
 func TestKeptScenariosAreValid(t *testing.T) {
-	paths, _ := filepath.Glob("testdata/scenarios/*.json") // the pattern is valid
+	paths, _ := filepath.Glob("testdata/*/*.json") // the pattern is valid
 	if len(paths) == 0 {
 		t.Fatal("no scenarios")
 	}
