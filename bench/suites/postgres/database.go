@@ -74,7 +74,7 @@ func (b *benchmark) startDatabase(ctx context.Context, w worker) (_ *database, e
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("start %s: %w", db, err), db.stop())
 	}
-	for i := range servers {
+	for i := range db.copies() {
 		go db.writers.run(ctx, db, i)
 	}
 	log.Printf("%s: ready", db)
@@ -97,7 +97,7 @@ func (db *database) createTable(ctx context.Context) error {
 	return err
 }
 
-// health returns an error unless the manager reports no problem, and both standbys stream from its primary.
+// health returns an error unless the manager reports no problem, and all standbys stream from its primary.
 func (db *database) health(ctx context.Context) (roles, error) {
 	current, err := db.manager.roles(ctx)
 	if err != nil {
@@ -105,8 +105,8 @@ func (db *database) health(ctx context.Context) (roles, error) {
 	}
 	standbys, err := db.query(ctx, current.primary, `SELECT pid FROM pg_stat_replication
 		WHERE state = 'streaming' AND replay_lsn IS NOT NULL AND NOT pg_is_in_recovery()`)
-	if err == nil && len(standbys) != servers-1 {
-		err = fmt.Errorf("%d standbys stream from %s, want %d", len(standbys), machineName(current.primary), servers-1)
+	if want := db.copies() - 1; err == nil && len(standbys) != want {
+		err = fmt.Errorf("%d standbys stream from %s, want %d", len(standbys), machineName(current.primary), want)
 	}
 	return current, err
 }

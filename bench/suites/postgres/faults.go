@@ -26,12 +26,13 @@ func defaultFaults() []string {
 	}
 }
 
-// inject applies a fault to a healthy database. If the fault has a fixed length, inject returns after its end.
-func (b *benchmark) inject(ctx context.Context, db *database, fault string, primary int) error {
-	machine := db.machines[primary]
+// inject applies a fault to a machine of a healthy database. If the fault has a fixed length, inject returns after its
+// end.
+func (b *benchmark) inject(ctx context.Context, db *database, fault string, victim int) error {
+	machine := db.machines[victim]
 	switch fault {
 	case "kill-server":
-		return killPostmaster(db.manager.dataDir(primary))
+		return killPostmaster(db.manager.dataDir(victim))
 	case "kill":
 		return machine.Signal(ctx, syscall.SIGKILL)
 	case "pause":
@@ -41,9 +42,9 @@ func (b *benchmark) inject(ctx context.Context, db *database, fault string, prim
 	case "brief-pause":
 		return pauseBriefly(ctx, func(sig syscall.Signal) error { return machine.Signal(ctx, sig) })
 	case "pause-manager":
-		return pauseBriefly(ctx, db.manager.process(primary).Signal)
+		return pauseBriefly(ctx, db.manager.process(victim).Signal)
 	case "pause-others":
-		first, second := db.manager.process((primary+1)%servers), db.manager.process((primary+2)%servers)
+		first, second := db.manager.process((victim+1)%servers), db.manager.process((victim+2)%servers)
 		signalBoth := func(sig syscall.Signal) error { return errors.Join(first.Signal(sig), second.Signal(sig)) }
 		return pauseBriefly(ctx, signalBoth)
 	case "switchover":
@@ -51,20 +52,20 @@ func (b *benchmark) inject(ctx context.Context, db *database, fault string, prim
 	case "metadata":
 		return db.loseMetadata(ctx, b.Length)
 	case "overload":
-		return b.overload(ctx, db, primary)
+		return b.overload(ctx, db, victim)
 	}
 	return fmt.Errorf("unknown fault %q", fault)
 }
 
 // heal ends a fault that outlasts inject.
-func (db *database) heal(ctx context.Context, fault string, formerPrimary int) error {
+func (db *database) heal(ctx context.Context, fault string, victim int) error {
 	switch fault {
 	case "kill":
-		return db.manager.boot(formerPrimary)
+		return db.manager.boot(victim)
 	case "pause":
-		return db.machines[formerPrimary].Signal(ctx, syscall.SIGCONT)
+		return db.machines[victim].Signal(ctx, syscall.SIGCONT)
 	case "cut":
-		return db.machines[formerPrimary].Reconnect(ctx)
+		return db.machines[victim].Reconnect(ctx)
 	}
 	return nil
 }

@@ -43,8 +43,11 @@ type system struct {
 	name       string
 	clusters   int           // that share the trials, because Patroni's trials are mostly spent waiting
 	period     time.Duration // of the manager's timers; a fault comes at a random time within it
+	witnesses  int           // machines, at the end of the servers, that run only the manager
 	newManager func(*database) manager
 }
+
+func (s system) copies() int { return servers - s.witnesses }
 
 // worker runs trials on one cluster.
 type worker struct {
@@ -99,7 +102,7 @@ func systemNames() (names []string) {
 	return names
 }
 
-func (b *benchmark) run(ctx context.Context, env *suite.Env) (err error) {
+func (b *benchmark) run(ctx context.Context, env *suite.Env) error {
 	if len(b.faults) == 0 {
 		b.faults = defaultFaults()
 	}
@@ -108,6 +111,13 @@ func (b *benchmark) run(ctx context.Context, env *suite.Env) (err error) {
 	if err := errors.Join(systemsErr, faultsErr); err != nil {
 		return err
 	}
+	return b.withCairnInstalled(ctx, env, b.runWorkers)
+}
+
+// withCairnInstalled prepares b.tempDir, calls run, and then moves that directory into env.Dir.
+func (b *benchmark) withCairnInstalled(
+	ctx context.Context, env *suite.Env, run func(context.Context) error,
+) (err error) {
 	// The clusters cannot run in env.Dir: the user postgres needs access, and the paths of Unix sockets must be short.
 	if b.tempDir, err = os.MkdirTemp("", "bench-pg"); err != nil {
 		return err
@@ -116,7 +126,12 @@ func (b *benchmark) run(ctx context.Context, env *suite.Env) (err error) {
 	if err := errors.Join(os.Chmod(b.tempDir, 0o755), installCairn(ctx, b.tempDir)); err != nil {
 		return err
 	}
-	b.Env, b.table = env, env.NewTable("Faults of PostgreSQL's primary", "")
+	b.Env = env
+	return run(ctx)
+}
+
+func (b *benchmark) runWorkers(ctx context.Context) error {
+	b.table = b.NewTable("Faults of PostgreSQL's primary", "")
 	b.table.Cases, b.table.Subjects = b.faults, b.systemNames
 
 	workers := b.plan()
