@@ -1,0 +1,116 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// startWithWitness returns a cluster with two copies whose table t is empty. Its first machine is the witness.
+func startWithWitness(t *testing.T) *cluster {
+	t.Parallel()
+	c := newCluster(t, 3)
+	c.machines[0].withoutAgent = true
+	for _, m := range c.machines {
+		m.start()
+	}
+	c.create("--replicas", "2", "--witnesses", "1")
+	primary, _ := c.awaitPair()
+	primary.exec("create table t (v text)")
+	return c
+}
+
+// awaitPair waits until both copies of a cluster from startWithWitness are in sync.
+func (c *cluster) awaitPair() (primary, standby *machine) {
+	c.Helper()
+	c.await("two copies in sync", func() error {
+		var view struct {
+			InSync []uint64 `json:"in_sync"`
+		}
+		out, err := c.try("shard", "show", "pg/0", "-o", "json")
+		if err != nil || json.Unmarshal([]byte(out), &view) != nil || len(view.InSync) != 2 {
+			return errors.Join(err, errors.New(out))
+		}
+		if primary, standby = c.machines[1], c.machines[2]; standby.check("/primary") == nil {
+			primary, standby = standby, primary
+		}
+		return errors.Join(primary.check("/primary"), standby.check("/replica"))
+	})
+	return primary, standby
+}
+
+func TestTwoCopiesAndWitness(t *testing.T) {
+	c := startWithWitness(t)
+	former, next := c.awaitPair()
+	former.exec("insert into t values ('a')")
+	c.cairn("shard", "transfer", "pg/0", "--to", next.name)
+	c.successor(former).exec("insert into t values ('b')")
+
+	primary, standby := c.awaitPair()
+	postmaster := primary.postmaster()
+	standby.kill()
+	primary.exec("insert into t values ('c')")
+	primary.wantPrimary(postmaster, "after the loss of its standby")
+
+	// A commit waits for the paused agent of a primary that is alone. A new agent restarts the server.
+	agent := "cairn-postgres\x00run"
+	session := primary.session()
+	primary.signal(agent, syscall.SIGSTOP)
+	result := session.PgConn().Exec(t.Context(), "insert into t values ('d')")
+	c.await("a commit that waits", func() error {
+		if primary.signal("INSERT", 0) == 0 {
+			return errors.New("no process runs the statement")
+		}
+		return nil
+	})
+	primary.signal(agent, syscall.SIGCONT)
+	c.must(result.Close())
+	primary.signal(agent, syscall.SIGKILL)
+	primary.awaitLog("killing the primary")
+	c.primary().exec("insert into t values ('e')")
+
+	standby.start()
+	primary, standby = c.awaitPair()
+	primary.kill()
+	c.successor(primary).exec("insert into t values ('f')")
+	standby.awaitValue(selectRows, "a,b,c,d,e,f")
+}
+
+func TestRolloutsWithTwoCopiesAndObserver(t *testing.T) {
+	c := startWithWitness(t)
+	observer := c.add()
+	observer.config["replay_delay"], observer.flags = "1h", []string{"--locality", "use=reports"}
+	c.cairn("policy", "set", "--keyspace", "pg", "constraints=-use=reports")
+	observer.start()
+	c.awaitOutput("policy set --keyspace pg observers=1 observer_constraints=+use=reports")
+	c.await("the observer", func() error { return observer.check("/observer") })
+	c.primary().exec("insert into t values ('a')")
+
+	observer.write("pg.yaml", "parameters: {shared_buffers: 24MB}")
+	c.cairn("config", "set", "pg", "--file", observer.path("pg.yaml"))
+	for _, command := range []string{"config rollout pg", "restart --nodes db1,db2,db3,db4"} {
+		args := strings.Fields(command + " --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0")
+		c.must(contains(fmt.Sprint(c.try(args...)), "4 of 4 nodes changed"))
+	}
+	primary, _ := c.awaitPair()
+	primary.exec("insert into t values ('b')")
+	for _, m := range c.machines[1:] {
+		m.awaitValue("show shared_buffers", "24MB")
+		m.wantLog("msg=rewinding", 0)
+	}
+	primary.awaitValue(selectRows, "a,b")
+	observer.awaitValue(selectRows, "")
+	c.await("an observer without warnings", func() error {
+		out, err := observer.get("/observer")
+		if strings.Contains(out, "warnings") {
+			return errors.New(out)
+		}
+		return err
+	})
+	c.awaitOutput("status") // fails if the cluster has a problem
+}
