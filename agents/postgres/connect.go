@@ -107,15 +107,14 @@ func (in *instance) connectReloaded(ctx context.Context) (conn *pgx.Conn, err er
 	return conn, err
 }
 
-// connectPeer opens a session on this shard's server on another node. options are added to the connection string.
-func (in *instance) connectPeer(ctx context.Context, endpoint string, options ...string) (*pgx.Conn, error) {
+// connectPeer opens a session on this shard's server on another node.
+func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	extra := " " + strings.Join(options, " ")
-	conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, in.password())+extra)
+	conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, in.password()))
 	if hasCode(err, invalidPassword) {
 		if stored, err := readPassword(in.agent.cfg.PasswordFile); err == nil && stored != in.password() {
-			if conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, stored)+extra); err == nil {
+			if conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, stored)); err == nil {
 				_ = in.usePassword(stored) // after an error, the next upkeep writes the password file again
 				return conn, nil
 			}

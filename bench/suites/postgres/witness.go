@@ -33,6 +33,7 @@ The second table has the longest time between two acknowledged inserts, which ar
   kill, pause    a signal to all processes of the standby's machine, until writes succeed again
   cut            that machine's link goes down
   switchover     a planned change of the primary
+  stutter        the standby's WAL receiver gets no CPU for one second in every two, for 40 s
 
 The suite needs a C compiler, and Debian's packages postgresql and postgresql-server-dev-all.`
 
@@ -57,7 +58,7 @@ func Witness() suite.Suite {
 		Name:            "postgres-witness",
 		Summary:         "Cost of a commit, and of losing the standby, with two copies and a witness (root; 9 minutes)",
 		Method:          witnessMethod,
-		Rounds:          5,
+		Rounds:          3,
 		Length:          3 * time.Second,
 		Quick:           "--rounds=1 --length=1s",
 		SandboxPrograms: []string{suite.Cairn, "cairn-postgres"},
@@ -79,7 +80,7 @@ func (b *benchmark) runWitness(ctx context.Context) (err error) {
 	}
 	return suite.Comparison[string, string]{
 		Title:    "Faults of the standby",
-		Cases:    []string{"kill-server", "kill", "pause", "cut", "switchover"},
+		Cases:    []string{"kill-server", "kill", "pause", "cut", "switchover", "stutter"},
 		Subjects: []string{pair.name},
 		Measure:  func(fault, _ string, out *report.Block) error { return b.loseStandby(ctx, db, fault, out) },
 	}.Run(ctx, b.Env)
@@ -165,7 +166,7 @@ func (b *benchmark) loseStandby(ctx context.Context, db *database, fault string,
 	if err := errors.Join(err, load.Sleep(ctx, settleTime+rand.N(time.Second))); err != nil {
 		return err
 	}
-	start := time.Now()
+	start, removals := time.Now(), db.countRemovals()
 	if err := b.inject(ctx, db, fault, current.successor); err != nil {
 		return err
 	}
@@ -173,11 +174,36 @@ func (b *benchmark) loseStandby(ctx context.Context, db *database, fault string,
 		return err
 	}
 	out.Add("without writes, s", db.writers.longestGapSince(start).Seconds())
+	out.Add("removals from the set", float64(db.countRemovals()-removals))
 	start = time.Now()
 	if err := db.heal(ctx, fault, current.successor); err != nil {
 		return err
 	}
 	err = poll(ctx, func(ctx context.Context) error { return db.countMissing(ctx, out) })
 	out.Add("longest gap while healing, s", db.writers.longestGapSince(start).Seconds())
+	return err
+}
+
+// countRemovals returns how often the agents have logged that their primary continues alone.
+func (db *database) countRemovals() (n int) {
+	for i := range db.copies() {
+		log, _ := os.ReadFile(db.path(i, "pg/agent.log")) // each agent has created its log before its server
+		n += strings.Count(string(log), "rule=cairn_self")
+	}
+	return n
+}
+
+// stutter makes a standby slow enough to stall again and again, and lets it catch up in between.
+func (db *database) stutter(ctx context.Context, standby int) error {
+	const stalls = 20
+	pids, err := db.query(ctx, standby, "SELECT pid FROM pg_stat_wal_receiver")
+	if len(pids) != 1 {
+		return errors.Join(err, errors.New("the standby has no WAL receiver"))
+	}
+	for i := 0; i < stalls && err == nil; i++ {
+		for _, sig := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGCONT} {
+			err = errors.Join(err, syscall.Kill(int(pids[0]), sig), load.Sleep(ctx, time.Second))
+		}
+	}
 	return err
 }
