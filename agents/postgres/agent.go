@@ -22,7 +22,7 @@
 //	position.go   find the position, with or without a session
 //	lead.go       lead
 //	confirm.go    change the members
-//	alone.go      commit while no standby is in sync
+//	alone.go      commit while no standby is in sync; stream.go speaks the replication protocol
 //	stall.go      find the standbys that hold up commits
 //	promote.go    end the recovery of a standby
 //	timeline.go   give each leader a unique timeline
@@ -32,8 +32,7 @@
 //	health.go     tell a server that hangs from one that is busy or locked
 //	standby.go    keep a standby streaming
 //	upstream.go   follow a foreign primary
-//	delay.go      receive the WAL for a delayed observer; segments.go writes it
-//	stream.go     the replication protocol
+//	delay.go      delay an observer; incoming.go links the files of pg_receivewal
 //	rebuild.go    initdb, clone, rewind
 //	backoff.go    pauses between clones and restarts
 //	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one

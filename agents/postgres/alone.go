@@ -87,13 +87,12 @@ func (in *instance) acknowledgeLocally(ctx context.Context, needed <-chan struct
 	if err != nil {
 		return err
 	}
-	stream, err := startStream(ctx, conn.PgConn(), formatLSN(at.Offset))
+	stream, err := startStream(ctx, conn.PgConn(), at.Offset)
 	for err == nil {
 		// A WAL sender releases commits only when it gets an answer, and may have loaded the rule since the last one.
 		// So repeat the answer even if nothing has arrived.
-		flushed := max(at.Offset, stream.serverEnd)
-		if err = stream.acknowledge(flushed, flushed); err == nil {
-			_, err = stream.receive(ctx)
+		if err = stream.acknowledge(); err == nil {
+			err = stream.receive(ctx)
 		}
 	}
 	return err

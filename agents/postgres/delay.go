@@ -1,13 +1,13 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"io"
-	"sync/atomic"
+	"os"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn/shard"
@@ -17,12 +17,29 @@ import (
 //
 // recovery_min_apply_delay alone would also delay the receipt of WAL: a server starts its WAL receiver only when it has
 // replayed all local files. After each failover, restart or broken connection, it would receive nothing for as long as
-// the delay. So a delayed server has no primary_conninfo. The agent receives the WAL and writes it to pg_wal, where the
-// server finds it.
+// the delay. So a delayed server has no primary_conninfo. The agent runs pg_receivewal for it instead (see incoming.go).
 
 // wantsDelay reports whether the copy should be delayed once it is whole.
-func (s *standby) wantsDelay() bool {
-	return s.isObserver() && s.agent.cfg.ReplayDelay > 0 && s.copy.Upstream == ""
+func (in *instance) wantsDelay() bool {
+	return in.isObserver() && in.agent.cfg.ReplayDelay > 0 && in.latestCopy.Load().Upstream == ""
+}
+
+// startDelay delays a copy that streams. It first waits until the server has withdrawn its hot_standby_feedback:
+// pg_receivewal sends none, so the slot would keep the primary from vacuuming.
+func (s *standby) startDelay(ctx context.Context) error {
+	queryCtx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	leader, err := s.leader.get(queryCtx)
+	if err != nil {
+		return err
+	}
+	var withdrawn bool
+	if err := leader.QueryRow(queryCtx,
+		"select xmin is null and catalog_xmin is null from pg_replication_slots where slot_name = $1", s.slot(),
+	).Scan(&withdrawn); err != nil || !withdrawn {
+		return errors.Join(inProgress("turning hot_standby_feedback off"), err, s.reconfigure())
+	}
+	return errors.Join(inProgress("restarting"), s.setDelayed(ctx, true))
 }
 
 // setDelayed starts or ends the delay. It stops the server, which must not assume that it knows the files in pg_wal.
@@ -34,17 +51,24 @@ func (in *instance) setDelayed(ctx context.Context, delayed bool) error {
 	if err := in.stop(ctx, "its replay delay starts or ends"); err != nil {
 		return err
 	}
+	if err := in.server.linkIncoming(); err != nil {
+		return err
+	}
+	if err := os.RemoveAll(in.server.path("pg_wal", incomingDir)); err != nil {
+		return err
+	}
 	return in.update(func(s *state) { s.Delayed, s.Attached = delayed, 0 })
 }
 
-// stepDelayed is the step of a delayed copy whose server runs. It returns when it has stopped receiving a timeline.
+// stepDelayed is the step of a delayed copy whose server runs. It returns when it has stopped receiving WAL.
 func (s *standby) stepDelayed(ctx context.Context) error {
 	s.updateObserved(func(o *observation) { o.activity = "connecting" })
 	if !s.wantsDelay() {
 		return errors.Join(inProgress("restarting"), s.setDelayed(ctx, false))
 	}
-	if s.lastObserved().Held.Position.Offset == 0 { // a recovery needs the position, also after a restart of the agent
-		if end, err := s.server.readEnd(ctx); err == nil {
+	if !s.endObserved { // if the leader is gone, a recovery needs the exact position
+		if end, err := s.server.receivedEnd(ctx); err == nil {
+			s.endObserved = true
 			s.updateObserved(func(o *observation) { o.Held.Position = end.Position })
 		}
 	}
@@ -54,22 +78,24 @@ func (s *standby) stepDelayed(ctx context.Context) error {
 	if s.source.SystemID != s.state.Load().SystemID {
 		return s.refuseOtherCluster(s.state.Load().SystemID)
 	}
-	end, err := s.server.readEnd(ctx)
+	end, err := s.server.receivedEnd(ctx)
 	if err != nil {
 		return err
 	}
 	// The server may aim at an abandoned timeline even if it has no record of it.
-	at, target := end.Position, max(end.Epoch, s.server.newestHistory())
-	diverged := s.diverged(at) || s.forkOf(target) == 0
-	switch {
-	case !diverged && !s.leaderLacks(ctx, at.Offset):
-		return s.streamDelayed(ctx, at)
+	shared, target := end.Position, max(end.Epoch, s.server.newestHistory())
+	if s.diverged(shared) {
+		shared = s.forkPoint(end.Epoch)
+	}
+	switch available := !s.leaderLacks(ctx, shared.Offset-1); {
+	case available && shared == end.Position && s.forkOf(target) != 0:
+		return s.streamDelayed(ctx, shared)
 	case s.isPausedByHand(ctx):
 		return errReplayPaused
-	case diverged:
-		return errors.Join(inProgress("restarting"), s.discardDiverged(ctx, at))
+	case available:
+		return errors.Join(inProgress("restarting"), s.leaveBranch(ctx, shared, end.Position))
 	}
-	return s.clone(ctx, "the leader no longer has the WAL from "+formatLSN(at.Offset))
+	return s.clone(ctx, "the leader no longer has the WAL from "+formatLSN(shared.Offset))
 }
 
 func (s *standby) isPausedByHand(ctx context.Context) bool {
@@ -83,136 +109,105 @@ func (s *standby) isPausedByHand(ctx context.Context) bool {
 	return cause == pausedByHand
 }
 
-// discardDiverged deletes the WAL that the leader lacks. Unlike a rewind, that keeps the data in the past. If the
-// server has already replayed such WAL, the delay ends instead, and starts again after the rewind.
-func (s *standby) discardDiverged(ctx context.Context, at shard.Position) error {
+// leaveBranch fetches the leader's WAL since the fork while the server is stopped. At its next start, the server then
+// chooses the leader's timeline, and ignores its own WAL after the fork. Unlike a rewind, that keeps the data in the
+// past. If the server has already replayed such WAL, the delay ends instead, and starts again after the rewind.
+func (s *standby) leaveBranch(ctx context.Context, fork, end shard.Position) error {
 	if err := s.stop(ctx, "it has WAL that the leader lacks"); err != nil {
 		return err
 	}
 	replayed, err := s.server.minRecoveryPoint(ctx)
 	if err != nil {
 		return err
-	} else if s.diverged(replayed) || at.Epoch > s.source.Timeline {
+	} else if s.diverged(replayed) || end.Epoch > s.source.Timeline {
 		return s.setDelayed(ctx, false)
 	}
-	fork := s.forkPoint(at.Epoch)
-	if err := s.setAside(fork.Offset, at); err != nil {
+	if err := errors.Join(s.setAside(fork.Offset, end), s.server.resetIncoming(fork)); err != nil {
 		return refusal{err}
 	}
 	s.log.Info("discarding WAL that was not replayed", "timeline", fork.Epoch, "from", formatLSN(fork.Offset))
-	return s.server.truncateWAL(fork, s.source.SegmentBytes)
+	return s.runReceiver(ctx, "--endpos", formatLSN(s.source.Flushed-1)) // it stops only beyond that LSN
 }
 
-// streamDelayed receives the WAL that follows a position in the leader's history, up to the end of a timeline.
+// streamDelayed receives the WAL that follows a position in the leader's history.
 func (s *standby) streamDelayed(ctx context.Context, at shard.Position) error {
-	w := &walWriter{server: s.server, segmentBytes: s.source.SegmentBytes, end: at}
-	defer w.close()
-	for w.end.Offset == s.forkOf(w.end.Epoch) {
-		if err := s.beginNextTimeline(ctx, w); err != nil {
-			return err
-		}
-	}
-	conn, err := s.connectPeer(ctx, s.copy.Leader.Endpoint,
-		"replication=true", "application_name="+voterName(s.copy.Replica, s.copy.Epoch))
-	if err != nil {
-		return err
-	}
-	defer conn.Close(context.WithoutCancel(ctx))
-	stream, err := startStream(ctx, conn.PgConn(),
-		fmt.Sprintf("SLOT %s %s TIMELINE %d", slotName(s.copy.Replica), formatLSN(w.end.Offset), w.end.Epoch))
-	if err != nil {
+	if err := s.server.resetIncoming(at); err != nil {
 		return err
 	}
 	defer s.updateObserved(func(o *observation) { o.streaming = false })
-	var replayed atomic.Uint64
+	s.endObserved = false
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return s.receiveWAL(ctx, stream, w, &replayed) })
-	g.Go(func() error { return s.watchDelayed(ctx, &replayed) })
-	if err := g.Wait(); !errors.Is(err, io.EOF) {
-		return err
-	}
-	return inProgress("switching to the next timeline")
+	g.Go(func() error { return cmp.Or(s.runReceiver(ctx), errors.New("pg_receivewal has exited")) })
+	g.Go(func() error { return s.watchDelayed(ctx) })
+	return errors.Join(g.Wait(), s.server.linkIncoming())
 }
 
-// beginNextTimeline moves w to the next timeline in the leader's history. It also fetches the history files of the
-// numbers in between, because the server stops searching at the first one that is missing.
-func (s *standby) beginNextTimeline(ctx context.Context, w *walWriter) error {
-	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
-	defer cancel()
-	next := w.end.Epoch + 1
-	for s.forkOf(next) == 0 {
-		next++
-	}
-	for timeline := next; timeline > w.end.Epoch; timeline-- {
-		var history string
-		if err := s.leader.conn.QueryRow(ctx, "select pg_read_file('pg_wal/' || $1)",
-			historyName(timeline)).Scan(&history); err != nil {
-			return err
-		}
-		if _, err := writeFile(s.server.path("pg_wal", historyName(timeline)), history); err != nil {
-			return err
-		}
-	}
-	return w.beginTimeline(next)
+func (s *standby) runReceiver(ctx context.Context, args ...string) error {
+	conninfo := s.conninfo(s.copy.Leader.Endpoint, voterName(s.copy.Replica, s.copy.Epoch), s.toolPassfile())
+	return s.runTool(ctx, "pg_receivewal", append(args, "--directory", s.server.path("pg_wal", incomingDir),
+		"--dbname", conninfo+toolTimeouts, "--no-password", "--slot", s.slot(), "--synchronous", "--no-loop")...)
 }
 
-// receiveWAL writes a stream to w until either fails.
-func (in *instance) receiveWAL(ctx context.Context, stream *walStream, w *walWriter, replayed *atomic.Uint64) error {
-	if err := stream.clearFeedback(); err != nil {
-		return err
-	}
-	for syncedAt := time.Now(); time.Since(stream.heardAt) < receiveTimeout; {
-		wal, err := stream.receive(ctx)
-		if err == nil {
-			err = w.write(wal)
-		}
-		if err == nil && stream.hasBuffered() && time.Since(syncedAt) < tick {
-			continue
-		}
-		if err := errors.Join(err, w.sync()); err != nil {
-			return err
-		}
-		syncedAt = time.Now()
-		in.updateObserved(func(o *observation) {
-			o.Held.Position = w.end
-			o.Held.Heard = shard.Position{Epoch: w.end.Epoch, Offset: max(stream.serverEnd, w.end.Offset)}
-		})
-		if err := stream.acknowledge(w.end.Offset, replayed.Load()); err != nil {
-			return err
-		}
-	}
-	return fmt.Errorf("the leader has sent nothing for %s", receiveTimeout)
-}
-
-// watchDelayed follows the replay of a delayed server, and does its upkeep. It returns when step has work to do.
-func (s *standby) watchDelayed(ctx context.Context, replayed *atomic.Uint64) error {
+// watchDelayed follows a delayed server and its receiver, and does their upkeep. It returns when step has work to do.
+func (s *standby) watchDelayed(ctx context.Context) error {
 	for wait(ctx, tick) == nil {
 		if !s.wantsDelay() || !s.server.running() || s.isHung() || s.dataIsGone() || s.promotedByHand() {
 			return inProgress("restarting")
 		}
-		lsn, err := s.queryReplayed(ctx)
-		if err != nil { // the server may be starting, or may have replayed a lock on a catalog
-			s.updateObserved(func(o *observation) { o.streaming = false })
-			continue
+		if err := s.server.linkIncoming(); err != nil {
+			return err
 		}
-		replayed.Store(lsn)
-		s.updateObserved(func(o *observation) {
-			o.streaming, o.healthyAt, o.starts = true, time.Now(), 0
-			o.lag = max(0, int64(o.Held.Heard.Offset-lsn))
-		})
-		if err := s.onStreaming(ctx); err != nil {
+		if s.observeDelayed(ctx) != nil { // the server may be starting, or may have replayed a lock on a catalog
+			s.updateObserved(func(o *observation) { o.streaming = false })
+		} else if err := s.onStreaming(ctx); err != nil {
 			return err
 		}
 	}
 	return ctx.Err()
 }
 
-func (s *standby) queryReplayed(ctx context.Context) (lsn uint64, err error) {
+// observeDelayed records the positions of a delayed copy. Only the leader knows how much pg_receivewal has flushed.
+func (s *standby) observeDelayed(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	conn, err := s.local.get(ctx)
-	if err == nil {
-		err = conn.QueryRow(ctx, "select (pg_last_wal_replay_lsn() - '0/0')::int8").Scan(&lsn)
+	local, err := s.local.get(ctx)
+	if err := errors.Join(err, s.inspectSource(ctx)); err != nil {
+		return err
 	}
+	replayed, replayErr := queryReplayed(ctx, local)
+	senders, err := querySenders(ctx, s.leader.conn)
+	if err := errors.Join(err, replayErr); err != nil {
+		return err
+	}
+	sender := findSender(senders, voterName(s.copy.Replica, s.copy.Epoch))
+	if !sender.Streaming || sender.Flushed == 0 {
+		return inProgress("catching up")
+	}
+	s.updateObserved(func(o *observation) {
+		o.streaming, o.healthyAt, o.starts = true, time.Now(), 0
+		o.lag = max(0, int64(s.source.Flushed-replayed))
+		o.Held.Position = shard.Position{Epoch: s.source.Timeline, Offset: sender.Flushed}
+		o.Held.Heard = shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}
+	})
+	return nil
+}
+
+// probeObserver lets a primary ask an observer how far it has replayed, which pg_receivewal does not report. If there
+// is no answer, the previous one stays.
+func (in *instance) probeObserver(ctx context.Context, m shard.Member) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	conn, err := in.connectPeer(ctx, m.Endpoint)
+	if err != nil {
+		return
+	}
+	defer conn.Close(ctx)
+	if lsn, err := queryReplayed(ctx, conn); err == nil {
+		in.observerReplays.Store(m.Node, lsn)
+	}
+}
+
+func queryReplayed(ctx context.Context, conn *pgx.Conn) (lsn uint64, err error) {
+	err = conn.QueryRow(ctx, "select (pg_last_wal_replay_lsn() - '0/0')::int8").Scan(&lsn)
 	return lsn, err
 }

@@ -1,124 +1,108 @@
 package postgres
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
 
-// walWriter appends to the WAL of a delayed server, which reads the same files meanwhile. The server takes a record
-// that is only partly written for the end of the WAL, and reads it again later. Like PostgreSQL's WAL receiver, the
-// writer creates each segment at its full size, and syncs it before it starts the next one.
-type walWriter struct {
-	server       server
-	segmentBytes uint64
-	end          shard.Position
+// Incoming WAL
+//
+// pg_receivewal writes to a directory below pg_wal, and gives the current segment the suffix partialSuffix. The agent
+// links each file into pg_wal under its final name. With restore_command instead, neither the server nor pg_waldump
+// would see the current segment. The server takes a record that is only partly written for the end of the WAL, and
+// reads it again later.
 
-	file  *os.File // the segment that contains end; nil until the first write to it
-	dirty bool     // file has data that is not synced
-}
+const (
+	incomingDir   = "cairn_incoming"
+	partialSuffix = ".partial"
+)
 
-func (w *walWriter) write(wal []byte) error {
-	for len(wal) > 0 {
-		if err := w.open(); err != nil {
-			return err
-		}
-		offset := w.end.Offset % w.segmentBytes
-		n := min(uint64(len(wal)), w.segmentBytes-offset)
-		if _, err := w.file.WriteAt(wal[:n], int64(offset)); err != nil {
-			return err
-		}
-		wal, w.end.Offset, w.dirty = wal[n:], w.end.Offset+n, true
-		if offset+n == w.segmentBytes {
-			if err := w.sync(); err != nil {
-				return err
-			}
-			w.close()
-		}
-	}
-	return nil
-}
-
-func (w *walWriter) open() (err error) {
-	if w.file != nil {
-		return nil
-	}
-	path := w.server.segmentPath(w.end, w.segmentBytes)
-	if !exists(path) {
-		if _, err := writeFile(path, strings.Repeat("\x00", int(w.segmentBytes))); err != nil {
-			return err
-		}
-	}
-	w.file, err = os.OpenFile(path, os.O_WRONLY, 0)
-	return err
-}
-
-func (w *walWriter) sync() error {
-	if !w.dirty {
-		return nil
-	}
-	w.dirty = false
-	return w.file.Sync()
-}
-
-func (w *walWriter) close() {
-	if w.file != nil {
-		_ = w.file.Close() // only synced data counts
-		w.file = nil
-	}
-}
-
-// beginTimeline continues the WAL on a timeline that forks at its end. The first segment of a timeline starts with the
-// records of its parent. Call it before the first write.
-func (w *walWriter) beginTimeline(next shard.Epoch) error {
-	parent := w.server.segmentPath(w.end, w.segmentBytes)
-	w.end.Epoch = next
-	if shared := w.end.Offset % w.segmentBytes; shared > 0 {
-		return copySegmentStart(parent, w.server.segmentPath(w.end, w.segmentBytes), shared)
-	}
-	return nil
-}
-
-// truncateWAL deletes a stopped server's WAL after a position, and all later timelines. It starts at the end, so that
-// an interruption leaves no gap.
-func (s server) truncateWAL(at shard.Position, segmentBytes uint64) error {
-	last := s.segmentPath(at, segmentBytes)
-	for _, path := range slices.Backward(s.walFiles(strings.Repeat("[0-9A-F]", 24))) {
-		if path <= last {
-			break
-		}
-		if err := errors.Join(os.Remove(path), platform.SyncDir(filepath.Dir(path))); err != nil {
-			return err
-		}
-	}
-	if err := copySegmentStart(last, last, at.Offset%segmentBytes); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	return s.trimHistories()
-}
-
-// copySegmentStart atomically writes a segment that has the first n bytes of another one, and zeros after them.
-func copySegmentStart(from, to string, n uint64) error {
-	data, err := os.ReadFile(from)
+// resetIncoming makes the next pg_receivewal start at the segment whose WAL ends at a position. That program writes a
+// partial segment again from its start, in place and with the same bytes.
+func (s server) resetIncoming(end shard.Position) error {
+	size, err := s.segmentBytes()
 	if err != nil {
 		return err
-	} else if uint64(len(data)) < n {
-		return fmt.Errorf("%s has only %d bytes, want at least %d", from, len(data), n)
 	}
-	clear(data[n:])
-	_, err = writeFile(to, string(data))
+	dir, last := s.path("pg_wal", incomingDir), end.Offset-1
+	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), platform.SyncDir(s.path("pg_wal"))); err != nil {
+		return err
+	}
+	name := fmt.Sprintf("%08X%08X%08X", uint64(end.Epoch), last>>32, uint32(last)/uint32(size))
+	partial := filepath.Join(dir, name+partialSuffix)
+	if !exists(s.path("pg_wal", name)) {
+		return os.WriteFile(partial, nil, 0o600)
+	}
+	return os.Link(s.path("pg_wal", name), partial)
+}
+
+// linkIncoming shows the server the files that pg_receivewal has created. It may run beside that program. It links
+// the files in order, so that the server's WAL never has a gap.
+func (s server) linkIncoming() error {
+	entries, err := os.ReadDir(s.path("pg_wal", incomingDir))
+	for i := 0; i < len(entries) && err == nil; i++ {
+		err = s.linkIncomingFile(entries[i].Name())
+		// pg_receivewal has finished with a segment when it has created a later one.
+		if err == nil && i < len(entries)-1 && !strings.Contains(entries[i].Name(), ".history") {
+			err = os.Remove(s.path("pg_wal", incomingDir, entries[i].Name()))
+		}
+	}
+	if errors.Is(err, fs.ErrNotExist) { // the next call finds a file that was just renamed
+		return nil
+	}
 	return err
 }
 
-// segmentPath returns the path of the segment that contains a position.
-func (s server) segmentPath(at shard.Position, segmentBytes uint64) string {
-	high, low := at.Offset>>32, at.Offset&(1<<32-1)
-	return s.path("pg_wal", fmt.Sprintf("%08X%08X%08X", uint64(at.Epoch), high, low/segmentBytes))
+func (s server) linkIncomingFile(name string) error {
+	from := s.path("pg_wal", incomingDir, name)
+	final, isPartial := strings.CutSuffix(name, partialSuffix)
+	info, err := os.Stat(from)
+	if err != nil || filepath.Ext(name) == ".tmp" {
+		return err
+	}
+	to := s.path("pg_wal", final)
+	if present, err := os.Stat(to); err == nil && os.SameFile(info, present) {
+		return nil
+	}
+	if size, err := s.segmentBytes(); err != nil || isPartial && info.Size() != size { // it is still being created
+		return err
+	}
+	// pg_receivewal skips unused timelines, but the server stops searching at the first missing history.
+	var timeline shard.Epoch
+	if _, err := fmt.Sscanf(name, "%8X.history", &timeline); err == nil {
+		if err := s.writePlaceholders(max(1, s.newestHistory()), timeline); err != nil {
+			return err
+		}
+	}
+	link := s.path("pg_wal", incomingDir+".tmp") // only a rename can replace a recycled segment
+	if err := errors.Join(os.RemoveAll(link), os.Link(from, link)); err != nil {
+		return err
+	}
+	return errors.Join(os.Rename(link, to), platform.SyncDir(s.path("pg_wal")))
+}
+
+// receivedEnd returns the end of a delayed server's WAL, while pg_receivewal does not run.
+func (s server) receivedEnd(ctx context.Context) (walEnd, error) {
+	if err := s.linkIncoming(); err != nil {
+		return walEnd{}, err
+	}
+	return s.readEnd(ctx)
+}
+
+// segmentBytes returns the size of the server's WAL segments.
+func (s server) segmentBytes() (int64, error) {
+	for _, path := range s.walFiles(strings.Repeat("[0-9A-F]", 24)) {
+		if info, err := os.Stat(path); err == nil && info.Size() > 0 { // a restartpoint may have just removed it
+			return info.Size(), nil
+		}
+	}
+	return 0, fmt.Errorf("%s has no segment", s.path("pg_wal"))
 }

@@ -49,6 +49,8 @@ type instance struct {
 
 	replays map[int]replayProgress // the progress of a primary's standbys, by the pid of their WAL sender
 
+	observerReplays sync.Map // by node: the LSN that probeObserver has last read
+
 	clones   cloneAttempts
 	restarts backoff // spaces out the restarts that settings, logical slots and updates require
 
@@ -295,7 +297,7 @@ func (in *instance) prepareStart(ctx context.Context) (control map[string]string
 	if err := in.server.kill(ctx); err != nil {
 		return nil, err
 	}
-	return control, errors.Join(in.checkPort(), in.server.trimHistories(), in.reconfigure())
+	return control, errors.Join(in.checkPort(), in.server.linkIncoming(), in.server.trimHistories(), in.reconfigure())
 }
 
 func (in *instance) checkVersion() error {

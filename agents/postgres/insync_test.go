@@ -185,6 +185,13 @@ func TestDelayedObserverKeepsReceiving(t *testing.T) {
 			}
 		}
 
+		s.await("the leader to know the replay lag", func() error {
+			if f := s.follower(observer); !f.CaughtUp || f.BytesUnapplied < 1<<20 {
+				return fmt.Errorf("got %+v", f)
+			}
+			return nil
+		})
+
 		// A recovery finds everything that the observer has received.
 		if held := s.fence(observer); !held.Whole || held.Position.Epoch != s.epoch {
 			s.Errorf("got %+v, want a whole copy on timeline %d", held, s.epoch)
@@ -211,6 +218,9 @@ func TestDelayedObserverIsRewoundAndCloned(t *testing.T) {
 		s.follow(first, observer)
 		second.exec("insert into t values ('a')")
 		observer.awaitValue(selectRows, "a")
+		second.exec("select pg_switch_wal()", "update t set v = 'next segment'")
+		observer.awaitValue(selectRows, "next segment")
+		second.exec("update t set v = 'a'")
 		observer.wantLog("msg=rewinding", 1)
 
 		// The primary does not keep unlimited WAL for an observer that is away.

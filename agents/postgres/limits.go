@@ -79,8 +79,6 @@ const (
 	// stallInterval is the interval at which a primary with an in-sync set looks for stalled standbys. It adds to
 	// shard.StallTimeout, and commits should resume within a second.
 	stallInterval = 100 * time.Millisecond
-	// receiveTimeout is how long the agent waits for a silent WAL sender, like the wal_receiver_timeout of its servers.
-	receiveTimeout = 10 * time.Second
 	// delayedRetryInterval is how often a delayed server that has replayed everything looks for more WAL. It logs a
 	// line each time.
 	delayedRetryInterval = 5 * time.Second

@@ -44,7 +44,7 @@ var (
 // finalPosition returns the end of the WAL of a whole copy whose server runs but no longer receives WAL.
 func (in *instance) finalPosition(ctx context.Context) (walEnd, error) {
 	if in.state.Load().Delayed { // the server knows only the WAL that it has replayed
-		return in.server.readEnd(ctx)
+		return in.server.receivedEnd(ctx)
 	}
 	queryCtx, cancel := in.withTimeoutOrLockWait(ctx, positionQueryTimeout)
 	defer cancel()

@@ -254,6 +254,9 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 		if s := findSender(senders, voterName(m.Replica, c.Epoch)); s.PID != 0 {
 			f.CaughtUp = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset)
 			f.BytesLeft = max(0, int64(at.Offset-s.Flushed))
+			if lsn, ok := in.observerReplays.Load(m.Node); ok && m.Observer && s.Replayed == 0 {
+				s.Replayed = lsn.(uint64)
+			}
 			if replay := in.replays[s.PID]; s.Replayed > 0 {
 				stuck := replay.isStuck(s.Replayed, s.Flushed) && !m.Observer
 				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))

@@ -189,9 +189,12 @@ func (s *standby) runTool(ctx context.Context, program string, args ...string) e
 	return err
 }
 
+// toolTimeouts are the options of a connection string that make a program notice a dead link.
+const toolTimeouts = " tcp_user_timeout=10000 keepalives_idle=5 keepalives_interval=1"
+
 func (s *standby) toolConninfo() string {
 	return s.conninfo(s.copy.Leader.Endpoint, nonVoterName(s.copy.Replica), s.toolPassfile()) +
-		" dbname=" + quoteOption(s.leader.conn.Config().Database) + " tcp_user_timeout=10000 keepalives_idle=5"
+		" dbname=" + quoteOption(s.leader.conn.Config().Database) + toolTimeouts
 }
 
 // refuseIfLeaderReady turns the error of pg_basebackup into a refusal. If the leader has gone, the failure is not this

@@ -242,6 +242,9 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
+	if in.wantsDelay() {
+		p["hot_standby_feedback"] = "off" // see startDelay
+	}
 	if st.Delayed {
 		p["recovery_min_apply_delay"] = fmt.Sprint(a.cfg.ReplayDelay.Milliseconds())
 		p["wal_retrieve_retry_interval"] = fmt.Sprint(delayedRetryInterval.Milliseconds())

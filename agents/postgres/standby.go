@@ -29,6 +29,7 @@ type standby struct {
 	lastUpkeep time.Time
 	restarting bool // this standby holds the restart lock; see lockRestart
 
+	endObserved   bool // the status of a delayed copy has the end of its WAL
 	checker       fileChecker
 	afterFailover bool      // the copy was fenced for this epoch, which a hand-over does not do
 	neededSince   time.Time // when the leader began to lack a majority during a pause of the replay
@@ -42,8 +43,6 @@ type source struct {
 	History  string
 	Managed  bool   // false while a running primary is being adopted
 	Group    string // shard.Copy.GroupID; empty if Managed is false, or if the leader's agent is version 0.2.0
-
-	SegmentBytes uint64
 }
 
 // inProgress is the error of a step that has not failed, but has more to do: it has changed something, or is waiting
@@ -270,8 +269,7 @@ func (s *standby) inspectSource(ctx context.Context) error {
 		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history',
 		                             0, 1 << 24, true), ''),
 		       epoch <> '' or $3,
-		       coalesce(current_setting('`+groupParameter+`', true), ''),
-		       pg_size_bytes(current_setting('wal_segment_size'))
+		       coalesce(current_setting('`+groupParameter+`', true), '')
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
 		where (epoch in ($1, '') or $3) and exists (select from pg_replication_slots where slot_name = $2)`,
@@ -438,7 +436,7 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		}
 	}
 	if s.wantsDelay() && !s.state.Load().Delayed {
-		return errors.Join(inProgress("restarting"), s.setDelayed(ctx, true))
+		return s.startDelay(ctx)
 	}
 	if time.Since(s.lastUpkeep) >= upkeepInterval {
 		s.lastUpkeep = time.Now()

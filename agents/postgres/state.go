@@ -60,7 +60,7 @@ type state struct {
 	Primary    bool // the server may be running as a primary
 	Unverified bool // it was a primary, and may have commits that no other copy has
 	Async      bool // such commits may have been acknowledged
-	Delayed    bool `json:",omitempty"` // its replay is delayed, and the agent receives its WAL; see delay.go
+	Delayed    bool `json:",omitempty"` // its replay is delayed, and pg_receivewal receives its WAL; see delay.go
 	Paused     bool
 	Released   bool // handed back to the operator
 

@@ -201,10 +201,12 @@ func (i *inspector) probeStandbys(ctx context.Context) {
 	followers, problem := i.status().Followers, ""
 	for _, m := range p.members.Load().Members {
 		streams := func(f shard.Follower) bool { return f.Replica == m.Replica && f.CaughtUp }
-		if m.Endpoint == "" || m.Observer || !slices.ContainsFunc(followers, streams) {
+		if m.Endpoint == "" || !slices.ContainsFunc(followers, streams) {
 			continue
 		}
-		if conn, err := i.connectPeer(ctx, m.Endpoint); err != nil {
+		if m.Observer {
+			i.probeObserver(ctx, m)
+		} else if conn, err := i.connectPeer(ctx, m.Endpoint); err != nil {
 			problem = fmt.Sprintf("would be unable to follow the standby at %s after a failover: %v", m.Endpoint, err)
 		} else {
 			_ = conn.Close(ctx) // only the login was being tested

@@ -55,6 +55,11 @@ func (s server) reserveTimelines(current, next shard.Epoch) error {
 	if exists(s.path("pg_wal", historyName(next))) {
 		return fmt.Errorf("timeline %d is in use already: was a server promoted by hand?", next)
 	}
+	return s.writePlaceholders(current, next)
+}
+
+// writePlaceholders creates the missing history files between two timelines.
+func (s server) writePlaceholders(current, next shard.Epoch) error {
 	for t := current + 1; t < next; t++ {
 		if path := s.path("pg_wal", historyName(t)); !exists(path) {
 			if _, err := writeFile(path, placeholder); err != nil {

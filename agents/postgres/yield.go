@@ -128,7 +128,7 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 	}
 	at.Epoch = p.instance.status().Held.Position.Epoch
 	err = poll(ctx, func() (bool, error) {
-		err := successor.QueryRow(ctx, "select (pg_last_wal_replay_lsn() - '0/0')::int8").Scan(&at.Offset)
+		at.Offset, err = queryReplayed(ctx, successor)
 		return at.Offset > parseLSN(control["Latest checkpoint location"]), err
 	})
 	return at, err
