@@ -337,6 +337,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		m.placement.Stop()
 		m.ranges.Stop()
 		m.shards.HandOverAll(ctx)
+		_ = m.shards.StopOwners(ctx) // before their ranges move; the second call below reports the error
 		m.store.HandOver(ctx)
 		m.router.Drain(ctx)
 	}
@@ -356,7 +357,7 @@ func (n *Node) Stop(ctx context.Context) error {
 			}
 			m.passes.Close()
 			m.transport.Close()
-			ownersErr = m.shards.StopOwners()
+			ownersErr = m.shards.StopOwners(context.Background())
 		}
 	}()
 	limit := time.NewTimer(n.cfg.StopTimeout)

@@ -11,8 +11,12 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/shard"
 )
+
+var errNodeStopping = errors.New("the node is stopping")
 
 // IsDataless reports whether the group's shards have owners, but no data.
 func (g *Group) IsDataless() bool { return g.Shards > 0 || shard.Supports(g.Storage, shard.Dataless) }
@@ -32,9 +36,9 @@ func (g *Group) CheckSettings(dataless bool, shards uint32) error {
 }
 
 // StopOwners cancels the functions of the shards that the node could not hand over, and waits for them. It returns an
-// error if one of them does not return. Call it after Stop.
-func (s *Shards) StopOwners() error {
-	ctx, cancel := context.WithTimeout(context.Background(), ownerStopTimeout)
+// error if one of them does not return. Call it after HandOverAll.
+func (s *Shards) StopOwners(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, ownerStopTimeout)
 	defer cancel()
 	var all errgroup.Group
 	for _, c := range s.allCopies() {
@@ -62,6 +66,26 @@ func (c *localCopy) checkDataless(settings *metapb.ShardSettings) error {
 		}
 	}
 	return c.group.CheckSettings(settings.Dataless, settings.GroupShards)
+}
+
+// askSuccessor reports whether a replica would take a dataless shard now, and otherwise cancels the hand-over. A
+// cancelled function cannot be resumed, so the owner must not yield to a node that is stopping or still starting. Fence
+// at the present epoch asks that question, and changes nothing.
+func (s *Shards) askSuccessor(c *localCopy, f leadership.Facts, to base.ReplicaID) bool {
+	err := s.fenceReplica(c, f, desc.Replica(f.Descriptor, to)).err
+	if err == nil {
+		return true
+	}
+	c.releaseSlot()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.handOver.target = 0; c.peerObstacles == nil {
+		c.peerObstacles = map[base.ReplicaID]obstacle{}
+	}
+	if now := time.Now(); now.After(c.peerObstacles[to].until) {
+		c.peerObstacles[to] = obstacle{reasonOf(err), now.Add(obstacleInterval)}
+	}
+	return false
 }
 
 // knownRefusal returns the obstacle that another copy of a dataless shard has reported. That copy would refuse Fence.

@@ -125,6 +125,9 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	case st.Term != req.Term: // a later leader exists, or this replica has not heard of the calling leader
 		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
 	}
+	if view.Descriptor.Shard.Dataless && s.stopping.Load() {
+		return nil, errNodeStopping
+	}
 	if err := c.checkCapabilities(view.Descriptor); err != nil {
 		return nil, err
 	}

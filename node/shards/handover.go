@@ -85,7 +85,7 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 		return nil
 	}
 	s.store.KeepAwake(c.id) // wake the range now, while the copy still serves clients
-	if !s.acquireSlot(ctx, c) {
+	if !s.acquireSlot(ctx, c) || f.Descriptor.Shard.Dataless && !s.askSuccessor(c, f, step.To) {
 		return nil
 	}
 	c.setServing(nil)
@@ -193,7 +193,10 @@ func (c *localCopy) releaseSlot() {
 
 // HandOverAll transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
 // copy that could take over, or when ctx ends. The node is about to stop, so its copies also leave their in-sync sets.
-func (s *Shards) HandOverAll(ctx context.Context) { s.handOver(ctx, s.allCopies) }
+func (s *Shards) HandOverAll(ctx context.Context) {
+	s.stopping.Store(true)
+	s.handOver(ctx, s.allCopies)
+}
 
 func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 	for ctx.Err() == nil {

@@ -121,6 +121,7 @@ type Shards struct {
 	handOvers  *semaphore.Weighted
 	policies   atomic.Pointer[[]*metapb.PolicyRecord]
 	bytes      atomic.Int64  // total size of all copies
+	stopping   atomic.Bool   // HandOverAll was called
 	reviewsDue chan struct{} // wakes reviewSets; capacity 1
 
 	startedAt time.Time
