@@ -3,6 +3,7 @@ package e2e
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"os"
@@ -169,6 +170,24 @@ func TestOwnerGaps(t *testing.T) {
 	mustDo(t, os.RemoveAll(s.procs[4].store))
 	s.start(s.procs[4])
 	t.Logf("a process without its disk is ready after %s", time.Since(began).Round(time.Second))
+}
+
+func TestOwnersSkipStoppingProcesses(t *testing.T) {
+	needMachines(t)
+	s := newService(t, 5, 5, 40, "--every 1s --linger 500ms")
+	s.start(s.procs...)
+	s.awaitOwners(s.procs...)
+	before, began := maps.Clone(s.history.latest), time.Now()
+	mustDo(t, s.procs[3].cmd.Process.Signal(syscall.SIGTERM))
+	s.procs[4].term()
+	s.procs[3].wait(time.Minute)
+	s.awaitOwners()
+	mustDo(t, checkOwners(s.since(began), true /* planned */))
+	for id, r := range s.history.latest {
+		if elections := r.token - before[id].token; elections > 1 {
+			t.Errorf("shard %d has had %d elections, want at most one", id, elections)
+		}
+	}
 }
 
 func TestOwnersUnderFaults(t *testing.T) {

@@ -164,7 +164,9 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	weight := int64(1)
 	if c.group.IsDataless() {
-		weight = idleHandOvers / ownerHandOvers
+		if weight = idleHandOvers; s.stopping.Load() || s.latestStatus(c.id).Obstacle != "" {
+			weight /= ownerHandOvers
+		}
 	} else if s.store.Rate(c.id) > 0 {
 		weight = idleHandOvers // a shard in use takes as much room as this many idle ones
 	}

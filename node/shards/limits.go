@@ -67,14 +67,18 @@ const (
 	// idleHandOvers is the number of idle shards that count as one busy shard towards that limit. No client waits for
 	// the hand-over of an idle shard.
 	idleHandOvers = 32
-	// ownerHandOvers is the number of dataless shards that count as one busy shard. They share their syncs, and use
-	// little CPU time. An owner's function that needs longer than ownerSlotTimeout to return does not delay the others,
+	// ownerHandOvers is the number of dataless shards that count as one busy shard while their process stops, which
+	// has a deadline. An owner's function that needs longer than ownerSlotTimeout to return does not delay the others,
 	// so a stopping node can cancel 160 slow functions per second.
 	ownerHandOvers   = 4
 	ownerSlotTimeout = 25 * time.Millisecond
 	// ownerStopTimeout is how long a stopped node waits for the functions of the shards that it still owns. It leaves
 	// time to close the store.
 	ownerStopTimeout = 3 * time.Second
+	// maxServiceLoad limits the load of a shard in one request of a service, so that the planner's sums cannot
+	// overflow. maxServiceFailure limits the characters of a failure, which events and obstacles repeat.
+	maxServiceLoad    = 1_000_000
+	maxServiceFailure = 200
 	// handOverPoll is the interval at which a stopping node looks for shards that it still leads.
 	handOverPoll = 50 * time.Millisecond
 	// handOverSlotTimeout is the longest time for which a hand-over delays others. A hand-over that takes longer is

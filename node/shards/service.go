@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -183,7 +185,7 @@ func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait ti
 	session.cursor, wait = 0, time.Until(session.renewAt)
 	session.silence.Reset(lending.Timeout + v.shards.failoverAfter(v.group))
 	for id, t := range session.tasks {
-		t.AddLoad(req.Load[id])
+		t.AddLoad(min(req.Load[id], maxServiceLoad))
 		if t.announced && req.Running[id] != uint64(t.Epoch) {
 			v.release(t, req.Failures[id])
 		} else if !t.withdrawnAt.IsZero() {
@@ -235,15 +237,20 @@ func (v *service) respond(session *serviceSession, arrived base.Instant) (*clust
 	}
 	session.cursor, session.renewAt = store.RandomID(), time.Now().Add(renewIn)
 	resp.Cursor, resp.Leased = session.cursor, maps.Clone(session.leased)
-	resp.LeaseMicros = uint32(base.Instant(loan.Until).Sub(arrived).Microseconds())
+	resp.LeaseMicros = leaseMicros(base.Instant(loan.Until).Sub(arrived))
 	return resp, nil
+}
+
+// leaseMicros converts the duration of a lease. It never returns a longer one.
+func leaseMicros(d time.Duration) uint32 {
+	return uint32(min(max(d.Microseconds(), 0), math.MaxUint32))
 }
 
 // release ends a task that the process does not run. v.mu is held.
 func (v *service) release(t *task, failure string) {
 	v.lender.Revoke(t.rangeID)
 	delete(v.session.tasks, uint32(t.ID))
-	t.released <- errors.New(cmp.Or(failure, "the service has released the shard"))
+	t.released <- fmt.Errorf("%.*s", maxServiceFailure, cmp.Or(failure, "the service has released the shard"))
 }
 
 // attach starts a session. v.mu is held.
