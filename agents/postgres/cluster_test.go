@@ -100,6 +100,7 @@ type machine struct {
 	cairn         *exec.Cmd // nil while it is down
 	port          int       // of shard 0
 	withoutAgent  bool      // it runs only a Cairn node
+	network       string    // the path of its network namespace, if it has one
 	mount         string    // a path at which only this machine sees its directory "volume"
 }
 
@@ -371,6 +372,9 @@ func (m *machine) start() {
 		const script = `mount --bind "$0" "$1"; shift; exec "$@"`
 		args := []string{"--mount", "sh", "-ec", script, m.ownDir("volume"), m.mount}
 		m.cairn = exec.Command("unshare", append(args, m.cairn.Args...)...)
+	}
+	if m.network != "" {
+		m.cairn = exec.Command("nsenter", append([]string{"--net=" + m.network}, m.cairn.Args...)...)
 	}
 	// As in an operator's shell.
 	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write")

@@ -25,9 +25,13 @@ type page struct {
 
 var shellBlock = regexp.MustCompile("(?s)```sh\n(.*?)```")
 
-// remoteShell stands in for ssh and systemd. A remote command runs here, on the store of its machine.
+// remoteShell stands in for ssh and systemd. A remote command runs here, on the files of its machine.
 const remoteShell = `
-ssh() (machine=$1; shift; line=$*; eval "${line//\/var\/lib\/cairn/$PWD/$machine/cairn}")
+ssh() (
+	machine=$1 dir=$PWD/$1
+	shift
+	eval "$(sed "s|/var/lib/cairn-postgres|$dir/pg|g; s|/var/lib/cairn|$dir/cairn|g; s|/etc/cairn|$dir|g" <<<"$*")"
+)
 systemctl() { echo "$machine $1" >&3; read -r <&4; }
 `
 
