@@ -35,6 +35,7 @@ func (s *Scenario) Load(l Live) error {
 	}
 	s.Nodes = l.Nodes
 	s.Ranges = slices.DeleteFunc(slices.Clone(l.Ranges), func(r allocator.Range) bool { return r.MinCopies > 0 })
+	s.Policy.Default.Observers = 0
 	s.Policy.Keyspaces, s.Policy.Ranges = withoutObservers(s.Policy.Keyspaces), withoutObservers(s.Policy.Ranges)
 	for id, name := range l.Names {
 		placement, ok := s.Policy.Keyspaces[id]

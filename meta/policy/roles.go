@@ -70,7 +70,7 @@ func roleKeys() []Key {
 		constraintsKey("observer_constraints", "which nodes must, must not, or should hold observers",
 			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).ObserverConstraints },
 		).withDetails("The key constraints does not apply to observers. If you require a locality, such as " +
-			"+region=us, Cairn keeps voters out of it where possible, and places observers of its own keyspaces " +
+			"+region=us, Cairn keeps voters out of it where possible, and places observers of the keyspaces " +
 			"there, so that the cluster can be recovered from that site."),
 		constraintsKey("never_lead", "the nodes whose copies vote, but do not lead",
 			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).NeverLead },

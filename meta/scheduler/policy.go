@@ -58,7 +58,7 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 		p.Keyspaces[id] = withAgent(placement, r.ShardGroup)
 	}
 	p.EnsureDefaults()
-	observeOwnKeyspaces(&p)
+	observeKeyspaces(&p)
 	for id, r := range stored {
 		if len(r.Shards) > 0 && p.Ranges == nil {
 			p.Ranges = make(map[base.RangeID]allocator.Placement)

@@ -64,9 +64,10 @@ func setRoles(p *allocator.Placement, r *metapb.PolicyRecord) {
 	}
 }
 
-// observeOwnKeyspaces gives Cairn's own keyspaces a replica at each site that a shard group requires for its observers.
-// Without these keyspaces, the cluster could not be recovered from that site.
-func observeOwnKeyspaces(p *allocator.Policy) {
+// observeKeyspaces gives keyspaces a replica at each site that a shard group requires for its observers, so that the
+// cluster can be recovered from that site. This applies to Cairn's own keyspaces, and to the others unless an operator
+// has constrained where their data may be, or wants their leaders at such a site.
+func observeKeyspaces(p *allocator.Policy) {
 	var sites []allocator.Constraint
 	for _, id := range slices.Sorted(maps.Keys(p.Keyspaces)) {
 		group := p.Keyspaces[id]
@@ -77,10 +78,22 @@ func observeOwnKeyspaces(p *allocator.Policy) {
 			}
 		}
 	}
-	for id := base.KeyspaceRoot; id <= base.KeyspaceSys && len(sites) > 0; id++ {
-		own := p.Keyspaces[id]
-		own.Observers, own.ObserverConstraints, own.VotersObserve = len(sites), sites, true
-		p.Keyspaces[id] = own
+	namesSite := func(k allocator.Constraint) bool {
+		return slices.ContainsFunc(sites, func(site allocator.Constraint) bool {
+			return k.Key == site.Key && k.Value == site.Value &&
+				(k.Kind == allocator.Forbidden) == (site.Kind == allocator.Forbidden)
+		})
+	}
+	observed := func(id base.KeyspaceID, pl allocator.Placement) allocator.Placement {
+		isPlacedByOperator := len(pl.Constraints) > 0 || slices.ContainsFunc(pl.Leaders, namesSite)
+		if len(sites) > 0 && !id.Managed() && (id <= base.KeyspaceSys || !isPlacedByOperator) {
+			pl.Observers, pl.ObserverConstraints, pl.VotersObserve = len(sites), sites, true
+		}
+		return pl
+	}
+	p.Default = observed(base.KeyspaceDefault, p.Default)
+	for id, pl := range p.Keyspaces {
+		p.Keyspaces[id] = observed(id, pl)
 	}
 }
 

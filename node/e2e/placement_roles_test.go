@@ -93,8 +93,8 @@ func TestPlacementOfObservers(t *testing.T) {
 			c.wantOutput(`exit 0`, "shard-group create orders --shards 2 --wait --observers 1 "+
 				"--observer-constraint +region=us "+group.flags)
 			c.awaitLayout("orders", group.voters+` db[45]:observer`)
-			for _, own := range []string{"root", "meta", "sys"} {
-				c.awaitLayout(own, `db1 db2 db3 db[45]:observer`)
+			for _, keyspace := range []string{"root", "meta", "sys", "default"} {
+				c.awaitLayout(keyspace, `db1 db2 db3 db[45]:observer`)
 			}
 			load := c.databaseTraffic("orders", 1)
 

@@ -130,7 +130,6 @@ func TestMissingObserverBlocksNothing(t *testing.T) {
 	c.awaitOutput(`db3 +observer +- +caught up .* 0 bytes +0 bytes`, "shard show orders/0")
 	c.wantOutput("No problems found", "status")
 	c.wantOutput("it is an observer", "shard transfer orders/0 --to db3")
-	c.wantOutput("exit 0", "policy set --keyspace default constraints=-zone=d")
 	c.awaitOutput("exit 0", "node safe-to-stop db1 db3")
 	c.shardKV("put", "greeting", "hello")
 

@@ -65,7 +65,8 @@ func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord,
 	updated.KeyspaceId = uint64(s.keyspace)
 	updated.Generation, updated.ShardGroup, updated.Shards = old.Generation, old.ShardGroup, old.Shards
 	updated.Dataless = old.Dataless
-	if err := cmp.Or(policy.Check(updated), policy.CheckGroup(updated.Placement, s.group)); err != nil || s.shard == nil {
+	err := cmp.Or(policy.Check(updated), policy.CheckGroup(updated.Placement, s.group))
+	if err != nil || s.shard == nil {
 		return updated, err
 	}
 	own := &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: updated.Placement}
