@@ -56,7 +56,7 @@ func TestInvalidScenarioFiles(t *testing.T) {
 	for text, want := range map[string]string{
 		`{"nodes": 2, "workloads": ["bank"]}`:                  "needs 3 to 200 nodes",
 		`{` + valid + `, "node": 3}`:                           `unknown field "node"`,
-		`{` + valid + `, "database": "postgres"}`:              "unknown database",
+		`{` + valid + `, "database": "mysql"}`:                 "unknown database",
 		`{` + valid + `, "chores": ["users"]}`:                 "needs the capability secure",
 		`{` + valid + `, "rounds": [{"nemeses": ["rain"]}]}`:   `unknown name "rain"`,
 		`{` + valid + `, "formation": {"nemeses": ["moves"]}}`: "needs a running cluster",
