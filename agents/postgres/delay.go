@@ -17,7 +17,7 @@ import (
 //
 // recovery_min_apply_delay alone would also delay the receipt of WAL: a server starts its WAL receiver only when it has
 // replayed all local files. After each failover, restart or broken connection, it would receive nothing for as long as
-// the delay. So a delayed server has no primary_conninfo. The agent runs pg_receivewal for it instead (see incoming.go).
+// the delay. So a delayed server has no primary_conninfo. The agent runs pg_receivewal instead (see incoming.go).
 
 // wantsDelay reports whether the copy should be delayed once it is whole.
 func (in *instance) wantsDelay() bool {
@@ -105,7 +105,7 @@ func (s *standby) isPausedByHand(ctx context.Context) bool {
 	if err != nil {
 		return false
 	}
-	cause, _ := s.queryPause(ctx, conn) // nobody is rescuing data from a server that does not answer
+	cause, _ := s.queryPause(ctx, conn) // no client can rescue data from a server that does not answer
 	return cause == pausedByHand
 }
 

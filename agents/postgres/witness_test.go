@@ -114,3 +114,33 @@ func TestRolloutsWithTwoCopiesAndObserver(t *testing.T) {
 	})
 	c.awaitOutput("status") // fails if the cluster has a problem
 }
+
+func TestAdoptWithWitnessAndMinCopies(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	c.machines[0].withoutAgent = true
+	primary, standby := c.machines[1], c.machines[2]
+	data := primary.ownDir("old") + "/main"
+	primary.byHand("initdb", "-D", data, "--auth=trust", "--no-sync")
+	primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.path("old/log"),
+		"-o", fmt.Sprintf("-h %s -p %d -k %s", primary.ip, primary.port, primary.path("old")))
+	writer := primary.session()
+	for _, m := range c.machines {
+		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
+		m.start()
+	}
+	c.create("--replicas", "2", "--witnesses", "1", "--min-copies", "2")
+	c.awaitPair()
+	_, err := query(writer, "create table t (v text)")
+	c.must(err)
+
+	standby.kill()
+	result := writer.PgConn().Exec(t.Context(), "insert into t values ('a')")
+	c.awaitOutput("shard show pg/0", "commits wait")
+	if got := primary.exec(selectRows); got != "" {
+		t.Errorf("got the rows %q, want the commit to wait for a second copy", got)
+	}
+	c.cairn("policy", "set", "--keyspace", "pg", "min_copies=1")
+	primary.awaitValue(selectRows, "a")
+	c.must(result.Close())
+}
