@@ -1,13 +1,13 @@
 package contract_test
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/meta/desc"
 )
 
 func TestConversionWaitsForOldStorage(t *testing.T) {
@@ -27,13 +27,17 @@ func TestConversionWaitsForOldStorage(t *testing.T) {
 		})
 	}
 	awaitRefusal()
-	if got := d.shard(); !desc.HasMajorityAcks(got) || desc.ConvertingAcks(got) || len(got.Replicas) != 3 {
-		t.Fatalf("got %s, want three copies with majorities", desc.Format(got))
+	if got := d.shard(); got.Shard.Acks != metapb.ShardAcks_SHARD_ACKS_MAJORITY || len(got.Replicas) != 3 {
+		t.Fatalf("got %s, want three copies with majorities", got)
 	}
 	d.expect("first")
 
 	old.with(func(f *faults) { f.incapable = false })
-	d.await("the shard has a witness", func() bool { return strings.Contains(desc.Format(d.shard()), "(witness)") })
+	d.await("the shard has a witness", func() bool {
+		return slices.ContainsFunc(d.shard().Replicas, func(r *metapb.Replica) bool {
+			return r.Kind == metapb.ReplicaKind_REPLICA_KIND_WITNESS && r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER
+		})
+	})
 	d.expect("first")
 
 	// A storage that is downgraded afterwards does not take over.

@@ -71,7 +71,7 @@ func (w *world) ahead(i int) set {
 	})
 }
 
-// openByMajority fences a majority whose positions are not higher. The new epoch undoes a conversion that has begun.
+// openByMajority fences a majority whose positions are not higher. The new epoch undoes a conversion that has started.
 func (w *world) openByMajority(i, asked int) bool {
 	l := &w.r[i]
 	d := l.view()

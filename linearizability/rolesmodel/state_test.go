@@ -73,7 +73,7 @@ type descriptor struct {
 	voters, old, learners     set // old: the other half of a joint configuration
 	witnesses, observers      set // observers are permanent learners, and are not in learners
 	inSync, joining           set
-	majority                  bool // there is no in-sync set; if the voters are joining, the conversion has begun
+	majority                  bool // there is no in-sync set; if the voters are joining, the conversion has started
 }
 
 func (d descriptor) members() set { return d.voters | d.old | d.learners | d.observers }

@@ -49,17 +49,23 @@ func startWitnessed(t *testing.T, copies int, flags string) *witnessed {
 	for i := range copies {
 		c.copies = append(c.copies, c.addNode(fmt.Sprint("db", i+1), []string{"a", "b"}[i%2]))
 	}
+	c.createGroup("--witnesses 1 " + flags)
+	c.heal()
+	return c
+}
+
+// createGroup waits for all nodes, creates the group, and connects the client.
+func (c *witnessed) createGroup(flags string) {
+	t := c.t
 	c.waitReplicated(3)
-	c.awaitOutput(fmt.Sprintf(`(?s)(active.*){%d}`, copies+1), "node ls")
+	c.awaitOutput(fmt.Sprintf(`(?s)(active.*){%d}`, len(c.procs)), "node ls")
 	c.wantOutput("exit 0", "policy set balance=off")
 	c.wantOutput("exit 0",
-		fmt.Sprintf("shard-group create orders --shards 1 --replicas %d --witnesses 1 --wait %s", copies, flags))
+		fmt.Sprintf("shard-group create orders --shards 1 --replicas %d --wait %s", len(c.copies), flags))
 	routes, err := c.cairnClient(client.Config{}).ShardMap(t.Context(), "orders", "")
 	mustDo(t, err)
 	c.kv = shardkv.NewClient(routes)
 	t.Cleanup(func() { c.kv.Close(); routes.Close() })
-	c.heal()
-	return c
 }
 
 func (c *witnessed) addNode(name, zone string) *proc {
@@ -179,6 +185,14 @@ func (c *witnessed) wantNoLoss() {
 // sync afterwards, and that no write is lost.
 func (c *witnessed) survives(name string, limit time.Duration, inSync int, fault func()) {
 	c.t.Helper()
+	wantWithin(c.t, name, c.longestPause(fault), limit)
+	c.awaitInSync(inSync)
+	c.wantNoLoss()
+	c.heal()
+}
+
+// longestPause injects a fault while a client writes, and returns the longest time between two acknowledgements.
+func (c *witnessed) longestPause(fault func()) time.Duration {
 	ctx, stop := context.WithCancel(c.t.Context())
 	result := make(chan time.Duration)
 	go func() {
@@ -195,10 +209,7 @@ func (c *witnessed) survives(name string, limit time.Duration, inSync int, fault
 	fault()
 	<-time.After(4 * time.Second)
 	stop()
-	wantWithin(c.t, name, <-result, limit)
-	c.awaitInSync(inSync)
-	c.wantNoLoss()
-	c.heal()
+	return <-result
 }
 
 func TestWitnessedPairSurvivesEachFault(t *testing.T) {
