@@ -16,6 +16,7 @@ func TestBannedCopyLeadsOnlyToSaveWrites(t *testing.T) {
 		majority = metapb.ShardAcks_SHARD_ACKS_MAJORITY
 		async    = metapb.ShardAcks_SHARD_ACKS_ASYNC
 		inSync   = metapb.ShardAcks_SHARD_ACKS_IN_SYNC
+		dataless = metapb.ShardAcks_SHARD_ACKS_UNSPECIFIED
 	)
 	for _, c := range []struct {
 		name    string
@@ -38,9 +39,11 @@ func TestBannedCopyLeadsOnlyToSaveWrites(t *testing.T) {
 		{name: "the other has lost its data", acks: inSync, offsets: [3]int{9, storageDown, 5}, banned: 1, want: 1},
 		{name: "the allowed copy is down", acks: inSync, offsets: [3]int{9, 5, nodeDown}, banned: 2},
 		{name: "the ban is lifted", acks: inSync, offsets: [3]int{9, 5, nodeDown}, banned: 2, lifted: true, want: 1},
+		{name: "without data", acks: dataless, offsets: [3]int{9, 9, nodeDown}, banned: 1, want: 2},
+		{name: "without data or an allowed node", acks: dataless, offsets: [3]int{9, 9, nodeDown}, banned: 2},
 	} {
 		d := &metapb.RangeDescriptor{ShardLeader: &metapb.ShardLeader{Epoch: 6}}
-		d.Shard = &metapb.ShardSettings{Acks: c.acks}
+		d.Shard = &metapb.ShardSettings{Acks: c.acks, Dataless: c.acks == dataless}
 		f := leadership.Facts{Descriptor: d, Term: 7, Leads: true}
 		for i, offset := range c.offsets {
 			r := &metapb.Replica{ReplicaId: uint64(i + 1), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}

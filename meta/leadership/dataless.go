@@ -18,9 +18,11 @@ func EpochBase(createdUnixMicros int64) uint64 {
 }
 
 // takeOverDataless begins a new epoch of a shard without data. There are no positions to compare, and the range's lease
-// excludes the former owner, so the local copy asks no other. Only if it refuses to lead, Fence finds one that would.
+// excludes the former owner, so the local copy asks no other. Only if it refuses to lead, or never_lead excludes it,
+// Fence finds one that would.
 func (c *Copy) takeOverDataless(f Facts) Step {
-	if own, ok := c.answers[f.Replica]; ok {
+	banned := f.banned(f.Replica) && pinnedLeader(f.Descriptor) == 0
+	if own, ok := c.answers[f.Replica]; ok && !banned {
 		return c.openEpoch(f, own)
 	}
 	step := Step{
@@ -29,17 +31,22 @@ func (c *Copy) takeOverDataless(f Facts) Step {
 		Replicas: []base.ReplicaID{f.Replica},
 		Reason:   "no process can own the shard",
 	}
-	if !c.ownFenceFailed || pinnedLeader(f.Descriptor) != 0 {
+	if banned {
+		step.Replicas = nil
+	} else if !c.ownFenceFailed || pinnedLeader(f.Descriptor) != 0 {
 		return step
 	}
 	for _, r := range f.Descriptor.Replicas {
 		switch id := base.ReplicaID(r.ReplicaId); {
-		case id == f.Replica || !isVoter(r) || r.NeverLeads || slices.Contains(f.Down, id):
+		case id == f.Replica || !isVoter(r) || f.banned(id) || slices.Contains(f.Down, id):
 		case c.voterHasAnswered(f, id):
 			return Step{Action: Transfer, Epoch: c.epoch, To: id, Reason: "the local process refuses the shard"}
 		default:
 			step.Replicas = append(step.Replicas, id)
 		}
+	}
+	if len(step.Replicas) == 0 {
+		return Step{Reason: banWait}
 	}
 	return step
 }
