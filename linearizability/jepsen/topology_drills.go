@@ -92,7 +92,10 @@ func returnBehindCut(d *drill) {
 		return
 	}
 	restart := d.crash(d.near...)
-	d.waitUpTo(2 * d.takeoverTime()) // a stale copy may become the leader of the range
+	// The witness has the longest log, so it leads the range first. After its restart, a stale copy may.
+	d.waitUpTo(d.takeoverTime())
+	d.crash(d.witness)()
+	d.waitUpTo(d.takeoverTime())
 	restart()
 	d.expectWrites()
 }
@@ -175,12 +178,15 @@ func loseMachineDisk(d *drill) {
 	d.replaceNode(n, n.removeFiles)
 }
 
-// loseNodeDisk does nothing if there are spares. The new node might then get other shards than its predecessor had, and
-// an operator would have to delete the remaining data.
+// loseNodeDisk deletes the data too where Cairn would rightly wait for an operator to do that: an agent
+// refuses a new node, and with spares the new node may get other shards than its predecessor had.
 func loseNodeDisk(d *drill) {
-	if n := inTurn(d.Cluster, d.rand, "node disk", d.Nodes...); d.Len() == d.config.Topology.replicas() {
-		d.replaceNode(n, func() error { return os.RemoveAll(n.store) })
+	n := inTurn(d.Cluster, d.rand, "node disk", d.Nodes...)
+	if n.agent != nil || d.Len() > d.config.Topology.replicas() {
+		d.replaceNode(n, n.removeFiles)
+		return
 	}
+	d.replaceNode(n, func() error { return os.RemoveAll(n.store) })
 }
 
 func (d *drill) replaceNode(n *Node, removeFiles func() error) {
