@@ -156,13 +156,13 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 		return errors.Join(err, g.cairn.Close())
 	}
 	g.id, c.group = id, g
-	if cfg.Topology.hasWitness() {
-		c.audit = c.startAudit()
-	}
 	if cfg.Database != Postgres {
 		g.kv = newShardkvClient(g.routes)
 	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {
 		return err
+	}
+	if cfg.Topology.hasWitness() {
+		c.audit = c.startAudit()
 	}
 	return errors.Join(g.waitServing(ctx, g.shards), c.waitReplicated(ctx))
 }

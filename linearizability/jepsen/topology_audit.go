@@ -25,6 +25,10 @@ import (
 // index, and keeps a ledger of the writes that nemeses make at critical moments. It is safe for concurrent use.
 type audit struct {
 	cluster *Cluster
+	// kv is not the client of the workloads. That client has short timeouts, after which it tries other copies than the
+	// leader first, so its writes may hang at a silent standby.
+	kv      databaseClient
+	timeout time.Duration // of a write; with shardkv, it outlasts the wait for a silent standby
 	stop    func()
 
 	mu          sync.Mutex
@@ -41,7 +45,8 @@ type Roles struct {
 	NewLeaders  int `json:"new_leaders"`
 	Moves       int `json:"moves"` // a new replica became a voter
 	Conversions int `json:"conversions"`
-	// Outages has, for each kind of fault, the longest time without a write during each such fault.
+	// Outages has, for each kind of fault, the longest time without a write during each such fault. It includes the
+	// timeout of a write that went to a silent leader.
 	Outages map[string][]time.Duration `json:"outages_ns"`
 }
 
@@ -49,6 +54,9 @@ const ledgerPrefix = "ledger/"
 
 func (c *Cluster) startAudit() *audit {
 	a := &audit{cluster: c, descriptors: map[shard.ID]*metapb.RangeDescriptor{}}
+	if a.kv, a.timeout = c.group.kv, requestTimeout; c.sql == nil {
+		a.kv, a.timeout = newShardkvClient(c.group.routes), requestTimeout+c.failoverAfter()
+	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var watcher sync.WaitGroup
 	watcher.Go(func() {
@@ -59,6 +67,9 @@ func (c *Cluster) startAudit() *audit {
 	a.stop = func() {
 		cancel()
 		watcher.Wait()
+		if c.sql == nil {
+			a.kv.Close()
+		}
 	}
 	return a
 }
@@ -142,16 +153,21 @@ func (a *audit) descriptor(id shard.ID) *metapb.RangeDescriptor {
 
 // write writes a new key, and enters it into the ledger if the shard acknowledges it.
 func (a *audit) write(ctx context.Context, id shard.ID) error {
-	ctx, cancel := a.cluster.withTimeout(ctx, requestTimeout)
+	ctx, cancel := a.cluster.withTimeout(ctx, a.timeout)
 	defer cancel()
 	key := a.cluster.newName(fmt.Sprint(ledgerPrefix, id, "/"))
-	_, err := a.cluster.group.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key)}}})
+	_, err := a.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key)}}})
 	if err == nil {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		a.ledger = append(a.ledger, key)
 	}
 	return err
+}
+
+// writeEventually repeats write until it succeeds, or ctx ends.
+func (a *audit) writeEventually(ctx context.Context, id shard.ID) error {
+	return eventually(ctx, func(ctx context.Context) error { return a.write(ctx, id) })
 }
 
 // checkLedger records a violation if an acknowledged key is missing. It returns an error if it cannot read the keys.

@@ -132,12 +132,19 @@ func (d *drill) waitUpTo(limit time.Duration) {
 	sleep(d.ctx, time.Duration(d.rand.Int63n(int64(limit))))
 }
 
-// await reports whether the index shows, within failoverTimeout, a replica on a node in one of the given states.
+// await reports whether the replica on a node reaches one of the given states soon.
 func (d *drill) await(node int, states ...metapb.SyncState) bool {
+	matches := func(r *metapb.Replica) bool { return d.indexes[r.NodeId] == node && slices.Contains(states, r.Sync) }
+	return d.awaitDescriptor(func(current *metapb.RangeDescriptor) bool {
+		return slices.ContainsFunc(current.GetReplicas(), matches)
+	})
+}
+
+// awaitDescriptor reports whether the index publishes a matching descriptor of the shard within failoverTimeout.
+func (d *drill) awaitDescriptor(matches func(*metapb.RangeDescriptor) bool) bool {
 	ctx, cancel := d.withTimeout(d.ctx, failoverTimeout)
 	defer cancel()
-	matches := func(r *metapb.Replica) bool { return d.indexes[r.NodeId] == node && slices.Contains(states, r.Sync) }
-	for !slices.ContainsFunc(d.audit.descriptor(d.shard).GetReplicas(), matches) {
+	for !matches(d.audit.descriptor(d.shard)) {
 		if !sleep(ctx, pauseRefused) {
 			return false
 		}
@@ -204,7 +211,7 @@ func (d *drill) isInSyncWithout(id shard.ID, lost []int) bool {
 func (d *drill) expectNoWrites(property string) {
 	ctx, cancel := d.withTimeout(d.ctx, d.takeoverTime())
 	defer cancel()
-	if eventually(ctx, func(ctx context.Context) error { return d.audit.write(ctx, d.shard) }) == nil {
+	if d.audit.writeEventually(ctx, d.shard) == nil {
 		d.violate(property, errors.New("a write succeeded"))
 	}
 }

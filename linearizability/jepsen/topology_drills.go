@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability/virtual"
 	"github.com/cairndb/cairn/meta/desc"
@@ -64,7 +65,7 @@ func staleCopy(d *drill) {
 }
 
 func emptyCopy(d *drill) {
-	d.keep(d.audit.write(d.ctx, d.shard))
+	d.keep(d.audit.writeEventually(d.ctx, d.shard))
 	victim := oneOf(d.rand, d.near[0], d.far[0])
 	d.crash(d.nodesIn(firstSite, secondSite)...)
 	if d.mayLoseData(victim) {
@@ -249,10 +250,16 @@ func (d *drill) move(from, to int) {
 	})
 }
 
-// operate repeats a command until it succeeds.
+// operate repeats a command until it succeeds. Only a chore may prevent that: a rollout forbids moves, and may
+// itself wait for the end of the drill.
 func (d *drill) operate(format string, args ...any) {
 	d.note("cairn "+format, args...)
-	d.keep(d.retryCommand(d.ctx, d.rand, format, args...))
+	ctx, cancel := d.withTimeout(d.ctx, failoverTimeout)
+	defer cancel()
+	earlierChores := d.choresEnded.Load()
+	if err := d.retryCommand(ctx, d.rand, format, args...); d.choresStarted.Load() == earlierChores {
+		d.keep(err)
+	}
 }
 
 // nodeID returns the ID of the latest node with an index.
@@ -290,8 +297,6 @@ func convert(d *drill) {
 	}
 	// Nodes take a moment to read the new policy.
 	before := d.audit.descriptor(d.shard)
-	for start := time.Now(); d.audit.descriptor(d.shard) == before && time.Since(start) < failoverTimeout; {
-		time.Sleep(pauseRefused)
-	}
+	d.awaitDescriptor(func(current *metapb.RangeDescriptor) bool { return current != before })
 	d.waitUpTo(10 * time.Millisecond << d.rand.Int63n(8))
 }

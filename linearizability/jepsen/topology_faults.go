@@ -55,9 +55,18 @@ const (
 // min_copies forbids that. It records the outage under the given name.
 func survived(name string, begin beginFunc) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+		if !c.isOnlyNemesis() || c.config.Topology.needsAllCopies() {
+			return begin(ctx, c, r)
+		}
+		// The outage is that of a client that was writing before the fault, and so is connected to the leaders.
+		for _, id := range c.group.shards {
+			if err := c.audit.writeEventually(ctx, id); err != nil {
+				return "", nil, err
+			}
+		}
 		epoch := c.group.routes.Route(0).Epoch
 		what, heal, err := begin(ctx, c, r)
-		if err != nil || !c.isOnlyNemesis() || c.config.Topology.needsAllCopies() {
+		if err != nil {
 			return what, heal, err
 		}
 		c.logger.Info("measuring the outage", "what", what)

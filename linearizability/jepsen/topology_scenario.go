@@ -66,8 +66,7 @@ func (s *Scenario) drawWitnessRounds(r *base.Rand) {
 	}
 	if s.Topology.needsAllCopies() {
 		kinds[0] = func() { add(false, "below-min-copies") }
-	}
-	if oneIn(r, 4) {
+	} else if oneIn(r, 4) {
 		kinds[1] = func() { add(false, oneOf(r, "stop-one", "stop-all", "drain-one", "rolling", "restart-all")) }
 	}
 	for _, addRounds := range sample(r, kinds, int64(len(kinds)-1)) {
