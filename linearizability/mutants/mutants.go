@@ -10,7 +10,8 @@
 //
 // followed by a unified diff. Test is optional and may be repeated. A mutant without a Test line must be found by the
 // simulator. The exception is a mutant with the line "Search: virtual", which changes code that the simulator does not
-// run. "jepsen search --plant" must find such a mutant.
+// run. "jepsen search --plant" must find such a mutant, in the saved scenario that a line "Scenario: FILE" names, if
+// there is one.
 package mutants
 
 import (
@@ -34,6 +35,7 @@ type Mutant struct {
 	Reproduces string     // the real bug that the mutant imitates
 	Tests      [][]string // arguments of go test that find it
 	Virtual    bool       // the patch has the line "Search: virtual"
+	Scenario   string     // a file in linearizability/jepsen/testdata/scenarios
 	Files      []Patch
 }
 

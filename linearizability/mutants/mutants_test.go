@@ -41,6 +41,9 @@ func TestPatchesApply(t *testing.T) {
 		if m.Virtual {
 			fmt.Fprintln(&head, virtualLine)
 		}
+		if m.Scenario != "" {
+			fmt.Fprintln(&head, "Scenario:", m.Scenario)
+		}
 		changed := make(map[string]string)
 		for i := range m.Files {
 			p := &m.Files[i]

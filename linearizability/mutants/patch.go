@@ -30,6 +30,8 @@ func parse(text string) (*Mutant, error) {
 			m.Reproduces = v
 		} else if v, ok := strings.CutPrefix(line, "Test: "); ok {
 			m.Tests = append(m.Tests, strings.Fields(v))
+		} else if v, ok := strings.CutPrefix(line, "Scenario: "); ok {
+			m.Scenario = v
 		} else if line == virtualLine {
 			m.Virtual = true
 		} else if line != "" {
