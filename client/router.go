@@ -21,8 +21,14 @@ type Router struct {
 	routes Routes
 
 	mu       sync.Mutex
-	failures uint64            // counts the attempts that got no answer
-	silent   map[string]uint64 // endpoints whose latest attempt got no answer, with the number of that failure
+	failures uint64                // counts the attempts that got no answer
+	silent   map[string]unanswered // endpoints whose latest attempt got no answer
+}
+
+// unanswered is an attempt that got no answer.
+type unanswered struct {
+	Target
+	number uint64 // from Router.failures
 }
 
 // Routes is the part of a [ShardMap] that a Router uses.
@@ -58,7 +64,9 @@ type NotLeader struct {
 func (e *NotLeader) Error() string { return "the copy does not lead" }
 
 // NewRouter returns a router for the shards of a map. It holds no resources, so it need not be closed.
-func NewRouter(routes Routes) *Router { return &Router{routes: routes, silent: map[string]uint64{}} }
+func NewRouter(routes Routes) *Router {
+	return &Router{routes: routes, silent: map[string]unanswered{}}
+}
 
 // Do calls send for one copy after another, until the shard's leader has answered. send makes one attempt, and its
 // error tells Do how to continue:
@@ -140,34 +148,45 @@ func (r *Router) attempt(ctx context.Context, req Request, to Target, send func(
 }
 
 // recordAnswer records whether an endpoint has answered an attempt.
-func (r *Router) recordAnswer(endpoint string, answered bool) {
+func (r *Router) recordAnswer(to Target, answered bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if answered {
-		delete(r.silent, endpoint)
+		delete(r.silent, to.Endpoint)
 		return
 	}
 	if len(r.silent) >= maxNodes {
 		clear(r.silent)
 	}
 	r.failures++
-	r.silent[endpoint] = r.failures
+	r.silent[to.Endpoint] = unanswered{to, r.failures}
 }
 
 // candidates returns the endpoints of a shard in the order in which to try them. The leader comes first, unless it has
 // not answered its latest attempt. The map may then be stale, because it may come from a Cairn node on the same dead
-// machine, whereas the other copies know the new leader.
+// machine, whereas the other copies know the new leader. Observers and copies that are out of sync come last in any
+// case: they are the most likely to be down, and a write that gets no answer cannot be repeated.
 func (r *Router) candidates(route ShardRoute) []string {
 	endpoints := append(make([]string, 0, len(route.Copies)+1), route.Leader.Endpoint)
+	var nonVoters []string
 	for _, c := range route.Copies {
-		if c.Endpoint != route.Leader.Endpoint {
+		switch {
+		case c.Endpoint == route.Leader.Endpoint:
+		case route.Leader.Voter && !c.Voter: // if not even the leader votes, the roles in the map are outdated
+			nonVoters = append(nonVoters, c.Endpoint)
+		default:
 			endpoints = append(endpoints, c.Endpoint)
 		}
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	slices.SortStableFunc(endpoints, func(a, b string) int { return cmp.Compare(r.silent[a], r.silent[b]) })
-	return slices.DeleteFunc(endpoints, func(endpoint string) bool { return endpoint == "" })
+	if last, ok := r.silent[route.Leader.Endpoint]; ok && last.Shard == route.ID && last.Epoch < route.Epoch {
+		delete(r.silent, last.Endpoint) // it has won an election since
+	}
+	bySilence := func(a, b string) int { return cmp.Compare(r.silent[a].number, r.silent[b].number) }
+	slices.SortStableFunc(endpoints, bySilence)
+	slices.SortStableFunc(nonVoters, bySilence)
+	return slices.DeleteFunc(append(endpoints, nonVoters...), func(endpoint string) bool { return endpoint == "" })
 }
 
 // leaderSearch is the state of one call of Router.Do.
@@ -207,7 +226,7 @@ func (s *leaderSearch) mayRetry(req Request, to Target, err error) bool {
 	refusal, refused := errors.AsType[*NotLeader](err)
 	_, unsent := errors.AsType[*Unavailable](err)
 	_, ambiguous := errors.AsType[*Ambiguous](err)
-	s.router.recordAnswer(to.Endpoint, !unsent && !ambiguous)
+	s.router.recordAnswer(to, !unsent && !ambiguous)
 	switch {
 	case ambiguous && req.Idempotent:
 		s.ambiguous = true

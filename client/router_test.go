@@ -78,6 +78,31 @@ func TestRouterTriesSilentCopiesInTurn(t *testing.T) {
 	}
 }
 
+// A write times out at a healthy leader that waits for a silent standby. That standby must not swallow the next write.
+func TestRouterTriesNonVotersLast(t *testing.T) {
+	m, lost := mapOf("a"), &Ambiguous{Cause: io.EOF}
+	leader := shard.Member{Endpoint: "a", Voter: true}
+	m.table.set(ShardRoute{Epoch: 5, Leader: leader, Copies: []shard.Member{{Endpoint: "b"}, leader}})
+	r := NewRouter(m)
+	_, _ = answers{"a": lost}.do(t.Context(), r, Request{})
+	if got, err := (answers{"b": lost}).do(t.Context(), r, Request{}); err != nil {
+		t.Errorf("after a lost write: went to %q, want the leader", got)
+	}
+	if got, _ := (answers{"a": &Unavailable{Cause: io.EOF}}).do(t.Context(), r, Request{}); got != "a b" {
+		t.Errorf("without the leader: went to %q, want both copies", got)
+	}
+}
+
+func TestRouterForgetsSilenceOfReelectedLeader(t *testing.T) {
+	m := mapOf("a", "b")
+	r := NewRouter(m)
+	_, _ = answers{"a": &Ambiguous{Cause: io.EOF}}.do(t.Context(), r, Request{})
+	m.Heal(ShardRoute{Epoch: 6, Leader: shard.Member{Endpoint: "a"}})
+	if got, _ := (answers{}).do(t.Context(), r, Request{}); got != "a" {
+		t.Errorf("went to %q, want the leader", got)
+	}
+}
+
 func TestRouterGivesUpWithTrueOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := NewRouter(mapOf("a", "b"))
