@@ -140,6 +140,7 @@ type Step struct {
 	Replicas []base.ReplicaID
 	To       base.ReplicaID
 	Change   *kvpb.ChangeCopies
+	Until    base.Instant // if set, when a Fence step stops waiting for answers
 	// Reason says what the copy waits for in an Idle or Fence step, and why leadership moves in a Transfer step.
 	// In other steps, it explains a change of the in-sync set.
 	Reason string
@@ -157,6 +158,7 @@ type Copy struct {
 	confirmedGeneration uint64                  // the latest generation whose members acknowledge writes
 	failedGeneration    uint64                  // the latest generation whose Confirm has failed
 	avoidBannedUntil    base.Instant            // see banPatience
+	compareUntil        base.Instant            // see comparePatience
 	yieldedAt           *Position               // where the copy stopped for a hand-over, or nil
 	transfers           int                     // transfer attempts since the epoch ended
 	peers               map[base.ReplicaID]*peerHistory
@@ -169,6 +171,7 @@ type Copy struct {
 	endedEpoch uint64
 	followedAs duty // what the latest Follow step has told the copy
 	relay      relay
+	trust      trust
 }
 
 // duty is the part of a follower's own membership whose change repeats Follow within an epoch.
@@ -188,6 +191,7 @@ func (c *Copy) Next(f Facts) Step {
 			endedEpoch:       c.endedEpoch,
 			followedAs:       c.followedAs,
 			relay:            c.relay,
+			trust:            c.trust,
 			answers:          map[base.ReplicaID]Held{},
 		}
 	}
@@ -195,6 +199,7 @@ func (c *Copy) Next(f Facts) Step {
 		c.acceptLoss = accept
 		clear(c.answers) // ask again: the setting changes what a copy that lost its data answers
 	}
+	c.trust.observe(f)
 	if step := c.Review(f); step.Action != Idle {
 		return step
 	}

@@ -15,6 +15,9 @@ const (
 	// banPatience is how long an election waits for further answers before it chooses a copy that never_lead excludes.
 	// It allows for several attempts, because a node may answer only when it has learned of the new term.
 	banPatience = 2 * time.Second
+	// comparePatience is how long a restarted copy waits for the positions of the other copies that are in sync. It
+	// allows for several attempts, and prolongs the outage if the database of such a copy is down while its node is up.
+	comparePatience = time.Second
 	// leaveTTL is how long the request of a copy to leave the set counts. The copy repeats it more often than that.
 	leaveTTL = 2 * base.RetryMax
 	// A copy that has left the set stays out for minRejoinDelay. Each of its failures interrupts the writes, so the

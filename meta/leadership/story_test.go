@@ -18,8 +18,9 @@ import (
 // TestStories takes one replica of a shard with an in-sync set through the dialogues in testdata. After each command,
 // the replica takes steps until it has to wait. Its proposals commit at once, and failover_after is 1.5 s.
 //
-//	start id=N [new] [follower] [paused] [accept-loss] [min=N]  replica N is elected; the input lists all replicas
-//	elect                                          it is elected again, in a later term
+//	start id=N [new] [follower] [paused] [accept-loss] [min=N] [restarted]
+//	                                               replica N is elected; the input lists all replicas
+//	elect [after=N]                                it is elected again, perhaps after an epoch of replica N
 //	held id=N [offset=N] [partial] [error]         a copy answers Fence
 //	return                                         Lead, Confirm or Follow returns
 //	peer id=N [caught-up] [stalled] [silent] [crashed]
@@ -67,6 +68,11 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 			FailoverAfter: 1500 * time.Millisecond,
 			Peers:         map[base.ReplicaID]leadership.Peer{},
 		}}
+		if !cmd.HasArg("restarted") { // the copy has joined the set since its storage started
+			before := desc.Clone(d)
+			desc.Replica(before, id).Sync = desc.Joining
+			s.core.Next(leadership.Facts{Descriptor: before, Replica: id})
+		}
 		if cmd.HasArg("new") {
 			d.ShardLeader = nil
 		}
@@ -74,6 +80,9 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 			f.Term, f.Leads = 7, false
 		}
 	case "elect":
+		if leader := number("after"); leader != 0 {
+			f.Descriptor = desc.WithShardLeader(f.Descriptor, &metapb.ShardLeader{Epoch: f.Term + 1, ReplicaId: leader})
+		}
 		f.Term += 2
 	case "held":
 		if at := (leadership.Position{Offset: number("offset")}); cmd.HasArg("error") {

@@ -14,8 +14,8 @@ import (
 // Taking over a shard with an in-sync set
 //
 // A copy that is in sync has every acknowledged write, and the former leader can acknowledge nothing without it. So
-// that copy fences only itself, and compares no positions. But Raft may also elect a witness or a stale copy, which
-// then has to pass the leadership on.
+// that copy need only fence itself (but see compare.go). Raft may also elect a witness or a stale copy, which then
+// has to pass the leadership on.
 
 // relay is the back-off of a replica that keeps being elected although it cannot lead the shard.
 type relay struct {
@@ -45,14 +45,27 @@ func (c *Copy) takeOverSet(f Facts) Step {
 		if step, ok := c.avoidBanned(f, f.Replica); ok {
 			return step
 		}
-		return c.openEpoch(f, own)
+		return c.compareBeforeOpening(f, own)
 	case answered:
-		return c.passOn(f, Step{Reason: waitForSet(d) + " (the local copy is not complete)"})
+		return c.findWorkingCopy(f, Step{Reason: waitForSet(d) + " (the local copy is not complete)"})
 	}
 	if fence.Reason = waitForSet(d); c.ownFenceFailed {
-		return c.passOn(f, fence)
+		return c.findWorkingCopy(f, fence)
 	}
 	return fence
+}
+
+// findWorkingCopy is passOn for a copy that is in sync, but has failed. During the delay it keeps asking the other
+// copies, so that the first one to recover leads at once.
+func (c *Copy) findWorkingCopy(f Facts, meanwhile Step) Step {
+	switch best, missing := c.bestOtherInSync(f); {
+	case pinnedLeader(f.Descriptor) != 0:
+	case best != 0:
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy is in sync, and answers"}
+	case len(missing) > 0:
+		meanwhile.Action, meanwhile.Epoch, meanwhile.Replicas = Fence, c.epoch, append(meanwhile.Replicas, missing...)
+	}
+	return c.passOn(f, meanwhile)
 }
 
 func waitForSet(d *metapb.RangeDescriptor) string {

@@ -52,6 +52,10 @@ type localCopy struct {
 	peerObstacles map[base.ReplicaID]obstacle // why other copies could not take over (obstacles.go)
 	failover      raftgroup.Failover          // the failover that ended the latest epoch, if this replica took part
 
+	// These two fields are for checkObserversReached.
+	heardTerm  uint64 // the latest term from whose leader, on another node, this process has heard
+	handedOver bool   // such a leader has ended its epoch in a planned hand-over
+
 	// These two fields are cached, because the descriptor of a hibernated replica is only on disk.
 	hasLearner bool
 	withRoles  *metapb.RangeDescriptor // see descriptorWithRoles
@@ -260,6 +264,12 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
 		c.handOver.target, c.ledSet = 0, nil
 		c.setServing(nil)
+	}
+	if ch.Leader != 0 && ch.Leader != ch.Replica {
+		c.heardTerm = ch.Term
+	}
+	if l := ch.Descriptor.GetShardLeader(); l.GetClosed() && l.Epoch == leadership.Epoch(ch.Descriptor, c.heardTerm) {
+		c.handedOver = true
 	}
 	if ch.Failover.Node != 0 {
 		c.failover = ch.Failover

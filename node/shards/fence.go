@@ -38,6 +38,9 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 	slow := false
 	var problems []string
 	var grace <-chan time.Time
+	if step.Until != 0 {
+		grace = time.After(step.Until.Sub(f.Now))
+	}
 	for range step.Replicas {
 		select {
 		case a := <-answers:
@@ -52,7 +55,9 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 				} else if id == f.Replica {
 					c.core.OnOwnFenceFailed(step.Epoch)
 				}
-				next, slow = c.core.Next(f), c.core.ChoiceIsSlow(f)
+				current := f
+				current.Now = s.store.Now() // a wait that begins with this answer must get its full time
+				next, slow = c.core.Next(current), c.core.ChoiceIsSlow(f)
 			})
 		case <-grace:
 			return nil
@@ -128,10 +133,11 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	if view.Descriptor.Shard.Dataless && s.stopping.Load() {
 		return nil, errNodeStopping
 	}
-	if err := c.checkCapabilities(view.Descriptor); err != nil {
-		return nil, err
+	var held shard.Held
+	err := c.checkCapabilities(view.Descriptor)
+	if err == nil {
+		held, err = s.fenceStorage(ctx, c, replica, leadership.Epoch(view.Descriptor, req.Term))
 	}
-	held, err := s.fenceStorage(ctx, c, replica, leadership.Epoch(view.Descriptor, req.Term))
 	switch {
 	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole):
 		// The operator accepted the loss of this copy, so it counts as empty.

@@ -81,7 +81,15 @@ func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
 // checkObserversReached returns an error if the node has just started, and has not heard from the observers of a shard.
 // Their site may have taken over meanwhile. In that case they refuse this node, and it exits. Without this check, a
 // site that returns could elect a second leader in less time than a connection to the other site takes.
-func (s *Shards) checkObserversReached(d *metapb.RangeDescriptor) error {
+//
+// A hand-over from a running leader needs no check, because that leader has passed it. So an observer that is down does
+// not interrupt the shard during a rolling restart.
+func (s *Shards) checkObserversReached(c *localCopy, d *metapb.RangeDescriptor) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.handedOver {
+		return nil
+	}
 	for _, r := range d.Replicas {
 		node := base.NodeID(r.NodeId)
 		if r.Kind == desc.Observer && time.Since(s.startedAt) < observerContactWait && !s.store.SupportedBy(node) {

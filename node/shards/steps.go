@@ -111,6 +111,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 		return err
 	}
 	if goal.Lost {
+		c.updateUnlessRestarted(c.core.OnRecreated)
 		s.recordEvent(c.shardName, &eventpb.Event{
 			Kind:    eventpb.Kind_KIND_COPY_LOST,
 			Message: "the storage no longer has the data, and copies it again",
@@ -123,7 +124,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) error {
 	goal, err := s.desiredCopy(c, f)
 	if err == nil {
-		err = errors.Join(s.awaitSettings(ctx, c.group), s.checkObserversReached(f.Descriptor))
+		err = errors.Join(s.awaitSettings(ctx, c.group), s.checkObserversReached(c, f.Descriptor))
 	}
 	if err != nil {
 		return err
