@@ -40,11 +40,21 @@ type witnessed struct {
 	witness *proc
 	kv      *shardkv.Client
 	acked   []string // the keys of all acknowledged writes
+	sockets string   // the directory of the agents' sockets; empty if the databases embed their nodes
 }
 
 func startWitnessed(t *testing.T, copies int, flags string) *witnessed {
+	return (&witnessed{}).start(t, copies, flags)
+}
+
+// startWitnessedAgents is like startWitnessed, but each database is a separate process.
+func startWitnessedAgents(t *testing.T, copies int, flags string) *witnessed {
+	return (&witnessed{sockets: shortDir(t)}).start(t, copies, flags)
+}
+
+func (c *witnessed) start(t *testing.T, copies int, flags string) *witnessed {
 	needMachines(t)
-	c := &witnessed{sites: &sites{cluster: &cluster{t: t}, machines: machines{}}}
+	c.sites = &sites{cluster: &cluster{t: t}, machines: machines{}}
 	c.witness = c.addNode("w1", "c")
 	for i := range copies {
 		c.copies = append(c.copies, c.addNode(fmt.Sprint("db", i+1), []string{"a", "b"}[i%2]))
@@ -71,7 +81,18 @@ func (c *witnessed) createGroup(flags string) {
 func (c *witnessed) addNode(name, zone string) *proc {
 	m := world.AddMachine(name, netip.AddrFrom4([4]byte{10, 0, 0, byte(len(c.procs) + 1)}))
 	p := newProc(c.t, name, m.IP.String()+":7400", "--bootstrap-expect", "3")
-	if strings.HasPrefix(name, "db") {
+	switch {
+	case !strings.HasPrefix(name, "db"):
+	case c.sockets != "":
+		a, socket := newProc(c.t, name+"-agent", ""), filepath.Join(c.sockets, name)
+		a.exe, a.env = shardKV(), []string{m.Env()}
+		a.args = strings.Fields(fmt.Sprintf("serve --dir %s --socket %s --listen %s:%d",
+			a.store, socket, m.IP, databasePort))
+		a.start()
+		c.agents = append(c.agents, a)
+		p.args = append(p.args, "--agent",
+			fmt.Sprintf("group=orders,socket=%s,endpoint=%s:%d", socket, m.IP, databasePort))
+	default:
 		p.exe, p.args = shardKV(), strings.Fields(fmt.Sprintf("serve --group orders --dir %s --cairn %s --listen %s:%d",
 			p.store, p.addr, m.IP, databasePort))
 	}
@@ -91,8 +112,12 @@ func (c *witnessed) heal() {
 			link.Cut, link.Port.Cut = false, false
 		}
 		c.machines[p].StallDisk(false)
-		if !slices.Contains(c.alive(), p) {
+	}
+	for _, p := range slices.Concat(c.procs, c.agents) {
+		select {
+		case <-p.done:
 			p.start()
+		default:
 		}
 	}
 	<-time.After(5 * time.Second) // a copy that has lost its data is listed as in sync until it runs again
