@@ -303,6 +303,19 @@ func TestOwnersReturnWithoutDisks(t *testing.T) {
 	s.awaitOwners()
 }
 
+func TestOwnersOfGroupThatIsCreatedAgain(t *testing.T) {
+	needMachines(t)
+	s := newService(t, 3, 3, 6, "--shards 0")
+	s.start(s.procs...)
+	for range 2 {
+		s.wantOutput("exit 0", "shard-group create jobs --shards 6 --storage none --wait")
+		s.awaitOwners(s.procs...)
+		s.wantOutput("exit 0", "shard-group drop jobs --force --yes-delete-all-of jobs")
+	}
+	s.wantOutput("exit 0", "shard-group create jobs --shards 6")
+	s.awaitOutput("has data, but this process stores none", "shard show jobs/0")
+}
+
 func TestOwnerThatFailsIsReported(t *testing.T) {
 	needMachines(t)
 	s, began := newService(t, 3, 3, 3, "--every 1s --flaw panic"), time.Now()
