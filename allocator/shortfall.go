@@ -98,7 +98,8 @@ func (s *Snapshot) observerShortfalls(r *rules) []Shortfall {
 
 // bestSeats estimates the cheapest set of voters. stay lists the voters that are fixed, kinds the voters to place, and
 // room the number of available nodes in each class. The function picks the classes greedily, and then improves the set
-// by exchanging one voter at a time. It returns fewer voters if there are too few nodes.
+// by exchanging one voter at a time, or the places of a copy and a witness. It returns fewer voters if there are too
+// few nodes.
 func (s *Snapshot) bestSeats(r *rules, room []int, stay []seat, kinds []Kind) []seat {
 	chosen, room := slices.Clone(stay), slices.Clone(room)
 	take := func(others []seat, k Kind) (best seat) {
@@ -124,6 +125,13 @@ func (s *Snapshot) bestSeats(r *rules, room []int, stay []seat, kinds []Kind) []
 		for i := len(stay); i < len(chosen); i++ {
 			room[chosen[i].class]++
 			chosen[i] = take(slices.Delete(slices.Clone(chosen), i, i+1), chosen[i].kind)
+			for j := len(stay); j < i && r.Witnesses > 0; j++ {
+				swapped := slices.Clone(chosen)
+				swapped[i].class, swapped[j].class = chosen[j].class, chosen[i].class
+				if s.cost(r, swapped).compare(s.cost(r, chosen)) < 0 {
+					chosen = swapped
+				}
+			}
 		}
 	}
 	return chosen
