@@ -317,6 +317,10 @@ func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float6
 			if !dests.withLeader && v.entry.leader == from && delta+p.leaderShift(v, from, at) >= -minGain {
 				continue
 			}
+			if v.entry.isShardCopy(kind) && !p.worthCopying(a, b, bytes) &&
+				(!dests.withLeader || !p.worthHandOver(a, b, v.entry.load)) {
+				continue
+			}
 			return at, delta
 		}
 	}

@@ -2,13 +2,24 @@ package allocator
 
 import "fmt"
 
-// Leader balancing counts a database's shards together with Cairn's own ranges. If there are few shards, as with
-// PostgreSQL, Cairn's ranges dominate that count. Two rules correct this. A shard is handed over only if that improves
-// the balance of shards (worthHandOver). And unevenly spread shard leaders are evened out even if the combined count is
-// balanced (balanceShardLeaders).
+// Balancing counts a database's shards together with Cairn's own ranges. If there are few shards, as with PostgreSQL,
+// Cairn's ranges dominate that count. Two rules correct this. A shard is copied or handed over only if that improves
+// the balance of shards (worthCopying, worthHandOver). And unevenly spread shard leaders are evened out even if the
+// combined count is balanced (balanceShardLeaders).
 
 // fewShards is the number of shards per node up to which Cairn's own ranges can hide an imbalance.
 const fewShards = 32
+
+// isShardCopy reports whether a replica of this kind holds the data of a database.
+func (e *entry) isShardCopy(k Kind) bool { return e.keyspace.Managed() && k != Witness }
+
+// worthCopying reports whether moving a copy of a shard from a to b evens out either the number of such copies on the
+// nodes, or their bytes. A node keeps its only copy.
+func (p *pass) worthCopying(a, b *node, bytes int64) bool {
+	evensCounts := float64(2*a.shardCopies-1)/a.Weight > float64(2*b.shardCopies+1)/b.Weight
+	gain := -p.targetLoad.delta(b, dimBytes, float64(bytes)) - p.targetLoad.delta(a, dimBytes, -float64(bytes))
+	return a.shardCopies > 1 && (evensCounts || gain > p.targetLoad.minGain(dimReplicas, 0 /* count */, float64(bytes)))
+}
 
 // worthHandOver reports whether moving the leader of a shard from a to b evens out either the number of shards that the
 // nodes lead, or their load.

@@ -139,11 +139,11 @@ func (s *Snapshot) witnessNeeds(v *view, n slot) bool {
 func (p *pass) vacateObserver(o, v *view, out slot, cause string) (*proposal, reason) {
 	n, q := &p.snap.nodes[out], p.newSearch(o, GoalObserver, out)
 	q.lastResort = n.State == Leaving
-	if n.lost(v.rules.FailedAfter) {
-		var blockedBy reason
-		if _, q.slow, blockedBy = p.replacementPace(out); blockedBy != reasonNone {
-			return nil, blockedBy
+	if n.lost(v.rules.FailedAfter) && n.mayReturn() {
+		if p.guard.forObservers.stop {
+			return nil, reasonManyFailures
 		}
+		q.slow = p.guard.forObservers.slow
 	}
 	change, why := p.placeObserver(&q, v, out, cause)
 	if why.isPermanent() && (!n.mayReturn() || n.State == Leaving && v.rules.VotersObserve) {

@@ -20,15 +20,24 @@ import (
 // them without putting more replicas of a range into the same zone. With five zones and three replicas they can. With
 // three zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either,
 // would use a third more disk, and would move back later. So nothing is copied then, and Decide reports a BlockedGoal.
+//
+// Nodes that only observe do not count when voters are replaced. Otherwise the loss of a distant site, on which nothing
+// depends, would stop the repairs at the site that serves.
 
 // guard limits replacements in a pass.
 type guard struct {
-	failing, total int             // numbers of nodes
-	stop, slow     bool            // replacements are stopped, or slowed
-	text           string          // explains stop or slow to operators
-	tier           int             // index of the FailedTier
-	zones          map[int32]*zone // the zones over a limit, by locality prefix (class.prefixes)
-	tooManySlow    bool            // so many nodes are slow that moving their replicas would not help
+	failures                     // for voters: without the nodes that only observe
+	forObservers failures        // among all nodes
+	tier         int             // index of the FailedTier
+	zones        map[int32]*zone // the zones over a limit, by locality prefix (class.prefixes)
+	tooManySlow  bool            // so many nodes are slow that moving their replicas would not help
+}
+
+// failures counts the failing nodes among some nodes, and holds the consequence for replacements.
+type failures struct {
+	failing, total int
+	stop, slow     bool
+	text           string // explains stop or slow to operators
 }
 
 // zone counts the nodes that have the same value of the tier FailedTier.
@@ -50,11 +59,11 @@ func (s *Snapshot) newGuard() (g guard) {
 		if !isMember {
 			continue
 		}
-		g.total++
-		failing := n.failing()
-		if failing {
-			g.failing++
+		g.forObservers.count(n)
+		if s.onlyObserves(n) {
+			continue
 		}
+		g.count(n)
 		if n.hasRecord && n.Slow != "" {
 			slow++
 		}
@@ -66,30 +75,43 @@ func (s *Snapshot) newGuard() (g guard) {
 			}
 			g.tier = tier
 			z.total++
-			if failing {
+			if n.failing() {
 				z.failing++
 			}
 		}
 	}
 	g.evaluate(&s.policy)
+	g.forObservers.evaluate(&s.policy)
+	for prefix, z := range g.zones {
+		if stop, slow := tooMany(z.failing, z.total, s.policy.FailedShare); !stop && !slow {
+			delete(g.zones, prefix)
+		}
+	}
 	g.tooManySlow = slow > max(1, int(math.Floor(s.policy.SlowShare*float64(g.total))))
 	return g
 }
 
-func (g *guard) evaluate(p *Policy) {
-	g.stop, g.slow = tooMany(g.failing, g.total, p.FailedShare)
-	switch {
-	case g.stop:
-		g.text = fmt.Sprintf("%d of %d nodes; the limit is %.0f %%",
-			g.failing, g.total, 100*p.FailedShare)
-	case g.slow:
-		g.text = fmt.Sprintf("replacements are slow, because %d of %d nodes fail at once; the limit is %.0f %%",
-			g.failing, g.total, 100*p.FailedShare)
+// onlyObserves reports whether a node is meant for observers, and holds no voter.
+func (s *Snapshot) onlyObserves(n *node) bool {
+	return n.voters == 0 && slices.ContainsFunc(s.rules, func(r rules) bool { return r.classes[n.class].forObservers })
+}
+
+func (f *failures) count(n *node) {
+	f.total++
+	if n.failing() {
+		f.failing++
 	}
-	for prefix, z := range g.zones {
-		if stop, slow := tooMany(z.failing, z.total, p.FailedShare); !stop && !slow {
-			delete(g.zones, prefix)
-		}
+}
+
+func (f *failures) evaluate(p *Policy) {
+	f.stop, f.slow = tooMany(f.failing, f.total, p.FailedShare)
+	switch {
+	case f.stop:
+		f.text = fmt.Sprintf("%d of %d nodes; the limit is %.0f %%",
+			f.failing, f.total, 100*p.FailedShare)
+	case f.slow:
+		f.text = fmt.Sprintf("replacements are slow, because %d of %d nodes fail at once; the limit is %.0f %%",
+			f.failing, f.total, 100*p.FailedShare)
 	}
 }
 
@@ -126,6 +148,8 @@ func (n *node) mayReturn() bool { return !n.hasRecord || n.State != Left }
 func (p *pass) reasonText(g Goal, why reason) string {
 	limited := why == reasonMoveLimit || why == reasonTargetsBusy || why == reasonSourceBusy
 	switch {
+	case why == reasonManyFailures && g == GoalObserver:
+		return why.String() + ": " + p.guard.forObservers.text
 	case why == reasonManyFailures:
 		return why.String() + ": " + p.guard.text
 	case why == reasonZoneFailure:
@@ -147,7 +171,7 @@ func (g *guard) zonesText() string {
 }
 
 // replacementPace applies the guard to a lost node. It returns the node's zone if that zone is failing, and whether the
-// node's replicas must be replaced slowly. If they must not be replaced at all, it returns the reason.
+// node's voters must be replaced slowly. If they must not be replaced at all, it returns the reason.
 func (p *pass) replacementPace(at slot) (z *zone, slow bool, blockedBy reason) {
 	n := &p.snap.nodes[at]
 	if !n.mayReturn() {

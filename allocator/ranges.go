@@ -234,15 +234,12 @@ func (s *Snapshot) updateNodeSums(at row, sign int64) {
 	if e.flags&isInFlight != 0 {
 		u := s.inFlight[at]
 		for i, n := range u.effect.voters.slice() {
-			s.nodes[n].sum[dimReplicas] += sign
-			s.nodes[n].sum[dimBytes] += sign * e.bytesAs(u.effect.voters.kinds[i])
+			s.nodes[n].countReplica(e, u.effect.voters.kinds[i], sign)
 		}
 		leader = u.effect.leader
 	} else {
-		for i := range e.numReplicas {
-			n := &s.nodes[e.replicas[i].node]
-			n.sum[dimReplicas] += sign
-			n.sum[dimBytes] += sign * e.bytesAs(e.replicas[i].kind)
+		for _, r := range e.replicas[:e.numReplicas] {
+			s.nodes[r.node].countReplica(e, r.kind, sign)
 		}
 	}
 	if leader != none {
@@ -253,4 +250,15 @@ func (s *Snapshot) updateNodeSums(at row, sign int64) {
 		}
 	}
 	s.version++
+}
+
+func (n *node) countReplica(e *entry, k Kind, sign int64) {
+	n.sum[dimReplicas] += sign
+	n.sum[dimBytes] += sign * e.bytesAs(k)
+	if k != Observer {
+		n.voters += sign
+	}
+	if e.isShardCopy(k) {
+		n.shardCopies += sign
+	}
 }

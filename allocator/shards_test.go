@@ -34,6 +34,52 @@ func TestBalancePrefersShardsThatCopyQuickly(t *testing.T) {
 	}
 }
 
+func TestBalanceCopiesShardsOnlyForOtherShards(t *testing.T) {
+	for name, c := range map[string]struct {
+		shards    base.RangeID
+		third     allocator.Kind
+		wantMoves bool
+	}{
+		"one shard":                {1, allocator.Copy, false},
+		"one shard with a witness": {1, allocator.Witness, false},
+		"four shards":              {4, allocator.Copy, true},
+	} {
+		s, group := allocator.NewSnapshot(), base.KeyspaceID(101).AsManaged()
+		shard := allocator.Range{
+			Keyspace: group,
+			Leader:   1,
+			Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3, Kind: c.third}},
+		}
+		if c.third == allocator.Witness {
+			shard.MinCopies = 1
+			s.SetPolicy(allocator.Policy{Keyspaces: map[base.KeyspaceID]allocator.Placement{
+				group: {Replicas: 2, Witnesses: 1},
+			}})
+		}
+		for n := range base.NodeID(4) { // n4 has just joined
+			s.SetNode(allocator.Node{ID: n + 1, State: allocator.Active})
+		}
+		for id := range base.RangeID(12) {
+			s.Put(allocator.Range{
+				ID:       id + 1,
+				Keyspace: 100,
+				Leader:   1,
+				Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}},
+				Busy:     "it cannot move",
+			})
+		}
+		for id := range c.shards {
+			shard.ID = 100 + id
+			s.Put(shard)
+		}
+		got, _ := allocator.Decide(s, 1, 10)
+		clones := func(d allocator.Decision) bool { return len(d.Adds) > 0 && d.KindOn(d.Adds[0]) == allocator.Copy }
+		if slices.ContainsFunc(got, clones) != c.wantMoves {
+			t.Errorf("%s: got %+v, want moves of data: %t", name, got, c.wantMoves)
+		}
+	}
+}
+
 func TestBalanceHandsShardsOverOnlyForOtherShards(t *testing.T) {
 	for name, c := range map[string]struct {
 		shards []allocator.Range // only Leader and Load are used

@@ -84,6 +84,8 @@ type node struct {
 	dirty         bool    // the node has changed, and held[classified:] is not classified yet
 	classified    int32
 	sum           sums  // totals by dimension, including decisions in flight
+	voters        int64 // the part of sum[dimReplicas] that votes, or is about to
+	shardCopies   int64 // the part of sum[dimReplicas] that has the data of a database's shards
 	shardsLed     int64 // the part of sum[dimLeaders] that is a database's shards
 	incoming      int64 // bytes that are being copied to it
 	bytesAtReport int64 // bytes of its ranges when it last reported its disk usage
