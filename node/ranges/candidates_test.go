@@ -69,6 +69,9 @@ func TestLayoutSeparatesRoles(t *testing.T) {
 		{nodes: "d a b d- c-", copies: 2, observerZone: "d", want: "[n2 n3] [n5]"},
 		{nodes: "a b a-", copies: 2, want: "a witness on n3 would share zone=a with a copy on n1"},
 		{nodes: "a b a-", copies: 2, witnessZone: "a", want: "[n1 n2] [n3]"},
+		{nodes: "a b b", copies: 2, want: "would share zone=b"},
+		{nodes: "a b b", copies: 2, witnessZone: "b", want: "[n1 n3] [n2]"},
+		{nodes: "a b b a-", copies: 2, want: "would share zone="},
 		{nodes: "a b", copies: 2, want: "need 3 nodes"},
 	} {
 		req := &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{}}

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"cmp"
+	"math"
 	"slices"
 
 	"google.golang.org/grpc/codes"
@@ -66,7 +67,8 @@ func planLayout(
 }
 
 // chooseWitnesses returns the nodes for the witnesses, and the hosts that remain for the copies. It puts a witness in
-// the zone of a copy only if the constraints ask for that node, because the loss of the zone would stop the shard.
+// the zone of a copy only if the constraints ask for that node, because the loss of the zone would stop the shard. It
+// never avoids that by gathering all copies in one zone, whose loss would destroy the data.
 func chooseWitnesses(
 	group string, p *metapb.PlacementPolicy, all, hosts []*metapb.NodeRecord,
 ) (witnesses, remaining []*metapb.NodeRecord, err error) {
@@ -85,12 +87,12 @@ func chooseWitnesses(
 			if ranks[n] == ranks[witnesses[0]] && len(elsewhere) == len(hosts) {
 				witnesses = append(witnesses, n)
 			}
-		case len(elsewhere) >= int(p.Replicas):
+		case len(elsewhere) >= int(p.Replicas) && commonTiers(elsewhere) == commonTiers(hosts):
 			witnesses, hosts = append(witnesses, n), elsewhere
 		case len(others) < int(p.Replicas):
 		case policy.Requests(p.WitnessConstraints, n):
 			witnesses, hosts = append(witnesses, n), others
-		default:
+		case len(neighbors) > 0:
 			err = status.Errorf(codes.FailedPrecondition,
 				"a witness on %s would share %s with a copy on %s, so one failure could stop both: "+
 					"start a node in a zone without a copy, or accept the risk with --witness-constraint +%[2]s",
@@ -131,6 +133,15 @@ func rankWitnesses(
 	}
 	slices.SortStableFunc(candidates, func(a, b *metapb.NodeRecord) int { return cmp.Compare(ranks[a], ranks[b]) })
 	return candidates, ranks
+}
+
+// commonTiers returns the number of leading tiers in which the localities of all nodes agree.
+func commonTiers(nodes []*metapb.NodeRecord) int {
+	common := math.MaxInt
+	for _, n := range nodes {
+		common = min(common, policy.SharedTiers(nodes[0], n))
+	}
+	return common
 }
 
 func isForObservers(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
