@@ -3,7 +3,7 @@ import { idsParam, state } from './state'
 import type { Entries } from './view'
 
 /** PILES are the states of a copy, in the order in which the picture draws them. Each has a mark, which also stands beside text. */
-export const PILES = ['lead', 'copy', 'dead', 'stuck', 'in', 'out', 'cut'] as const
+export const PILES = ['lead', 'copy', 'observer', 'witness', 'dead', 'stuck', 'in', 'out', 'cut'] as const
 export type Pile = (typeof PILES)[number]
 export type Piles = Record<Pile, Range[]>
 export type Kind = 'shards' | 'ranges'
@@ -58,7 +58,7 @@ export function cluster(): Cluster {
   return cached.cluster
 }
 
-export const emptyPiles = (): Piles => ({ lead: [], copy: [], dead: [], stuck: [], in: [], out: [], cut: [] })
+export const emptyPiles = (): Piles => ({ lead: [], copy: [], observer: [], witness: [], dead: [], stuck: [], in: [], out: [], cut: [] })
 export const held = (piles: Piles) => PILES.reduce((total, pile) => total + (pile === 'in' ? 0 : piles[pile].length), 0)
 export const isLeaving = (node?: Node) => node?.state === 'leaving'
 export const loadOf = (node: Node) => state.timeline.get('load', node.id)
@@ -85,7 +85,7 @@ export function pileOf(range: Range, node?: Node): Pile {
   if (!range.served) return 'dead'
   if (range.stuck && (range.violates || isLeaving(node) || node.draining)) return 'stuck'
   if (range.leader === node.id) return 'lead'
-  return isLeaving(node) ? 'out' : 'copy'
+  return isLeaving(node) ? 'out' : roleOf(range, node.id) ?? 'copy'
 }
 
 function build(entries: Map<string, unknown>, stopped: Set<number>): Cluster {

@@ -15,6 +15,10 @@ describe('roles of copies', () => {
   })
   after(() => Promise.all([browser.close(), cluster.stop()]))
 
+  it('draws each role as a stone of its own', () => visit(browser, `http://${cluster.host}/#/shards`, async page => {
+    for (const pile of ['leading', 'following', 'observing', 'voting without data']) await shows(page, `1 ${pile}`)
+  }))
+
   it('warns only when one copy is left in sync', () => visit(browser, `http://${cluster.host}/#/shards/orders/0`, async page => {
     await headline(page, 'is where it should be')
     await shows(page, 'follows, in sync')

@@ -15,7 +15,7 @@ export function Mark({ kind }: { kind: MarkKind }) {
   const inner = INNER[kind]
   return (
     <svg class={`m ${kind}`} viewBox="0 0 12 12" aria-hidden="true">
-      {kind !== 'gone' && <rect x="1" y="1" width="10" height="10" rx="1.5" />}
+      {kind !== 'gone' && <rect x="1" y="1" width="10" height="10" rx={kind === 'witness' || kind === 'observer' ? 5 : 1.5} />}
       {inner && <path class={inner[0]} d={inner[1]} />}
     </svg>
   )

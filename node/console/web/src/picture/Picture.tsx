@@ -9,7 +9,8 @@ import { fairShares, pilesOf, rowNote, takesCopies, type Row } from './rows'
 import { gridFor, indexAt, lensValue, paint, position, stonesOf, type Grid, type Stone } from './stones'
 
 const LEGEND: Record<Pile, string> = {
-  lead: 'leading', copy: 'following', dead: 'not served', stuck: 'cannot move', in: 'arriving', out: 'to leave', cut: 'not heard',
+  lead: 'leading', copy: 'following', observer: 'observing', witness: 'voting without data',
+  dead: 'not served', stuck: 'cannot move', in: 'arriving', out: 'to leave', cut: 'not heard',
 }
 
 interface Props {

@@ -4,7 +4,9 @@ import { sum } from '../format'
 
 const MOST_STONES = 250 // in a row
 const UNITS = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000]
-const COLOURS: Record<Pile, string> = { lead: 'lead', copy: 'stone', dead: 'bad', stuck: 'warn', in: 'move', out: 'move', cut: 'warn' }
+const COLOURS: Record<Pile, string> = {
+  lead: 'lead', copy: 'stone', observer: 'stone', witness: 'stone', dead: 'bad', stuck: 'warn', in: 'move', out: 'move', cut: 'warn',
+}
 
 export interface Grid {
   /** unit is the number of copies that a stone stands for. */
@@ -21,7 +23,7 @@ export interface Stone {
   opacity: number
 }
 
-/** stonesIn rounds problems up, so that none is hidden. */
+/** stonesIn rounds problems and rare roles up, so that none is hidden. */
 const stonesIn = (piles: Piles, pile: Pile, unit: number) => (pile === 'lead' || pile === 'copy' ? Math.round : Math.ceil)(piles[pile].length / unit)
 
 export function gridFor(rows: Piles[], width: number): Grid {
@@ -41,7 +43,7 @@ export const lensValue = (lens: string) => (range: Range) => (lens === 'size' ? 
 /** stonesOf lists the stones of a row. With a shade, which is between 0 and 1, the healthy ones are sorted and shaded by it. */
 export function stonesOf(piles: Piles, unit: number, dimmed: (pile: Pile, range: Range) => boolean, shade?: (range: Range) => number): Stone[] {
   return PILES.flatMap(pile => {
-    const shaded = shade && (pile === 'lead' || pile === 'copy')
+    const shaded = shade && (pile === 'lead' || pile === 'copy' || pile === 'observer')
     const ranges = shaded ? piles[pile].toSorted((a, b) => shade(b) - shade(a)) : piles[pile]
     return Array.from({ length: stonesIn(piles, pile, unit) }, (_, i) => {
       const range = ranges[i * unit]
@@ -92,7 +94,10 @@ function paintStone(c: CanvasRenderingContext2D, pile: Pile, x: number, y: numbe
     c.lineTo(x + x2 * size, y + y2 * size)
   }
   c.beginPath()
-  if (pile === 'in' || pile === 'out' || pile === 'cut') {
+  if (pile === 'witness' || pile === 'observer') {
+    c.arc(x + size / 2, y + size / 2, (size - line) / 2, 0, 2 * Math.PI)
+    if (pile === 'observer') c.fill()
+  } else if (pile === 'in' || pile === 'out' || pile === 'cut') {
     c.roundRect(x + line / 2, y + line / 2, size - line, size - line, radius)
     if (pile === 'in') c.fillRect(x, y + size / 2, size, size / 2)
     if (pile === 'cut') stroke(0.1, 0.9, 0.9, 0.1)
