@@ -68,6 +68,7 @@ func TestPlacementKeepsKindsOfVoters(t *testing.T) {
 	c.wantOutput(`cannot lead`, "shard move orders/0 --to db1,db2,w1 --leader w1")
 	c.wantOutput(`exit 0`, "shard move orders/0 --to db1,db3,w2 --leader db1 --wait")
 	c.awaitLayout("orders", `db1 db3 w2:witness`)
+	c.wantOutput(`generation \d+, on \S*w2\(witness\)`, "shard why orders/0")
 	c.wantOutput(`exit 0`, "node decommission w2 --wait")
 	c.awaitLayout("orders", `db1 db3 w[13]:witness`)
 	c.wantOutput(`exit 0`, "shard move orders/0 --to db1,db3,w1 --wait")
