@@ -22,9 +22,10 @@ func (p *pass) worthCopying(a, b *node, bytes int64) bool {
 }
 
 // worthHandOver reports whether moving the leader of a shard from a to b evens out either the number of shards that the
-// nodes lead, or their load.
+// nodes lead, or their load. The load must improve by twice as much as balanceShardLeaders may worsen it. Without that
+// margin, the two would pass a shard back and forth as the load fluctuates.
 func (p *pass) worthHandOver(a, b *node, load int64) bool {
-	return evensShardCounts(a, b) || a.shardsLed > 1 && p.loadGain(a, b, load) > p.minLoadGain(load)
+	return evensShardCounts(a, b) || a.shardsLed > 1 && p.loadGain(a, b, load) > 2*p.minLoadGain(load)
 }
 
 // evensShardCounts reports whether a hand-over from a to b evens out the numbers of shards that the two nodes lead. It

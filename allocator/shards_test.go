@@ -90,6 +90,11 @@ func TestBalanceHandsShardsOverOnlyForOtherShards(t *testing.T) {
 		"even shards":            {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}, {Leader: 3}}, 1, 0},
 		"uneven shards":          {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}}, 1, 1},
 		"hidden by other ranges": {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}, {Leader: 2}}, 3, 1},
+		"loads differ slightly": {[]allocator.Range{
+			{Leader: 1, Load: 1000}, {Leader: 1, Load: 10},
+			{Leader: 2, Load: 955}, {Leader: 2, Load: 10},
+			{Leader: 3, Load: 955}, {Leader: 3, Load: 10},
+		}, 1, 0},
 		"two hot shards meet": {[]allocator.Range{
 			{Leader: 1, Load: 500},
 			{Leader: 1, Load: 500},
