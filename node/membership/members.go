@@ -459,7 +459,13 @@ func (m *Members) SetEpoch(epoch uint64) error { return m.disk.SetEpoch(epoch) }
 
 // AnnounceSelf implements FenceHost.
 func (m *Members) AnnounceSelf(ctx context.Context) (*metapb.NodeRecord, error) {
-	resp, err := m.joiner.AnnounceSelf(ctx, m.Nodes, m.registrar.Announce)
+	// After a recovery, each lost node would cost a timeout before this node serves.
+	survivors := func() []*metapb.NodeRecord {
+		return slices.DeleteFunc(slices.Clone(m.Nodes()), func(n *metapb.NodeRecord) bool {
+			return m.disk.Starts.Newest(base.NodeID(n.NodeId)).GetDeclaredLost()
+		})
+	}
+	resp, err := m.joiner.AnnounceSelf(ctx, survivors, m.registrar.Announce)
 	if err != nil {
 		return nil, err
 	}
