@@ -1,14 +1,20 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"net/netip"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 )
 
 // startTwoSites starts db1 to db3 in the region eu, and db4 to db6 in the region us.
@@ -106,11 +112,26 @@ func (c *sites) cutFrom(from, to []*proc, cut bool) {
 // election takes. They must exit without acknowledging a write.
 func (c *sites) wantNoWriteAtLostSite(lost, survivors []*proc) {
 	time.AfterFunc(2500*time.Millisecond, func() { c.cutFrom(lost, survivors, false) })
+	var writers sync.WaitGroup
+	defer writers.Wait()
+	ctx, cancel := context.WithCancel(c.t.Context())
+	defer cancel()
 	for _, p := range lost {
 		p.start()
-	}
-	if exec.Command(shardKV(), "put", "--group", "orders", "--cairn", lost[0].addr, "c", "first site").Run() == nil {
-		c.t.Error("the lost site has acknowledged a write")
+		// Call the database directly, because a client that routes would find the leader in the other site.
+		conn, err := grpc.NewClient(c.machines[p].IP.String()+":7500",
+			grpc.WithTransportCredentials(insecure.NewCredentials()))
+		mustDo(c.t, err)
+		writers.Go(func() {
+			defer conn.Close()
+			put := &kvpb.DoRequest{Txn: &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte("c")}}}}
+			for ; ctx.Err() == nil; <-time.After(20 * time.Millisecond) {
+				if resp, _ := kvpb.NewShardKVClient(conn).Do(ctx, put); resp.GetResult() != nil {
+					c.t.Errorf("%s has acknowledged a write, although it is lost", p.name)
+					return
+				}
+			}
+		})
 	}
 	for _, p := range lost {
 		mustStayOut(c.t, p)
