@@ -4,9 +4,9 @@ package rolesmodel
 
 // withholds reports whether a replica neither votes nor campaigns.
 func (w *world) withholds(j int) bool {
-	return w.leases && 0 != w.those(func(i int, l *replica) bool {
+	return w.leases && w.those(func(i int, l *replica) bool {
 		return l.leads && l.term == w.r[j].term && (l.fortified.has(j) || !w.wild && w.reaches(i, j))
-	})
+	}) != 0
 }
 
 func (w *world) campaign(i, voters int) bool {

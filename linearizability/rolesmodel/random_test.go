@@ -157,7 +157,9 @@ func (r *run) injectFaults() {
 		some := func() set { return set(r.rand.Uint32() & r.rand.Uint32()) }
 		switch r.rand.IntN(7) {
 		case 0:
-			r.network(some()&some(), some(), some())
+			few := some()
+			few &= some()
+			r.network(few, some(), some())
 		case 1:
 			r.network(0, r.at(0), r.at(1))
 		case 2:
