@@ -86,9 +86,10 @@ func (r reason) String() string {
 		reasonInFailingZone:        "is in a failing zone",
 		reasonNoBetter:             "would violate more constraints, or be closer to the other voters",
 		reasonSharesZone:           "shares a zone with another replica, while a zone fails",
-		reasonNoCopyInSync:         "waiting because every copy that is in sync is down; the others may lack acknowledged writes",
 		reasonNotInSync:            "waiting because the copies that would remain are not all in sync",
 		reasonObserverBehind:       "waiting because the observer that would remain has not caught up",
+		reasonNoCopyInSync: "waiting because every copy that is in sync is down; " +
+			"the others may lack acknowledged writes",
 	}[r]
 }
 

@@ -8,7 +8,7 @@ import (
 // Kinds of replicas
 //
 // Copies and witnesses are both voters. The goals treat them alike, except that each kind has its own constraints, and
-// that a voter is replaced by one of its own kind. Only goal_kinds.go changes the number of each kind. Observers are
+// that a voter is replaced by one of the same kind. Only goal_kinds.go changes the number of each kind. Observers are
 // invisible to all goals but GoalObserver, so that their lag or absence delays nothing.
 
 // domainsToSurvive is the number of zones or regions that voters need in order to survive the loss of any one of them.

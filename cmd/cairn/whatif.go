@@ -132,9 +132,11 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 		plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
 		plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
 	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
-	fmt.Fprintf(&b,
-		"Two random node failures would make a range unavailable in %.0f%% of the cases (now: %.0f%%)\n",
-		100*resp.RiskAfter, 100*resp.RiskBefore)
+	if v.Unavailable == 0 { // otherwise the outage needs no further failure
+		fmt.Fprintf(&b,
+			"Two random node failures would make a range unavailable in %.0f%% of the cases (now: %.0f%%)\n",
+			100*resp.RiskAfter, 100*resp.RiskBefore)
+	}
 	for i, r := range resp.Ranges { // ranges with a problem come first
 		v.Ranges = append(v.Ranges, rangeForecastView{
 			r.RangeId, r.Keyspace, r.Shard, r.Adds, r.Removes, r.Leader, r.Unavailable, r.Blocked,

@@ -82,6 +82,9 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result *kv
 	err := c.router.Do(ctx, client.Request{Shard: &id, Idempotent: !isWrite(txn)}, send)
 	_, unsent := errors.AsType[*client.Unavailable](err)
 	if err != nil && isWrite(txn) && !unsent && status.Code(err) != codes.InvalidArgument {
+		if ambiguous, ok := errors.AsType[*client.Ambiguous](err); ok {
+			err = ambiguous.Cause // ErrUnknown has the same text
+		}
 		return nil, fmt.Errorf("shard %d: %w: %w", id, ErrUnknown, err)
 	}
 	return result, err

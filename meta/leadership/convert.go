@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// ConvertingAcks between majorities and an in-sync set
+// Converting between majorities and an in-sync set
 //
 // A shard needs an in-sync set before it can get a witness. The rules for writes and for elections cannot change at the
 // same moment, because the storage learns of a change only after its commit. So both directions pass through a state

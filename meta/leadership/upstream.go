@@ -69,7 +69,7 @@ func (c *Copy) followUpstream(f Facts) Step {
 	return Step{Action: Follow, Epoch: epoch}
 }
 
-// succeedUpstream chooses the first leader after a promotion. The shard has acknowledged no write of its own yet, so
+// succeedUpstream chooses the first leader after a promotion. The shard itself has acknowledged no write yet, so
 // one copy that has reached the position of the promotion is enough.
 func (c *Copy) succeedUpstream(f Facts) Step {
 	var best base.ReplicaID

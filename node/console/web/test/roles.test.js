@@ -15,7 +15,7 @@ describe('roles of copies', () => {
   })
   after(() => Promise.all([browser.close(), cluster.stop()]))
 
-  it('draws each role as a stone of its own', () => visit(browser, `http://${cluster.host}/#/shards`, async page => {
+  it('draws each role as a different stone', () => visit(browser, `http://${cluster.host}/#/shards`, async page => {
     for (const pile of ['leading', 'following', 'observing', 'voting without data']) await shows(page, `1 ${pile}`)
   }))
 
