@@ -602,7 +602,10 @@ type Step struct {
 	Keyspace   string       `protobuf:"bytes,6,opt,name=keyspace,proto3" json:"keyspace,omitempty"`     // name of the keyspace, for display
 	Candidates []*Candidate `protobuf:"bytes,7,rep,name=candidates,proto3" json:"candidates,omitempty"` // of a shard: all surviving replicas
 	// Of a shard: the highest position that the shard is known to have reached, if it is above that of the source. Unset: the loss is unknown.
-	Reached       *metapb.ShardPosition `protobuf:"bytes,8,opt,name=reached,proto3" json:"reached,omitempty"`
+	Reached *metapb.ShardPosition `protobuf:"bytes,8,opt,name=reached,proto3" json:"reached,omitempty"`
+	// The end of the most up-to-date log among all survivors. A log can only get beyond it if the lost nodes return. 0: unknown.
+	LastTerm      uint64 `protobuf:"varint,9,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
+	LastIndex     uint64 `protobuf:"varint,10,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -693,6 +696,20 @@ func (x *Step) GetReached() *metapb.ShardPosition {
 	return nil
 }
 
+func (x *Step) GetLastTerm() uint64 {
+	if x != nil {
+		return x.LastTerm
+	}
+	return 0
+}
+
+func (x *Step) GetLastIndex() uint64 {
+	if x != nil {
+		return x.LastIndex
+	}
+	return 0
+}
+
 var File_api_recoverypb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_recoverypb_recovery_proto_rawDesc = "" +
@@ -743,7 +760,7 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\x13created_unix_micros\x18\x02 \x01(\x03R\x11createdUnixMicros\x12\x1d\n" +
 	"\n" +
 	"lost_nodes\x18\x03 \x03(\x04R\tlostNodes\x12-\n" +
-	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\xd5\x02\n" +
+	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\x91\x03\n" +
 	"\x04Step\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12>\n" +
 	"\n" +
@@ -756,7 +773,11 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\n" +
 	"candidates\x18\a \x03(\v2\x1c.cairn.recovery.v1.CandidateR\n" +
 	"candidates\x126\n" +
-	"\areached\x18\b \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\areached2\xc0\x01\n" +
+	"\areached\x18\b \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\areached\x12\x1b\n" +
+	"\tlast_term\x18\t \x01(\x04R\blastTerm\x12\x1d\n" +
+	"\n" +
+	"last_index\x18\n" +
+	" \x01(\x04R\tlastIndex2\xc0\x01\n" +
 	"\bRecovery\x12V\n" +
 	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse\"\x05\u0083\x1c\x01\a0\x01\x12\\\n" +
 	"\bSnapshot\x12\".cairn.recovery.v1.SnapshotRequest\x1a#.cairn.recovery.v1.SnapshotResponse\"\x05\u0083\x1c\x01\a0\x01B)Z'github.com/cairndb/cairn/api/recoverypbb\x06proto3"

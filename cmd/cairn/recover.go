@@ -340,7 +340,8 @@ func writePlan(notices io.Writer, path string, plan *recoverypb.Plan, names *nod
 	fmt.Fprintf(&b, "\nWrites after LAST WRITE may be lost. To apply the plan, do this on each of %s:\n",
 		names.list(planNodes(plan)))
 	fmt.Fprintf(&b, "  1. stop the node\n  2. cairn recover apply %s --store DIR\n  3. start the node\n", path)
-	b.WriteString("Do the same on any other survivor, so that it refuses the lost nodes too.\n")
+	b.WriteString(
+		"If none refuses the plan, do the same on any other survivor, so that it refuses the lost nodes too.\n")
 	emptiesIndex := func(s *recoverypb.Step) bool {
 		return s.Source == nil && s.Descriptor_.KeyspaceId == uint64(base.KeyspaceMeta)
 	}

@@ -96,8 +96,9 @@ type replicaKey struct{ node, rangeID uint64 }
 // candidate is what is known of one range.
 type candidate struct {
 	newest    *metapb.RangeDescriptor // the highest generation in any replica or in the index
-	best      *recoverypb.Replica     // the replica with the most up-to-date log; nil if none survived
-	node      base.NodeID             // the node of that replica
+	latest    *recoverypb.Replica     // the replica with the most up-to-date log; nil if none survived
+	best      *recoverypb.Replica     // the replica to continue with: latest, unless chooseCopy finds a better one
+	node      base.NodeID             // the node of best
 	survivors uint64
 	observers uint64     // among the survivors
 	copies    []survivor // of a shard, in the order of their nodes
@@ -215,8 +216,8 @@ func (c *candidate) addSurvivor(node base.NodeID, r *recoverypb.Replica) {
 	if r.Descriptor_.Shard != nil {
 		c.copies = append(c.copies, survivor{&recoverypb.Candidate{NodeId: uint64(node), Copy: r.Copy}, r})
 	}
-	if c.best == nil || compareLogs(r, c.best) > 0 {
-		c.best, c.node = r, node
+	if c.latest == nil || compareLogs(r, c.latest) > 0 {
+		c.latest, c.best, c.node = r, r, node
 	}
 }
 
@@ -311,6 +312,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 			return nil, err
 		}
 		step := &recoverypb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors}
+		step.LastTerm, step.LastIndex = c.latest.LastTerm, c.latest.LastIndex
 		c.describeCopies(step)
 		if !bytes.Equal(end, old.End) {
 			step.Cut = end

@@ -25,8 +25,8 @@ func startTwoSites(t *testing.T, roundTrip time.Duration) (c *sites, eu, us []*p
 		m := world.AddMachine(fmt.Sprint("db", i+1), netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
 		p := newProc(t, m.Name, m.IP.String()+":7400")
 		p.exe, p.env, c.machines[p], c.procs = shardKV(), []string{m.Env()}, m, append(c.procs, p)
-		p.args = strings.Fields(fmt.Sprintf(
-			"serve --group orders --insecure --name %s --dir %s --listen %s:7500 --cairn %s --locality region=%s,zone=%d",
+		p.args = strings.Fields(fmt.Sprintf("serve --group orders --insecure --name %s --dir %s --listen %s:7500 "+
+			"--cairn %s --locality region=%s,zone=%d",
 			p.name, p.store, m.IP, p.addr, []string{"eu", "us"}[i/3], i))
 	}
 	eu, us = c.procs[:3], c.procs[3:]
@@ -44,13 +44,18 @@ func startTwoSites(t *testing.T, roundTrip time.Duration) (c *sites, eu, us []*p
 	return c, eu, us
 }
 
-func TestSecondSiteTakesOverAndHandsBack(t *testing.T) {
-	c, eu, us := startTwoSites(t, 80*time.Millisecond)
+// createObservedGroup creates a shard in eu, writes the key "a", and waits until us could take over.
+func (c *sites) createObservedGroup() {
 	c.wantOutput("exit 0", "shard-group create orders --shards 1 --constraint +region=eu "+
 		"--observers 3 --observer-constraint +region=us --wait")
 	c.shardKV("put", "a", "everywhere")
 	c.awaitOutput(`(?s)(observer +caught up.*){3}`, "shard show orders/0")
 	c.awaitOutput(`(r\d +(root|meta|sys) .*db[456]\S*observer.*\n){3}`, "status --ranges")
+}
+
+func TestSecondSiteTakesOverAndHandsBack(t *testing.T) {
+	c, eu, us := startTwoSites(t, 80*time.Millisecond)
+	c.createObservedGroup()
 	plan := filepath.Join(t.TempDir(), "plan")
 	c.wantOutput("still running: .*db2.*\nexit 1", "recover plan "+plan+" --lost db1,db2,db3")
 
@@ -97,6 +102,32 @@ func TestSecondSiteTakesOverAndHandsBack(t *testing.T) {
 			t.Errorf("%s: got %q, want %q", key, got, want)
 		}
 	}
+}
+
+// A plan that was made during an outage must not promote the second site after the first one has returned.
+func TestReturnOfFirstSiteOutdatesPlan(t *testing.T) {
+	c, eu, us := startTwoSites(t, 80*time.Millisecond)
+	c.createObservedGroup()
+	for _, p := range eu {
+		p.kill()
+	}
+	plan := filepath.Join(t.TempDir(), "plan")
+	c.wantOutput("exit 0", "recover plan "+plan+" --lost db1,db2,db3")
+	for _, p := range eu {
+		p.start()
+	}
+	c.awaitOutput(`(?s)led +db[123].*(observer +caught up.*){3}`, "shard show orders/0")
+	c.awaitOutput(`(?s)(active.*){6}`, "node ls")
+	for _, p := range us {
+		p.term()
+		out, err := run(time.Minute, "recover", "apply", plan, "--store", filepath.Join(p.store, "cairn"))
+		if err == nil || !strings.Contains(fmt.Sprint(out, err), "has changed since the plan was made") {
+			t.Errorf("%s has not refused the outdated plan: %s %v", p.name, out, err)
+		}
+		p.start()
+	}
+	c.awaitOutput(`(?s)led +db[123].*(observer +caught up.*){3}`, "shard show orders/0")
+	c.shardKV("put", "b", "first site")
 }
 
 // cutFrom drops the packets from some nodes to others, or lets them pass again.

@@ -72,6 +72,9 @@ func applySteps(
 	out := &RecoveryApplied{Node: base.NodeID(id.NodeId)}
 	for _, step := range plan.Steps {
 		if step.NodeId != id.NodeId {
+			if err := store.CheckStillLost(eng, tails, step); err != nil {
+				return out, err
+			}
 			continue
 		}
 		extraWrites := raiseCounters

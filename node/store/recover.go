@@ -186,15 +186,41 @@ func Recover(
 	return true, wait()
 }
 
+// CheckStillLost checks a step that another node carries out. It returns *base.Refused if the local replica shows that
+// the range has had a quorum since the plan was made. The store must then not reject the lost nodes, which would make
+// them exit.
+func CheckStillLost(eng engine.Engine, tails *Tails, step *recoverypb.Step) error {
+	logs := &logStore{eng: eng, tails: tails}
+	stored, err := logs.Load(base.RangeID(step.Descriptor_.RangeId))
+	if err != nil || step.LastTerm == 0 {
+		return err
+	}
+	if stored.Descriptor == nil || stored.Descriptor.Recovery >= step.Descriptor_.Recovery {
+		return nil
+	}
+	local, err := logs.describe(&stored, 0 /* createdMicros */)
+	if err != nil {
+		return err
+	}
+	if local.LastTerm > step.LastTerm || local.LastTerm == step.LastTerm && local.LastIndex > step.LastIndex {
+		return outdatedPlan(step)
+	}
+	return nil
+}
+
+func outdatedPlan(step *recoverypb.Step) error {
+	return &base.Refused{
+		For:     base.RefusedChanged,
+		Reason:  base.RangeID(step.Descriptor_.RangeId).String() + " has changed since the plan was made",
+		Instead: "apply this plan on no further node, and make a new plan",
+	}
+}
+
 // checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty
 // entry of a new leader, shows that the range got its quorum back: its other voters may serve it now.
 func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.StoredReplica, dryRun bool) error {
 	next := step.Descriptor_
-	changed := &base.Refused{
-		For:     base.RefusedChanged,
-		Reason:  base.RangeID(next.RangeId).String() + " has changed since the plan was made",
-		Instead: "make a new plan",
-	}
+	changed := outdatedPlan(step)
 	if source := step.Source; source != nil {
 		if stored.Descriptor == nil {
 			return changed
