@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 func newShardPromote(e env) *cobra.Command {
@@ -33,6 +34,9 @@ lost. Otherwise the promotion needs --accept-data-loss.`,
 			req.AcceptLoss = accepted
 		}
 		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+			return err
+		}
+		if err := requireVersion(ctx, cl, base.VersionRoles); err != nil {
 			return err
 		}
 		resp, err := cl.ChangeShard(ctx, req)

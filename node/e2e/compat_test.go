@@ -151,11 +151,12 @@ func TestReleasedRoutesExist(t *testing.T) {
 	}
 }
 
-// releasedCluster is a secure cluster that the last release has created. Its database always runs the release, and so
-// do its clients.
+// releasedCluster is a secure cluster that the last release has created. Its database runs the release, and so do its
+// clients.
 type releasedCluster struct {
 	*cluster
 	cairn, shardKV string // binaries of the release
+	agents         []*proc
 	certs          string
 	etcd           *clientv3.Client
 	lease          clientv3.LeaseID // in the keyspace "split"
@@ -175,7 +176,8 @@ func startReleased(t *testing.T) *releasedCluster {
 	for i, addr := range addrs[:3] {
 		name, endpoint := fmt.Sprint("db", i+1), addrs[3+i]
 		socket := filepath.Join(sockets, name)
-		c.background(c.shardKV, fmt.Sprintf("serve --dir %s --listen %s --socket %s", t.TempDir(), endpoint, socket))
+		serve := fmt.Sprintf("serve --dir %s --listen %s --socket %s", t.TempDir(), endpoint, socket)
+		c.agents = append(c.agents, c.background(c.shardKV, serve))
 		p := newProc(t, name, addr, "--name", name, "--secure",
 			"--join", strings.Join(addrs[:3], ","), "--bootstrap-expect", "3",
 			"--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
@@ -278,6 +280,24 @@ func (c *releasedCluster) checkKeys(cl *clientv3.Client) {
 	})
 }
 
+// checkDatabase checks that the database has all that write has put into it.
+func (c *releasedCluster) checkDatabase() {
+	c.t.Helper()
+	for key, want := range c.want {
+		if got := c.database("get", key); got != want {
+			c.t.Errorf("key %s of the database: got %q, want %q", key, got, want)
+		}
+	}
+}
+
+// replace kills a process, starts it from another binary, and writes.
+func (c *releasedCluster) replace(p *proc, exe string) {
+	p.kill()
+	p.exe = exe
+	p.start()
+	c.write()
+}
+
 // checkOutput asks the cluster with both binaries. Scripts must find each field that the release prints.
 func (c *releasedCluster) checkOutput() {
 	c.t.Helper()
@@ -318,21 +338,78 @@ func TestReleasedClusterKeepsWorking(t *testing.T) {
 	before := settings()
 	for _, exe := range []string{binary, c.cairn} {
 		for _, p := range c.procs {
-			p.kill()
-			p.exe = exe
-			p.start()
-			c.write()
+			c.replace(p, exe)
 			c.await(binary, "debug check", "no inconsistencies")
 		}
 		c.checkOutput()
 		c.checkKeys(c.etcd)
-		for key, want := range c.want {
-			if got := c.database("get", key); got != want {
-				t.Errorf("key %s of the database: got %q, want %q", key, got, want)
-			}
-		}
+		c.checkDatabase()
 		if after := settings(); after != before {
 			t.Errorf("settings have changed from\n%s\nto\n%s", before, after)
 		}
 	}
+}
+
+const needsVersion = "needs cluster version 0.3"
+
+// wantAwaitsVersion checks that a command of this build is refused, if it is sent to the given node.
+func (c *releasedCluster) wantAwaitsVersion(via *proc, command string) {
+	c.t.Helper()
+	c.eventually(time.Minute, func() error {
+		_, err := execute(binary, command+" --host "+via.store)
+		if err == nil {
+			c.t.Fatalf("%s has accepted cairn %s before the upgrade was finalized", via.name, command)
+		} else if strings.Contains(err.Error(), needsVersion) {
+			return nil
+		}
+		return err
+	})
+}
+
+func (c *releasedCluster) wantClientAwaitsVersion() {
+	creds, err := client.LoadCredentials(c.certs)
+	mustDo(c.t, err)
+	cl, err := client.New(client.Config{Endpoints: c.endpoints(), Credentials: creds})
+	mustDo(c.t, err)
+	defer cl.Close()
+	_, err = cl.CreateShardGroup(c.t.Context(), "other", client.ShardGroupOptions{Shards: 1, Witnesses: 1})
+	if !strings.Contains(fmt.Sprint(err), needsVersion) {
+		c.t.Errorf("CreateShardGroup with a witness: got %v, want %q", err, needsVersion)
+	}
+}
+
+// A witness waits for the cluster version, and then for the last agent. The clients need no upgrade.
+func TestReleasedGroupGetsWitness(t *testing.T) {
+	c := startReleased(t)
+	if out, err := buildShardKV(); err != nil {
+		t.Fatalf("build shardkv: %v\n%s", err, out)
+	}
+	const convert = "policy set --keyspace orders replicas=2 witnesses=1"
+	c.wantClientAwaitsVersion()
+	for _, p := range c.procs {
+		c.wantAwaitsVersion(p, convert)
+		c.wantAwaitsVersion(p, "policy set failover_after=5s")
+		c.wantAwaitsVersion(p, "shard-group create other --shards 1 --follow old:5432")
+		c.wantAwaitsVersion(p, "shard promote orders/0 --accept-data-loss --dry-run")
+		c.replace(p, binary)
+		c.wantAwaitsVersion(p, convert)
+	}
+	c.await(binary, "upgrade finalize", "finalized")
+	c.await(binary, convert, "")
+	for _, p := range c.agents {
+		c.await(binary, "shard show orders/0", `lacks the feature "in-sync"`)
+		c.write()
+		c.replace(p, shardKV())
+	}
+	c.await(binary, "shard ls orders", `(?s)(\(witness\).*){4}`)
+	for _, p := range c.procs {
+		c.replace(p, binary)
+	}
+	c.checkDatabase()
+	c.checkKeys(c.etcd)
+	c.checkOutput()
+
+	// The release does not know the new keys, and must not reset them.
+	c.await(c.cairn, "policy set --keyspace orders leaders=~zone=a", "")
+	c.await(binary, "policy show --keyspace orders", `witnesses +1`)
 }

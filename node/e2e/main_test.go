@@ -39,6 +39,7 @@ var needReal = map[string]string{
 	"TestOwnerExamples":                             "Python",
 	"TestReleasedClusterKeepsWorking":               "the last release",
 	"TestReleasedCommandsExist":                     "the last release",
+	"TestReleasedGroupGetsWitness":                  "the last release",
 	"TestReleasedRoutesExist":                       "the last release",
 	"TestRestartReadsSettingsAgain":                 "exec",
 	"TestRolesWaitForClusterVersion":                "a store of the previous version",

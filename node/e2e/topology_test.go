@@ -5,6 +5,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 )
 
 // startTopology starts one node for each description, such as "db1 zone=a" or "w1 region=eu,zone=c". A node whose name
@@ -171,6 +174,24 @@ func TestRolesWaitForClusterVersion(t *testing.T) {
 	c.awaitOutput("exit 0|exists", create+"--replicas 1")
 	const addObserver = "policy set --keyspace orders observers=1"
 	c.awaitOutput(`needs cluster version 0\.3`, addObserver)
+
+	// The commands check the version themselves. The nodes must refuse other callers too.
+	admin := clusterpb.NewClusterClient(dialRaw(t, first.addr))
+	observed := &metapb.PlacementPolicy{Replicas: 1, Observers: 1}
+	_, createErr := admin.CreateKeyspace(t.Context(), &clusterpb.CreateKeyspaceRequest{
+		Name:       "orders",
+		ShardGroup: &metapb.ShardGroup{Shards: 1},
+		Placement:  observed,
+	})
+	_, setErr := admin.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{
+		Keyspace: "orders",
+		Policy:   &metapb.PolicyRecord{Placement: observed},
+	})
+	for _, err := range []error{createErr, setErr} {
+		if !strings.Contains(fmt.Sprint(err), needsVersion) {
+			t.Errorf("got %v, want %q", err, needsVersion)
+		}
+	}
 	c.awaitOutput("exit 0", "upgrade finalize")
 	c.awaitOutput("exit 0", addObserver)
 }

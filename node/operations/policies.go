@@ -109,11 +109,8 @@ func (m *Manager) SetPolicy(
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
 	}
 	s, err := m.scope(ctx, req.Keyspace, req.Shard)
-	if err == nil && req.Policy.Placement.GetFailoverAfterMillis() > 0 {
-		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionFailoverAfter)
-	}
-	if err == nil && policy.RoleKey(req.Policy.Placement) != "" {
-		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionRoles)
+	if gate, ok := policy.VersionGate(req.Policy.Placement, nil /* group */); ok && err == nil {
+		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, gate)
 	}
 	if err != nil {
 		return nil, nil, err

@@ -31,13 +31,6 @@ func groupSettings(g *metapb.ShardGroup, p *metapb.PlacementPolicy) *metapb.Shar
 	}
 }
 
-// needsRoles reports whether a request uses a feature of base.VersionRoles.
-func needsRoles(req *clusterpb.CreateKeyspaceRequest) bool {
-	g, p := groupSettings(req.ShardGroup, req.Placement), req.Placement
-	return g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC || g.GetUpstream() != "" || g.GetDataless() ||
-		policy.RoleKey(p) != ""
-}
-
 // checkGroup returns an error if the settings of a new shard group contradict each other.
 func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 	invalid := func(format string, args ...any) error { return status.Errorf(codes.InvalidArgument, format, args...) }

@@ -98,8 +98,8 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 	if err := checkCreate(req); err != nil {
 		return nil, err
 	}
-	if needsRoles(req) {
-		if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionRoles); err != nil {
+	if gate, ok := policy.VersionGate(req.Placement, req.ShardGroup); ok {
+		if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, gate); err != nil {
 			return nil, err
 		}
 	}
