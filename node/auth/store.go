@@ -329,15 +329,17 @@ func (s *Store) enforceOnAll(ctx context.Context, revision int64) error {
 	return g.Wait()
 }
 
+// enforceOn returns when a node enforces a revision, or is down. A joining node may never start, but it may also have
+// read the realms before any connection to it exists. So it is tried until it would have read them again by itself.
 func (s *Store) enforceOn(ctx context.Context, n *metapb.NodeRecord, revision int64) error {
-	id := base.NodeID(n.NodeId)
+	id, began := base.NodeID(n.NodeId), time.Now()
 	for !s.cfg.Down(id) {
 		attempt, cancel := context.WithTimeout(ctx, enforceTimeout)
 		_, err := accesspb.NewEnforcementClient(s.cfg.Conn(id)).Enforce(attempt,
 			&accesspb.EnforceRequest{Revision: revision})
 		cancel()
 		switch {
-		case err == nil, n.State == metapb.NodeState_NODE_STATE_JOINING: // a joining node may never start
+		case err == nil, n.State == metapb.NodeState_NODE_STATE_JOINING && time.Since(began) > refreshInterval:
 			return nil
 		case pause(ctx, enforcePause) != nil:
 			return fmt.Errorf("%s does not answer: %w", id, err)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"path/filepath"
 	"sync/atomic"
 	"testing"
@@ -78,6 +79,27 @@ func TestChangeReachesAllNodes(t *testing.T) {
 	if !knows(3, "second") {
 		t.Error("a node has not caught up with a change that it missed")
 	}
+
+	// A joining node may have read the users already, although no connection to it exists yet.
+	down.Store(0)
+	put(sysrecords.NodeKey(3), routertest.Encode(&metapb.NodeRecord{
+		NodeId: 3,
+		State:  metapb.NodeState_NODE_STATE_JOINING,
+	}))
+	var losses atomic.Int64
+	losses.Store(1)
+	c.Intercept(func(m routertest.Message) routertest.Fate {
+		if m.Method == "Enforce" && m.To == 3 && losses.Add(-1) >= 0 {
+			return routertest.Break
+		}
+		return routertest.Deliver
+	})
+	must(t, add(c.Context(), "third"))
+	if !knows(3, "third") {
+		t.Error("a change has returned before a joining node enforces it")
+	}
+	losses.Store(math.MaxInt64) // it may also never start
+	must(t, add(c.Context(), "fourth"))
 }
 
 // A realm far below maxRealmBytes could otherwise expand to gigabytes of rules on every node.
