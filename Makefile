@@ -137,8 +137,9 @@ test-packages: ## test the packages, the image, the Kubernetes manifests, and re
 	tools/release/test.sh $(PACKAGES_FLAGS)
 
 .PHONY: test-servers
-test-servers: ## test the agents with real PostgreSQL and etcd servers (20 minutes; RUN selects tests)
-	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... -run '$(RUN)' | grep -v '^=== '
+test-servers: ## test the agents with real PostgreSQL and etcd servers (20 minutes; select with RUN, POSTGRES=18)
+	go test -tags servers -count=1 -p 1 -timeout 25m -v -run '$(RUN)' \
+		$(if $(POSTGRES),./agents/postgres -postgres $(POSTGRES),./agents/...) | grep -v '^=== '
 
 ##@ Search for bugs
 

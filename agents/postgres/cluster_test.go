@@ -24,8 +24,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"go.yaml.in/yaml/v3"
-
-	"github.com/cairndb/cairn/agents/postgres"
 )
 
 // These tests run the binaries and real servers, as an operator would. Each machine has its own loopback address.
@@ -33,7 +31,7 @@ import (
 const patience = 90 * time.Second // limits every wait; a passing test never reaches it
 
 var (
-	binDir   = flag.String("bin-dir", "", "directory of PostgreSQL's programs (default: the newest installed version)")
+	binDir   = flag.String("bin-dir", "", "directory of PostgreSQL's programs, instead of -postgres")
 	tools    string // the directory with cairn, cairn-postgres and cairn.so
 	clusters atomic.Int32
 )
@@ -44,10 +42,11 @@ func TestMain(m *testing.M) {
 		m.Run()
 		return
 	}
-	if installed := postgres.BinDirs(); *binDir == "" && len(installed) > 0 {
-		*binDir = installed[len(installed)-1]
-	}
-	if *binDir == "" {
+	var err error
+	if *binDir, err = chooseBinDir(); err != nil {
+		fmt.Println(err)
+		os.Exit(1)
+	} else if *binDir == "" {
 		fmt.Println("SKIPPED agents/postgres: PostgreSQL is not installed")
 		return
 	}
@@ -68,8 +67,11 @@ func build() (err error) {
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: %s", err, out)
 	}
-	_, err = postgres.InstallModule(context.Background(), *binDir, filepath.Join(tools, "cairn.so"))
-	return err
+	module, err := buildModule(*binDir)
+	if err != nil {
+		return err
+	}
+	return os.Link(module, filepath.Join(tools, "cairn.so"))
 }
 
 // publicTempDir creates a directory whose path is short enough for sockets, and that is accessible to the user of the

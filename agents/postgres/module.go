@@ -27,8 +27,18 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	if output == "" {
 		output = filepath.Join(dirs[2], "cairn.so")
 	}
+	// A server that was built with an old glibc, as conda-forge's is, includes xlocale.h. Since glibc 2.26, locale.h has
+	// its contents, so an empty file can stand in for it.
+	fallback, err := os.MkdirTemp("", "cairn-module")
+	if err != nil {
+		return "", err
+	}
+	defer os.RemoveAll(fallback)
+	if err := os.WriteFile(filepath.Join(fallback, "xlocale.h"), nil, 0o644); err != nil {
+		return "", err
+	}
 	cc := exec.CommandContext(ctx, "cc", "-O2", "-Wall", "-D_GNU_SOURCE", "-fPIC", "-shared",
-		"-I", dirs[0], "-I", dirs[1], "-o", output+".new", "-x", "c", "-")
+		"-I", dirs[0], "-I", dirs[1], "-idirafter", fallback, "-o", output+".new", "-x", "c", "-")
 	cc.Stdin = bytes.NewReader(moduleSource)
 	if out, err := cc.CombinedOutput(); err != nil {
 		return "", fmt.Errorf(
@@ -44,15 +54,38 @@ func (c *Config) modulePath(ctx context.Context) (string, error) {
 	case "none":
 		return "", nil
 	case "":
-		// An error counts as no module, because InstallModule cannot have worked without pg_config.
-		out, _ := exec.CommandContext(ctx, filepath.Join(c.BinDir, "pg_config"), "--pkglibdir").Output()
-		if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && exists(path) {
-			return path, nil
-		}
-		return "", nil
+		return findModule(ctx, c.BinDir)
 	}
 	if _, err := os.Stat(c.Module); err != nil {
 		return "", fmt.Errorf("module: %w: build it with cairn-postgres install-module", err)
 	}
 	return c.Module, nil
+}
+
+// findModule returns the module for the server in binDir, or "" if there is none. It prefers a module that was built
+// for that very server to one that came with the agent, because a server with unusual build options rejects the latter.
+func findModule(ctx context.Context, binDir string) (string, error) {
+	// An error counts as no module, because InstallModule cannot have worked without pg_config.
+	out, _ := exec.CommandContext(ctx, filepath.Join(binDir, "pg_config"), "--pkglibdir").Output()
+	if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && exists(path) {
+		return path, nil
+	}
+	version, err := server{bin: binDir}.run(ctx, "postgres", "--version")
+	if err != nil {
+		return "", err
+	}
+	var major int
+	if _, err := fmt.Sscanf(version, "postgres (PostgreSQL) %d", &major); err != nil {
+		return "", fmt.Errorf("parse the version %q: %w", version, err)
+	}
+	self, err := os.Executable()
+	if err != nil {
+		return "", err
+	}
+	for _, dir := range []string{".", "../lib/cairn-postgres"} {
+		if path := filepath.Join(filepath.Dir(self), dir, fmt.Sprintf("cairn-postgres-%d.so", major)); exists(path) {
+			return path, nil
+		}
+	}
+	return "", nil
 }
