@@ -15,6 +15,7 @@
 //	instance.go   one copy, and its background task
 //	state.go      the phases of a copy, and its durable state
 //	server.go     PostgreSQL's processes and programs
+//	programs.go   which version of PostgreSQL runs a data directory
 //	connect.go    sessions, and the password files
 //	login.go      log in despite catalog locks, or without the database "postgres"
 //	process.go    the server's processes, as the kernel shows them
@@ -73,13 +74,13 @@ import (
 
 // Agent runs the PostgreSQL servers of one node. Pass it to agent.Serve. It is safe for concurrent use.
 type Agent struct {
-	cfg       Config
-	log       *slog.Logger
-	major     int    // PostgreSQL's major version
-	module    string // the path of the fencing module, or "" if there is none
-	superuser string
-	password  string // as read when the agent started; instance.password returns the current password
-	diskBytes uint64 // size of the file system
+	cfg        Config
+	log        *slog.Logger
+	installed  *installations
+	usualMajor int // the major version of the first copy when the agent started, or else that in bin_dir
+	superuser  string
+	password   string // as read when the agent started; instance.password returns the current password
+	diskBytes  uint64 // size of the file system
 
 	applying        sync.Mutex
 	local, document Settings                 // from the configuration file and from Cairn; guarded by applying
@@ -92,29 +93,20 @@ type Agent struct {
 	instances map[shard.ID]*instance
 }
 
-// oldestMinor is the oldest supported minor release of each major version. In older releases, a commit just after the
-// server's start may not wait for the standbys. Versions after 17 never had this bug.
-var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
-
 // Open returns the agent for cfg.Directory, which must exist. No other agent may use the directory, and libpq's
 // environment variables (PG*) must be unset. Open kills the primaries of a previous agent, because their epochs have
 // ended. The standbys of that agent keep running, and stream until a later epoch fences them.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
-	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
-	a.copyRate.Store(1 << 30)
-	entries, err := os.ReadDir(cfg.Directory)
+	a, err := load(cfg, log)
 	if err != nil {
 		return nil, err
 	}
-	for _, e := range entries {
-		if id, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
-			in, err := a.instance(shard.ID(id))
-			if err == nil && !in.state.Load().Released {
-				err = in.killPrimary(ctx)
-			}
-			if err != nil {
-				return nil, err
-			}
+	for _, in := range a.allInstances() {
+		if in.state.Load().Released {
+			continue
+		}
+		if err := in.killPrimary(ctx); err != nil {
+			return nil, err
 		}
 	}
 	if err := errors.Join(a.inspectMachine(ctx), a.readDocument()); err != nil {
@@ -125,22 +117,40 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 }
 
 // Check returns the error that Open would return for the programs, files and settings in cfg. It changes nothing.
-func Check(ctx context.Context, cfg Config) error { return (&Agent{cfg: cfg}).inspectMachine(ctx) }
+func Check(ctx context.Context, cfg Config) error {
+	a, err := load(cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return err
+	}
+	return a.inspectMachine(ctx)
+}
+
+// load returns an agent that has read the state of its copies.
+func load(cfg Config, log *slog.Logger) (*Agent, error) {
+	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
+	a.installed = newInstallations(cfg)
+	a.copyRate.Store(1 << 30)
+	entries, err := os.ReadDir(cfg.Directory)
+	for _, e := range entries {
+		if id, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
+			if _, err := a.instance(shard.ID(id)); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return a, err
+}
 
 // inspectMachine checks the programs, files and settings that the configuration names.
 func (a *Agent) inspectMachine(ctx context.Context) error {
 	if runtime.GOOS != "linux" { // without /proc, the agent would not find the processes that it must fence
 		return errors.New("the PostgreSQL agent runs only on Linux: use a container or a virtual machine")
 	}
-	version, err := server{bin: a.cfg.BinDir}.run(ctx, "postgres", "--version")
+	versions, err := a.programsInUse(ctx)
 	if err != nil {
-		return fmt.Errorf("bin_dir: %w", err)
+		return err
 	}
-	var minor int
-	_, _ = fmt.Sscanf(version, "postgres (PostgreSQL) %d.%d", &a.major, &minor) // a beta has no minor version
-	if a.major < 15 || minor < oldestMinor[a.major] {
-		return fmt.Errorf("%s has PostgreSQL %d.%d: want at least 15.13, 16.9 or 17.5", a.cfg.BinDir, a.major, minor)
-	}
+	a.usualMajor = versions[0].major
 	host, _, _ := net.SplitHostPort(a.cfg.Listen)
 	l, err := net.Listen("tcp", net.JoinHostPort(host, "0"))
 	if err != nil {
@@ -156,9 +166,6 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 		return err
 	}
 	a.superuser, a.diskBytes = self.Username, disk.Blocks*uint64(disk.Bsize)
-	if a.module, err = a.cfg.modulePath(ctx); err != nil {
-		return err
-	}
 	if a.password, err = readPassword(a.cfg.PasswordFile); err != nil {
 		return fmt.Errorf("password_file, read as user %s: %w", a.superuser, err)
 	}

@@ -26,7 +26,7 @@ type Config struct {
 	// Listen is the HOST:PORT of shard 0, as clients and other nodes reach it. Shard n uses PORT+n.
 	Listen string `yaml:"listen"`
 	HTTP   string `yaml:"http"`    // address of health checks and metrics; default: HOST:8008
-	BinDir string `yaml:"bin_dir"` // default: the newest version that is installed
+	BinDir string `yaml:"bin_dir"` // for new databases; default: the newest version that is installed
 	Module string `yaml:"module"`  // path of the fencing module, or "none"; default: the installed one, if any
 	User   string `yaml:"user"`    // runs the servers if the agent is started as root; default: postgres
 

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -39,12 +40,17 @@ var sessionSettings = []string{
 	"log_statement=none", "log_duration=off", "log_min_duration_statement=-1",
 }
 
-// sessionOptions returns sessionSettings as a part of a connection string.
-func (a *Agent) sessionOptions() string {
-	settings := sessionSettings
-	if a.major >= 17 { // a trigger on logins may fail
-		settings = append(slices.Clip(settings), "event_triggers=off", "transaction_timeout=0")
+// sessionOptions returns sessionSettings as a part of a connection string. A copy without data assumes that the other
+// servers have the version that this node has used so far.
+func (in *instance) sessionOptions() string {
+	if cmp.Or(in.server.major(), in.agent.usualMajor) < 17 {
+		return formatOptions(sessionSettings)
 	}
+	// A trigger on logins may fail.
+	return formatOptions(append(slices.Clip(sessionSettings), "event_triggers=off", "transaction_timeout=0"))
+}
+
+func formatOptions(settings []string) string {
 	var options []string
 	for _, s := range settings {
 		options = append(options, "-c", strings.ReplaceAll(s, " ", `\ `))
@@ -64,7 +70,7 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 	extra := " " + strings.Join(options, " ")
 	conn, err := in.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s dbname=postgres %s%s",
 		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName,
-		in.agent.sessionOptions(), extra))
+		in.sessionOptions(), extra))
 	if errors.Is(err, syscall.ENOENT) || hasCode(err, invalidAuthorization) {
 		// The socket was deleted, or the superuser may not log in. A login over TCP, as other agents use it, may still
 		// work.
@@ -138,7 +144,7 @@ func (in *instance) connectWithLockTimeout(ctx context.Context) (*pgx.Conn, erro
 // peerConninfo returns the connection string for the agent's own sessions as agentRole.
 func (in *instance) peerConninfo(endpoint, password string) string {
 	return in.conninfo(endpoint, applicationName, os.DevNull) + " password=" + quoteOption(password) +
-		" dbname=postgres " + in.agent.sessionOptions()
+		" dbname=postgres " + in.sessionOptions()
 }
 
 // conninfo returns the connection string for this shard's server on another node.

@@ -144,7 +144,7 @@ func (s *standby) streamDelayed(ctx context.Context, at shard.Position) error {
 
 func (s *standby) runReceiver(ctx context.Context, args ...string) error {
 	conninfo := s.conninfo(s.copy.Leader.Endpoint, voterName(s.copy.Replica, s.copy.Epoch), s.toolPassfile())
-	return s.runTool(ctx, "pg_receivewal", append(args, "--directory", s.server.path("pg_wal", incomingDir),
+	return s.runTool(ctx, s.server, "pg_receivewal", append(args, "--directory", s.server.path("pg_wal", incomingDir),
 		"--dbname", conninfo+toolTimeouts, "--no-password", "--slot", s.slot(), "--synchronous", "--no-loop")...)
 }
 

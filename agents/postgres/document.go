@@ -189,7 +189,7 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 	st, leads := in.state.Load(), in.primary.Load() != nil
 	parameters := maps.Clone(want.Parameters)
 	if libraries, ok := parameters["shared_preload_libraries"]; ok {
-		parameters["shared_preload_libraries"] = in.agent.withModule(libraries)
+		parameters["shared_preload_libraries"] = in.server.programs().withModule(libraries)
 	}
 	differences, err := queryDifferences(ctx, conn, parameters, leads)
 	if err != nil {

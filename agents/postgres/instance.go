@@ -137,9 +137,10 @@ func newInstance(a *Agent, id shard.ID) (*instance, error) {
 	in := &instance{
 		agent: a, id: id, dir: dir, host: host, port: port, adopts: a.cfg.Adopt[id] != "", log: a.log.With("shard", id),
 		server: server{
-			bin:  a.cfg.BinDir,
-			data: cmp.Or(a.cfg.Adopt[id], filepath.Join(dir, "data")),
-			log:  filepath.Join(dir, "server.log"),
+			installed: a.installed,
+			bin:       a.cfg.BinDir,
+			data:      cmp.Or(a.cfg.Adopt[id], filepath.Join(dir, "data")),
+			log:       filepath.Join(dir, "server.log"),
 		},
 		calls: semaphore.NewWeighted(1), warnings: map[topic]string{}, observed: observation{healthyAt: time.Now()},
 	}
@@ -301,12 +302,13 @@ func (in *instance) prepareStart(ctx context.Context) (control map[string]string
 }
 
 func (in *instance) checkVersion() error {
-	version, err := os.ReadFile(in.server.path("PG_VERSION"))
-	if v := strings.TrimSpace(string(version)); err == nil && v != fmt.Sprint(in.agent.major) {
-		return refuse("%s has data of PostgreSQL %s, but %s has version %d: set bin_dir",
-			in.server.data, v, in.server.bin, in.agent.major)
+	if _, err := os.ReadFile(in.server.path("PG_VERSION")); err != nil {
+		return err
 	}
-	return err
+	if _, err := in.agent.installed.find(in.server.major()); err != nil {
+		return refuse("%s has data of PostgreSQL %d, but %w", in.server.data, in.server.major(), err)
+	}
+	return nil
 }
 
 func (in *instance) checkPort() error {

@@ -17,15 +17,25 @@ const (
 	programFailed        = "38000"
 	unknownDatabase      = "3D000"
 	noPermission         = "42501"
+	undefinedObject      = "42704"
 	tooManyConnections   = "53300"
 	closedDatabase       = "55000"
 	objectInUse          = "55006"
 	undefinedFile        = "58P01"
 )
 
-// login opens a session. If the database "postgres" was dropped or refuses connections, login uses the oldest other
-// database. template1 is the last choice, because a session there blocks CREATE DATABASE.
+// login opens a session on a server of any supported version.
 func (a *Agent) login(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+	conn, err := a.loginAnywhere(ctx, conninfo)
+	if hasCode(err, undefinedObject) { // the server is older than sessionOptions has assumed
+		return a.loginAnywhere(ctx, conninfo+" "+formatOptions(sessionSettings))
+	}
+	return conn, err
+}
+
+// loginAnywhere opens a session. If the database "postgres" was dropped or refuses connections, it uses the oldest
+// other database. template1 is the last choice, because a session there blocks CREATE DATABASE.
+func (a *Agent) loginAnywhere(ctx context.Context, conninfo string) (*pgx.Conn, error) {
 	conn, err := a.loginOnce(ctx, conninfo)
 	if !hasCode(err, unknownDatabase, closedDatabase) {
 		return conn, err

@@ -27,8 +27,8 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	if output == "" {
 		output = filepath.Join(dirs[2], "cairn.so")
 	}
-	// A server that was built with an old glibc, as conda-forge's is, includes xlocale.h. Since glibc 2.26, locale.h has
-	// its contents, so an empty file can stand in for it.
+	// A server that was built with an old glibc, as conda-forge's is, includes xlocale.h. Since glibc 2.26, locale.h
+	// has its contents, so an empty file can stand in for it.
 	fallback, err := os.MkdirTemp("", "cairn-module")
 	if err != nil {
 		return "", err
@@ -48,13 +48,17 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	return output, os.Rename(output+".new", output)
 }
 
-// modulePath returns the module that servers load, or "" if there is none.
-func (c *Config) modulePath(ctx context.Context) (string, error) {
+// modulePath returns the module that the servers of a version load, or "" if there is none. A module works with only
+// one major version, so a file with that version in its name takes precedence over the configured file beside it.
+func (c *Config) modulePath(ctx context.Context, p programs) (string, error) {
 	switch c.Module {
 	case "none":
 		return "", nil
 	case "":
-		return findModule(ctx, c.BinDir)
+		return findModule(ctx, p)
+	}
+	if path := filepath.Join(filepath.Dir(c.Module), moduleName(p.major)); exists(path) {
+		return path, nil
 	}
 	if _, err := os.Stat(c.Module); err != nil {
 		return "", fmt.Errorf("module: %w: build it with cairn-postgres install-module", err)
@@ -62,30 +66,24 @@ func (c *Config) modulePath(ctx context.Context) (string, error) {
 	return c.Module, nil
 }
 
-// findModule returns the module for the server in binDir, or "" if there is none. It prefers a module that was built
+// findModule returns the module for a version, or "" if there is none. It prefers a module that was built
 // for that very server to one that came with the agent, because a server with unusual build options rejects the latter.
-func findModule(ctx context.Context, binDir string) (string, error) {
+func findModule(ctx context.Context, p programs) (string, error) {
 	// An error counts as no module, because InstallModule cannot have worked without pg_config.
-	out, _ := exec.CommandContext(ctx, filepath.Join(binDir, "pg_config"), "--pkglibdir").Output()
+	out, _ := exec.CommandContext(ctx, filepath.Join(p.bin, "pg_config"), "--pkglibdir").Output()
 	if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && exists(path) {
 		return path, nil
-	}
-	version, err := server{bin: binDir}.run(ctx, "postgres", "--version")
-	if err != nil {
-		return "", err
-	}
-	var major int
-	if _, err := fmt.Sscanf(version, "postgres (PostgreSQL) %d", &major); err != nil {
-		return "", fmt.Errorf("parse the version %q: %w", version, err)
 	}
 	self, err := os.Executable()
 	if err != nil {
 		return "", err
 	}
 	for _, dir := range []string{".", "../lib/cairn-postgres"} {
-		if path := filepath.Join(filepath.Dir(self), dir, fmt.Sprintf("cairn-postgres-%d.so", major)); exists(path) {
+		if path := filepath.Join(filepath.Dir(self), dir, moduleName(p.major)); exists(path) {
 			return path, nil
 		}
 	}
 	return "", nil
 }
+
+func moduleName(major int) string { return fmt.Sprintf("cairn-postgres-%d.so", major) }

@@ -336,7 +336,7 @@ func (in *instance) inspectSettings(
 	switch {
 	case hasModule:
 		in.clearWarning(topicModule)
-	case in.agent.module == "":
+	case in.server.programs().module == "":
 		in.warn(topicModule, risks+": run cairn-postgres install-module, and restart the agent")
 	default:
 		in.warn(topicModule, risks+": it is loaded at the next restart")

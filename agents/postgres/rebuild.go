@@ -72,6 +72,10 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 			return err
 		}
 	}
+	version, err := s.agent.installed.matching(ctx, s.leader.conn)
+	if err != nil {
+		return err
+	}
 	tablespaces, err := s.prepareClone(ctx)
 	if err != nil {
 		return err
@@ -79,6 +83,7 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint)
 	s.updateObserved(func(o *observation) { o.activity = "cloning" })
 	next := s.newData()
+	next.bin = version.bin
 	if err := s.onCloneEnded(ctx, s.baseBackup(ctx, next, tablespaces, rate)); err != nil {
 		return errors.Join(err, s.removeNewData())
 	}
@@ -174,17 +179,17 @@ func (s *standby) baseBackup(ctx context.Context, to server, tablespaces []table
 	args = append(args, "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast",
 		"--no-manifest", "--wal-method=stream", "--slot", s.slot(),
 		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
-	if err := s.runTool(ctx, "pg_basebackup", args...); err != nil {
+	if err := s.runTool(ctx, to, "pg_basebackup", args...); err != nil {
 		return err
 	}
 	return s.fetchConfig(ctx, to)
 }
 
-// runTool runs a program that connects with toolConninfo.
-func (s *standby) runTool(ctx context.Context, program string, args ...string) error {
+// runTool runs a program that connects with toolConninfo, and writes to the directory of target.
+func (s *standby) runTool(ctx context.Context, target server, program string, args ...string) error {
 	_, err := writeFile(s.toolPassfile(), passfileLine("*", "*", s.password()))
 	if err == nil {
-		_, err = s.server.run(ctx, program, args...)
+		_, err = target.run(ctx, program, args...)
 	}
 	return err
 }
@@ -234,7 +239,7 @@ func (s *standby) fetchConfig(ctx context.Context, to server) error {
 }
 
 func (in *instance) newData() server {
-	return server{bin: in.server.bin, data: in.server.realPath() + newSuffix}
+	return in.server.at(in.server.realPath() + newSuffix)
 }
 
 // install replaces the data directory of a stopped server.
@@ -347,8 +352,8 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	s.stuckSince = time.Time{}
 	files := readFiles(s.server)
 	if err = s.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
-		err = s.runTool(ctx, "pg_rewind", "--target-pgdata", s.server.data,
-			"--source-server", s.toolConninfo()+" "+s.agent.sessionOptions(), "--no-ensure-shutdown")
+		err = s.runTool(ctx, s.server, "pg_rewind", "--target-pgdata", s.server.data,
+			"--source-server", s.toolConninfo()+" "+s.sessionOptions(), "--no-ensure-shutdown")
 	}
 	s.forgetWritten()
 	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server),

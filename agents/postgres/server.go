@@ -23,9 +23,10 @@ import (
 // server is the set of PostgreSQL processes on one data directory. It has no state, because the processes outlive the
 // agent, and an operator may start them too.
 type server struct {
-	bin  string // directory of the programs
-	data string
-	log  string // file for the output of the processes
+	installed *installations // has the programs for the version of the data; may be nil
+	bin       string         // directory of the programs that are used otherwise
+	data      string
+	log       string // file for the output of the processes
 }
 
 var errNotRunning = errors.New("the server is not running")
@@ -92,7 +93,7 @@ func sharesDir(pid int, dir string) bool {
 // binaryReplaced reports whether the program of the running postmaster has been replaced, as by a minor update.
 func (s server) binaryReplaced() bool {
 	program, _ := os.Readlink(fmt.Sprintf("/proc/%d/exe", s.readPIDFile().pid)) // fails if it has exited
-	return strings.HasSuffix(program, " (deleted)") && exists(filepath.Join(s.bin, "postgres"))
+	return strings.HasSuffix(program, " (deleted)") && exists(s.program("postgres"))
 }
 
 // realPath resolves symbolic links, also if the data directory was deleted.
@@ -165,7 +166,7 @@ func (s server) start(ctx context.Context, options []string) error {
 		return err
 	}
 	defer log.Close()
-	cmd := exec.Command(filepath.Join(s.bin, "postgres"), append([]string{"-D", s.data}, options...)...)
+	cmd := exec.Command(s.program("postgres"), append([]string{"-D", s.data}, options...)...)
 	cmd.Dir, cmd.Env = s.data, environment()
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
@@ -243,7 +244,7 @@ func stderrOf(err error) string {
 // run runs one of PostgreSQL's programs, and returns its output, also if it fails. The program is killed when ctx ends
 // or the agent exits.
 func (s server) run(ctx context.Context, program string, args ...string) (string, error) {
-	cmd := exec.CommandContext(ctx, filepath.Join(s.bin, program), args...)
+	cmd := exec.CommandContext(ctx, s.program(program), args...)
 	var stderr bytes.Buffer
 	cmd.Dir, cmd.Env, cmd.Stderr, cmd.SysProcAttr = "/", environment(), &stderr, platform.DependentChild()
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }

@@ -138,8 +138,21 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 	return nil
 }
 
-// checkSettings lets PostgreSQL parse the parameters.
+// checkSettings lets each version of PostgreSQL that is in use parse the parameters.
 func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
+	versions, err := a.programsInUse(ctx)
+	if err != nil {
+		return err
+	}
+	for _, p := range versions {
+		if err := p.checkSettings(ctx, s); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p programs) checkSettings(ctx context.Context, s *Settings) error {
 	dir, err := os.MkdirTemp("", "cairn-postgres")
 	if err != nil {
 		return err
@@ -153,7 +166,7 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 			return err
 		}
 	}
-	if _, err := (server{bin: a.cfg.BinDir}).run(ctx, "postgres", "-C", "port", "-D", dir); err != nil {
+	if _, err := (server{bin: p.bin}).run(ctx, "postgres", "-C", "port", "-D", dir); err != nil {
 		if m := rejectedParameter.FindStringSubmatch(stderrOf(err)); m != nil {
 			err = errors.New(m[1])
 		}
@@ -268,8 +281,8 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		})
 		return p
 	}
-	if a.module != "" {
-		p["shared_preload_libraries"] = a.withModule(p["shared_preload_libraries"])
+	if version := in.server.programs(); version.module != "" {
+		p["shared_preload_libraries"] = version.withModule(p["shared_preload_libraries"])
 	}
 	p[observersParameter] = r.observers
 	p["cairn.lease_file"] = a.cfg.Socket() + ".lease"
@@ -277,14 +290,6 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	p[tablespaceParameter], p["cairn.managed"] = in.moduleSocket(), ""
 	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
 	return p
-}
-
-// withModule returns a list of libraries that starts with the module, if there is one.
-func (a *Agent) withModule(libraries string) string {
-	if a.module == "" {
-		return libraries
-	}
-	return strings.TrimSuffix(`"`+a.module+`",`+libraries, ",")
 }
 
 // writeParameters updates postgresql.auto.conf. in.files is held.

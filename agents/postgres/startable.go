@@ -156,7 +156,7 @@ func checkRules(ctx context.Context, conn *pgx.Conn) (problem string, err error)
 // with which the server would not start.
 func (s server) checkInstallation() string {
 	for _, program := range []string{"postgres", "pg_controldata"} {
-		if path := filepath.Join(s.bin, program); !exists(path) {
+		if path := s.program(program); !exists(path) {
 			return fmt.Sprintf("the server would not start: %s is missing: install it again", path)
 		}
 	}

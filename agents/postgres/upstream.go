@@ -40,22 +40,18 @@ func (in *instance) upstreamSlot() string {
 
 // prepareUpstream checks the foreign primary, and creates the copy's slot there.
 func (s *standby) prepareUpstream(ctx context.Context, conn *pgx.Conn) error {
-	found, err := queryOne[struct {
-		Major              int
-		Superuser, Standby bool
-	}](ctx, conn, `
-		select current_setting('server_version_num')::int / 10000, current_setting('is_superuser')::bool,
-		       pg_is_in_recovery()`)
+	found, err := queryOne[struct{ Superuser, Standby bool }](ctx, conn,
+		"select current_setting('is_superuser')::bool, pg_is_in_recovery()")
 	switch {
 	case err != nil:
 		return err
-	case found.Major != s.agent.major:
-		return fmt.Errorf("it runs PostgreSQL %d, but %s has version %d: set bin_dir",
-			found.Major, s.server.bin, s.agent.major)
 	case !found.Superuser:
 		return errors.New("role cairn lacks an attribute there: ALTER ROLE cairn SUPERUSER")
 	case found.Standby:
 		return errors.New("it is a standby, and only a primary can be followed")
+	}
+	if _, err := s.agent.installed.matching(ctx, conn); err != nil {
+		return err
 	}
 	if _, err := conn.Exec(ctx, sqlDropSlot+" and wal_status = 'lost'", s.slot()); err != nil {
 		return err
