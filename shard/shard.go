@@ -206,6 +206,11 @@ type Status struct {
 	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
 	// alert, but it prevents nothing. Optional.
 	AtRisk bool
+	// Archive is set if the copy archives its log, or has a repository for backups (see Archiver). Cairn keeps the
+	// pointer, so the value must not change afterwards.
+	Archive *Archive
+	// Database names the kind of database, so that commands can use its terms. They know "postgres". Optional.
+	Database string
 	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects
 	// its own leaders sets them.
 	Leader uint64

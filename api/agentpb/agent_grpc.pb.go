@@ -35,6 +35,8 @@ const (
 	Agent_LimitCopying_FullMethodName = "/cairn.agent.v1.Agent/LimitCopying"
 	Agent_PrepareYield_FullMethodName = "/cairn.agent.v1.Agent/PrepareYield"
 	Agent_SetPaused_FullMethodName    = "/cairn.agent.v1.Agent/SetPaused"
+	Agent_BackUp_FullMethodName       = "/cairn.agent.v1.Agent/BackUp"
+	Agent_ListBackups_FullMethodName  = "/cairn.agent.v1.Agent/ListBackups"
 	Agent_Configure_FullMethodName    = "/cairn.agent.v1.Agent/Configure"
 	Agent_Verify_FullMethodName       = "/cairn.agent.v1.Agent/Verify"
 )
@@ -65,6 +67,9 @@ type AgentClient interface {
 	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
 	PrepareYield(ctx context.Context, in *PrepareYieldRequest, opts ...grpc.CallOption) (*PrepareYieldResponse, error)
 	SetPaused(ctx context.Context, in *SetPausedRequest, opts ...grpc.CallOption) (*SetPausedResponse, error)
+	// BackUp and ListBackups are the feature "backup" (shard.Archiver).
+	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
+	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error)
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
@@ -227,6 +232,26 @@ func (c *agentClient) SetPaused(ctx context.Context, in *SetPausedRequest, opts 
 	return out, nil
 }
 
+func (c *agentClient) BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BackUpResponse)
+	err := c.cc.Invoke(ctx, Agent_BackUp_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListBackupsResponse)
+	err := c.cc.Invoke(ctx, Agent_ListBackups_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *agentClient) Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConfigureResponse)
@@ -273,6 +298,9 @@ type AgentServer interface {
 	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
 	PrepareYield(context.Context, *PrepareYieldRequest) (*PrepareYieldResponse, error)
 	SetPaused(context.Context, *SetPausedRequest) (*SetPausedResponse, error)
+	// BackUp and ListBackups are the feature "backup" (shard.Archiver).
+	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)
+	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error)
 	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
@@ -327,6 +355,12 @@ func (UnimplementedAgentServer) PrepareYield(context.Context, *PrepareYieldReque
 }
 func (UnimplementedAgentServer) SetPaused(context.Context, *SetPausedRequest) (*SetPausedResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetPaused not implemented")
+}
+func (UnimplementedAgentServer) BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method BackUp not implemented")
+}
+func (UnimplementedAgentServer) ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListBackups not implemented")
 }
 func (UnimplementedAgentServer) Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configure not implemented")
@@ -600,6 +634,42 @@ func _Agent_SetPaused_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_BackUp_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BackUpRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).BackUp(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_BackUp_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).BackUp(ctx, req.(*BackUpRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_ListBackups_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListBackupsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).ListBackups(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_ListBackups_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).ListBackups(ctx, req.(*ListBackupsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Agent_Configure_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ConfigureRequest)
 	if err := dec(in); err != nil {
@@ -694,6 +764,14 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetPaused",
 			Handler:    _Agent_SetPaused_Handler,
+		},
+		{
+			MethodName: "BackUp",
+			Handler:    _Agent_BackUp_Handler,
+		},
+		{
+			MethodName: "ListBackups",
+			Handler:    _Agent_ListBackups_Handler,
 		},
 		{
 			MethodName: "Configure",

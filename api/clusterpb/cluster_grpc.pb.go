@@ -49,6 +49,8 @@ const (
 	Cluster_ExplainRange_FullMethodName      = "/cairn.cluster.v1.Cluster/ExplainRange"
 	Cluster_TransferRange_FullMethodName     = "/cairn.cluster.v1.Cluster/TransferRange"
 	Cluster_ListShards_FullMethodName        = "/cairn.cluster.v1.Cluster/ListShards"
+	Cluster_BackUpShard_FullMethodName       = "/cairn.cluster.v1.Cluster/BackUpShard"
+	Cluster_ListBackups_FullMethodName       = "/cairn.cluster.v1.Cluster/ListBackups"
 	Cluster_Own_FullMethodName               = "/cairn.cluster.v1.Cluster/Own"
 	Cluster_ListEvents_FullMethodName        = "/cairn.cluster.v1.Cluster/ListEvents"
 	Cluster_SetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/SetConfig"
@@ -120,6 +122,11 @@ type ClusterClient interface {
 	TransferRange(ctx context.Context, in *TransferRangeRequest, opts ...grpc.CallOption) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error)
+	// BackUpShard asks the leader of a shard for a backup, and returns without waiting for it. With since_unix_micros it is idempotent. A change of the
+	// leader ends the backup, and repeating the request then starts it again.
+	BackUpShard(ctx context.Context, in *BackUpShardRequest, opts ...grpc.CallOption) (*BackUpShardResponse, error)
+	// ListBackups reads the backups of a shard from its repository. It needs one copy, but no leader.
+	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
 	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
 	// something has changed, or when the lease needs renewal.
 	Own(ctx context.Context, in *OwnRequest, opts ...grpc.CallOption) (*OwnResponse, error)
@@ -449,6 +456,26 @@ func (c *clusterClient) ListShards(ctx context.Context, in *ListShardsRequest, o
 	return out, nil
 }
 
+func (c *clusterClient) BackUpShard(ctx context.Context, in *BackUpShardRequest, opts ...grpc.CallOption) (*BackUpShardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BackUpShardResponse)
+	err := c.cc.Invoke(ctx, Cluster_BackUpShard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListBackupsResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListBackups_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) Own(ctx context.Context, in *OwnRequest, opts ...grpc.CallOption) (*OwnResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(OwnResponse)
@@ -635,6 +662,11 @@ type ClusterServer interface {
 	TransferRange(context.Context, *TransferRangeRequest) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error)
+	// BackUpShard asks the leader of a shard for a backup, and returns without waiting for it. With since_unix_micros it is idempotent. A change of the
+	// leader ends the backup, and repeating the request then starts it again.
+	BackUpShard(context.Context, *BackUpShardRequest) (*BackUpShardResponse, error)
+	// ListBackups reads the backups of a shard from its repository. It needs one copy, but no leader.
+	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
 	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
 	// something has changed, or when the lease needs renewal.
 	Own(context.Context, *OwnRequest) (*OwnResponse, error)
@@ -749,6 +781,12 @@ func (UnimplementedClusterServer) TransferRange(context.Context, *TransferRangeR
 }
 func (UnimplementedClusterServer) ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListShards not implemented")
+}
+func (UnimplementedClusterServer) BackUpShard(context.Context, *BackUpShardRequest) (*BackUpShardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method BackUpShard not implemented")
+}
+func (UnimplementedClusterServer) ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListBackups not implemented")
 }
 func (UnimplementedClusterServer) Own(context.Context, *OwnRequest) (*OwnResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Own not implemented")
@@ -1294,6 +1332,42 @@ func _Cluster_ListShards_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_BackUpShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BackUpShardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).BackUpShard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_BackUpShard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).BackUpShard(ctx, req.(*BackUpShardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_ListBackups_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListBackupsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListBackups(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListBackups_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListBackups(ctx, req.(*ListBackupsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_Own_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(OwnRequest)
 	if err := dec(in); err != nil {
@@ -1588,6 +1662,14 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListShards",
 			Handler:    _Cluster_ListShards_Handler,
+		},
+		{
+			MethodName: "BackUpShard",
+			Handler:    _Cluster_BackUpShard_Handler,
+		},
+		{
+			MethodName: "ListBackups",
+			Handler:    _Cluster_ListBackups_Handler,
 		},
 		{
 			MethodName: "Own",

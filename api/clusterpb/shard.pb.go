@@ -25,6 +25,61 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type BackupProblemKind int32
+
+const (
+	BackupProblemKind_BACKUP_PROBLEM_KIND_UNSPECIFIED     BackupProblemKind = 0
+	BackupProblemKind_BACKUP_PROBLEM_KIND_ARCHIVE_FAILING BackupProblemKind = 1
+	BackupProblemKind_BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING BackupProblemKind = 2
+	BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_FAILED   BackupProblemKind = 3 // or the repository cannot be read
+	BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_OVERDUE  BackupProblemKind = 4
+)
+
+// Enum value maps for BackupProblemKind.
+var (
+	BackupProblemKind_name = map[int32]string{
+		0: "BACKUP_PROBLEM_KIND_UNSPECIFIED",
+		1: "BACKUP_PROBLEM_KIND_ARCHIVE_FAILING",
+		2: "BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING",
+		3: "BACKUP_PROBLEM_KIND_BACKUP_FAILED",
+		4: "BACKUP_PROBLEM_KIND_BACKUP_OVERDUE",
+	}
+	BackupProblemKind_value = map[string]int32{
+		"BACKUP_PROBLEM_KIND_UNSPECIFIED":     0,
+		"BACKUP_PROBLEM_KIND_ARCHIVE_FAILING": 1,
+		"BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING": 2,
+		"BACKUP_PROBLEM_KIND_BACKUP_FAILED":   3,
+		"BACKUP_PROBLEM_KIND_BACKUP_OVERDUE":  4,
+	}
+)
+
+func (x BackupProblemKind) Enum() *BackupProblemKind {
+	p := new(BackupProblemKind)
+	*p = x
+	return p
+}
+
+func (x BackupProblemKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (BackupProblemKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_clusterpb_shard_proto_enumTypes[0].Descriptor()
+}
+
+func (BackupProblemKind) Type() protoreflect.EnumType {
+	return &file_api_clusterpb_shard_proto_enumTypes[0]
+}
+
+func (x BackupProblemKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use BackupProblemKind.Descriptor instead.
+func (BackupProblemKind) EnumDescriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{0}
+}
+
 type ListShardsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -201,13 +256,14 @@ type AgentStatus struct {
 	Bytes     uint64                 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Rate      float64                `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`           // requests per second
 	Following uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"` // shards that follow a foreign primary, and whose range this node leads
-	// The remaining fields count shards whose range this node leads, so their sums over all nodes count each shard once.
-	OutOfSync     uint32 `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`  // a voting copy is not in sync
-	Alone         uint32 `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                             // only one copy is in sync
-	Blocked       uint32 `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                         // writes wait, because fewer than min_copies copies acknowledge them
-	SharedZone    uint32 `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"` // a witness is in the zone of a copy
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The next four fields count shards whose range this node leads, so their sums over all nodes count each shard once.
+	OutOfSync      uint32           `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`             // a voting copy is not in sync
+	Alone          uint32           `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                                        // only one copy is in sync
+	Blocked        uint32           `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                                    // writes wait, because fewer than min_copies copies acknowledge them
+	SharedZone     uint32           `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"`            // a witness is in the zone of a copy
+	BackupProblems []*BackupProblem `protobuf:"bytes,20,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"` // at most one of each kind
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *AgentStatus) Reset() {
@@ -331,6 +387,13 @@ func (x *AgentStatus) GetSharedZone() uint32 {
 	return 0
 }
 
+func (x *AgentStatus) GetBackupProblems() []*BackupProblem {
+	if x != nil {
+		return x.BackupProblems
+	}
+	return nil
+}
+
 type ShardStatus struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Shard         uint32                  `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -405,6 +468,10 @@ type CopyStatus struct {
 	Warnings         []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`                                        // from the storage
 	UpstreamRunning  bool                   `protobuf:"varint,10,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // see shard.Status
 	UpstreamShutDown bool                   `protobuf:"varint,11,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
+	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
+	Backups          *BackupStatus          `protobuf:"bytes,21,opt,name=backups,proto3" json:"backups,omitempty"`   // on the leader only, if it has a repository or a schedule
+	Database         string                 `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"` // see shard.Status
+	BackupProblems   []*BackupProblem       `protobuf:"bytes,23,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -516,6 +583,34 @@ func (x *CopyStatus) GetUpstreamShutDown() bool {
 	return false
 }
 
+func (x *CopyStatus) GetArchive() *metapb.ShardArchive {
+	if x != nil {
+		return x.Archive
+	}
+	return nil
+}
+
+func (x *CopyStatus) GetBackups() *BackupStatus {
+	if x != nil {
+		return x.Backups
+	}
+	return nil
+}
+
+func (x *CopyStatus) GetDatabase() string {
+	if x != nil {
+		return x.Database
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetBackupProblems() []*BackupProblem {
+	if x != nil {
+		return x.BackupProblems
+	}
+	return nil
+}
+
 type FollowerStatus struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	ReplicaId      uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
@@ -592,6 +687,425 @@ func (x *FollowerStatus) GetStalled() bool {
 	return false
 }
 
+// BackupStatus is the state of a shard's backups according to its leader. A time of 0 is unset.
+type BackupStatus struct {
+	state                     protoimpl.MessageState `protogen:"open.v1"`
+	ListedUnixMicros          int64                  `protobuf:"varint,1,opt,name=listed_unix_micros,json=listedUnixMicros,proto3" json:"listed_unix_micros,omitempty"`                           // when the leader last read the repository; the next three fields need that
+	Latest                    *metapb.ShardBackup    `protobuf:"bytes,2,opt,name=latest,proto3" json:"latest,omitempty"`                                                                          // the newest backup that is not outdated
+	RestorableFromUnixMicros  int64                  `protobuf:"varint,3,opt,name=restorable_from_unix_micros,json=restorableFromUnixMicros,proto3" json:"restorable_from_unix_micros,omitempty"` // the end of the oldest such backup
+	NextUnixMicros            int64                  `protobuf:"varint,4,opt,name=next_unix_micros,json=nextUnixMicros,proto3" json:"next_unix_micros,omitempty"`                                 // when the next scheduled backup is due, or is tried again
+	RunningSinceUnixMicros    int64                  `protobuf:"varint,5,opt,name=running_since_unix_micros,json=runningSinceUnixMicros,proto3" json:"running_since_unix_micros,omitempty"`
+	Incremental               bool                   `protobuf:"varint,6,opt,name=incremental,proto3" json:"incremental,omitempty"` // the kind of the running backup, or else of the next one
+	RestorableUntilUnixMicros int64                  `protobuf:"varint,7,opt,name=restorable_until_unix_micros,json=restorableUntilUnixMicros,proto3" json:"restorable_until_unix_micros,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
+}
+
+func (x *BackupStatus) Reset() {
+	*x = BackupStatus{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupStatus) ProtoMessage() {}
+
+func (x *BackupStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupStatus.ProtoReflect.Descriptor instead.
+func (*BackupStatus) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *BackupStatus) GetListedUnixMicros() int64 {
+	if x != nil {
+		return x.ListedUnixMicros
+	}
+	return 0
+}
+
+func (x *BackupStatus) GetLatest() *metapb.ShardBackup {
+	if x != nil {
+		return x.Latest
+	}
+	return nil
+}
+
+func (x *BackupStatus) GetRestorableFromUnixMicros() int64 {
+	if x != nil {
+		return x.RestorableFromUnixMicros
+	}
+	return 0
+}
+
+func (x *BackupStatus) GetNextUnixMicros() int64 {
+	if x != nil {
+		return x.NextUnixMicros
+	}
+	return 0
+}
+
+func (x *BackupStatus) GetRunningSinceUnixMicros() int64 {
+	if x != nil {
+		return x.RunningSinceUnixMicros
+	}
+	return 0
+}
+
+func (x *BackupStatus) GetIncremental() bool {
+	if x != nil {
+		return x.Incremental
+	}
+	return false
+}
+
+func (x *BackupStatus) GetRestorableUntilUnixMicros() int64 {
+	if x != nil {
+		return x.RestorableUntilUnixMicros
+	}
+	return 0
+}
+
+// BackupProblem is a fault of the backups or the archive of some shards on one node.
+type BackupProblem struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          BackupProblemKind      `protobuf:"varint,1,opt,name=kind,proto3,enum=cairn.cluster.v1.BackupProblemKind" json:"kind,omitempty"`
+	Shards        uint32                 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"` // number of shards with this kind of problem
+	Shard         uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`   // the first of them
+	Cause         string                 `protobuf:"bytes,4,opt,name=cause,proto3" json:"cause,omitempty"`    // for that shard
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupProblem) Reset() {
+	*x = BackupProblem{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupProblem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupProblem) ProtoMessage() {}
+
+func (x *BackupProblem) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupProblem.ProtoReflect.Descriptor instead.
+func (*BackupProblem) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *BackupProblem) GetKind() BackupProblemKind {
+	if x != nil {
+		return x.Kind
+	}
+	return BackupProblemKind_BACKUP_PROBLEM_KIND_UNSPECIFIED
+}
+
+func (x *BackupProblem) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return 0
+}
+
+func (x *BackupProblem) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *BackupProblem) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+type BackUpShardRequest struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Group           string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard           uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Incremental     bool                   `protobuf:"varint,3,opt,name=incremental,proto3" json:"incremental,omitempty"`
+	SinceUnixMicros int64                  `protobuf:"varint,4,opt,name=since_unix_micros,json=sinceUnixMicros,proto3" json:"since_unix_micros,omitempty"` // a backup that started at or after this time satisfies the request; 0: now
+	DryRun          bool                   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *BackUpShardRequest) Reset() {
+	*x = BackUpShardRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackUpShardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackUpShardRequest) ProtoMessage() {}
+
+func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackUpShardRequest.ProtoReflect.Descriptor instead.
+func (*BackUpShardRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *BackUpShardRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *BackUpShardRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *BackUpShardRequest) GetIncremental() bool {
+	if x != nil {
+		return x.Incremental
+	}
+	return false
+}
+
+func (x *BackUpShardRequest) GetSinceUnixMicros() int64 {
+	if x != nil {
+		return x.SinceUnixMicros
+	}
+	return 0
+}
+
+func (x *BackUpShardRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// BackUpShardResponse has one of backup, failure and waiting, except in a dry run.
+type BackUpShardResponse struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	SinceUnixMicros int64                  `protobuf:"varint,1,opt,name=since_unix_micros,json=sinceUnixMicros,proto3" json:"since_unix_micros,omitempty"` // repeat the request with this value to follow the backup
+	NodeId          uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`                              // the leader
+	Repository      string                 `protobuf:"bytes,3,opt,name=repository,proto3" json:"repository,omitempty"`
+	Backup          *metapb.ShardBackup    `protobuf:"bytes,4,opt,name=backup,proto3" json:"backup,omitempty"`
+	Failure         string                 `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
+	Waiting         string                 `protobuf:"bytes,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *BackUpShardResponse) Reset() {
+	*x = BackUpShardResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackUpShardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackUpShardResponse) ProtoMessage() {}
+
+func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackUpShardResponse.ProtoReflect.Descriptor instead.
+func (*BackUpShardResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *BackUpShardResponse) GetSinceUnixMicros() int64 {
+	if x != nil {
+		return x.SinceUnixMicros
+	}
+	return 0
+}
+
+func (x *BackUpShardResponse) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *BackUpShardResponse) GetRepository() string {
+	if x != nil {
+		return x.Repository
+	}
+	return ""
+}
+
+func (x *BackUpShardResponse) GetBackup() *metapb.ShardBackup {
+	if x != nil {
+		return x.Backup
+	}
+	return nil
+}
+
+func (x *BackUpShardResponse) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
+}
+
+func (x *BackUpShardResponse) GetWaiting() string {
+	if x != nil {
+		return x.Waiting
+	}
+	return ""
+}
+
+type ListBackupsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBackupsRequest) Reset() {
+	*x = ListBackupsRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBackupsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBackupsRequest) ProtoMessage() {}
+
+func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
+func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ListBackupsRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ListBackupsRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+type ListBackupsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Backups       []*metapb.ShardBackup  `protobuf:"bytes,1,rep,name=backups,proto3" json:"backups,omitempty"` // oldest first
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBackupsResponse) Reset() {
+	*x = ListBackupsResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBackupsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBackupsResponse) ProtoMessage() {}
+
+func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
+func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
+	if x != nil {
+		return x.Backups
+	}
+	return nil
+}
+
 // ShardCopying is the progress of a shard's new copies, according to its leader.
 type ShardCopying struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
@@ -603,7 +1117,7 @@ type ShardCopying struct {
 
 func (x *ShardCopying) Reset() {
 	*x = ShardCopying{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -615,7 +1129,7 @@ func (x *ShardCopying) String() string {
 func (*ShardCopying) ProtoMessage() {}
 
 func (x *ShardCopying) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -628,7 +1142,7 @@ func (x *ShardCopying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopying.ProtoReflect.Descriptor instead.
 func (*ShardCopying) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{7}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShardCopying) GetDescriptor_() *metapb.RangeDescriptor {
@@ -660,7 +1174,7 @@ type OwnRequest struct {
 
 func (x *OwnRequest) Reset() {
 	*x = OwnRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -672,7 +1186,7 @@ func (x *OwnRequest) String() string {
 func (*OwnRequest) ProtoMessage() {}
 
 func (x *OwnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -685,7 +1199,7 @@ func (x *OwnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRequest.ProtoReflect.Descriptor instead.
 func (*OwnRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OwnRequest) GetGroup() string {
@@ -743,7 +1257,7 @@ type OwnResponse struct {
 
 func (x *OwnResponse) Reset() {
 	*x = OwnResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +1269,7 @@ func (x *OwnResponse) String() string {
 func (*OwnResponse) ProtoMessage() {}
 
 func (x *OwnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +1282,7 @@ func (x *OwnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnResponse.ProtoReflect.Descriptor instead.
 func (*OwnResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OwnResponse) GetCursor() uint64 {
@@ -810,7 +1324,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -822,7 +1336,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -835,7 +1349,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
@@ -871,7 +1385,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -883,7 +1397,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -896,7 +1410,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
@@ -941,7 +1455,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\"\x80\x01\n" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
-	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xdd\x02\n" +
+	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xa7\x03\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -957,13 +1471,14 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x05alone\x18\v \x01(\rR\x05alone\x12\x18\n" +
 	"\ablocked\x18\f \x01(\rR\ablocked\x12\x1f\n" +
 	"\vshared_zone\x18\r \x01(\rR\n" +
-	"sharedZone\"\x99\x01\n" +
+	"sharedZone\x12H\n" +
+	"\x0fbackup_problems\x18\x14 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\"\x99\x01\n" +
 	"\vShardStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12>\n" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\x86\x03\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xdd\x04\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -977,7 +1492,11 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\bwarnings\x18\t \x03(\tR\bwarnings\x12)\n" +
 	"\x10upstream_running\x18\n" +
 	" \x01(\bR\x0fupstreamRunning\x12,\n" +
-	"\x12upstream_shut_down\x18\v \x01(\bR\x10upstreamShutDown\"\xae\x01\n" +
+	"\x12upstream_shut_down\x18\v \x01(\bR\x10upstreamShutDown\x125\n" +
+	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x128\n" +
+	"\abackups\x18\x15 \x01(\v2\x1e.cairn.cluster.v1.BackupStatusR\abackups\x12\x1a\n" +
+	"\bdatabase\x18\x16 \x01(\tR\bdatabase\x12H\n" +
+	"\x0fbackup_problems\x18\x17 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\"\xae\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +
@@ -985,7 +1504,40 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"bytes_left\x18\x03 \x01(\x04R\tbytesLeft\x12'\n" +
 	"\x0fbytes_unapplied\x18\x04 \x01(\x04R\x0ebytesUnapplied\x12\x18\n" +
-	"\astalled\x18\x05 \x01(\bR\astalled\"m\n" +
+	"\astalled\x18\x05 \x01(\bR\astalled\"\xf7\x02\n" +
+	"\fBackupStatus\x12,\n" +
+	"\x12listed_unix_micros\x18\x01 \x01(\x03R\x10listedUnixMicros\x122\n" +
+	"\x06latest\x18\x02 \x01(\v2\x1a.cairn.meta.v1.ShardBackupR\x06latest\x12=\n" +
+	"\x1brestorable_from_unix_micros\x18\x03 \x01(\x03R\x18restorableFromUnixMicros\x12(\n" +
+	"\x10next_unix_micros\x18\x04 \x01(\x03R\x0enextUnixMicros\x129\n" +
+	"\x19running_since_unix_micros\x18\x05 \x01(\x03R\x16runningSinceUnixMicros\x12 \n" +
+	"\vincremental\x18\x06 \x01(\bR\vincremental\x12?\n" +
+	"\x1crestorable_until_unix_micros\x18\a \x01(\x03R\x19restorableUntilUnixMicros\"\x8c\x01\n" +
+	"\rBackupProblem\x127\n" +
+	"\x04kind\x18\x01 \x01(\x0e2#.cairn.cluster.v1.BackupProblemKindR\x04kind\x12\x16\n" +
+	"\x06shards\x18\x02 \x01(\rR\x06shards\x12\x14\n" +
+	"\x05shard\x18\x03 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05cause\x18\x04 \x01(\tR\x05cause\"\xa7\x01\n" +
+	"\x12BackUpShardRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12 \n" +
+	"\vincremental\x18\x03 \x01(\bR\vincremental\x12*\n" +
+	"\x11since_unix_micros\x18\x04 \x01(\x03R\x0fsinceUnixMicros\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xe2\x01\n" +
+	"\x13BackUpShardResponse\x12*\n" +
+	"\x11since_unix_micros\x18\x01 \x01(\x03R\x0fsinceUnixMicros\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1e\n" +
+	"\n" +
+	"repository\x18\x03 \x01(\tR\n" +
+	"repository\x122\n" +
+	"\x06backup\x18\x04 \x01(\v2\x1a.cairn.meta.v1.ShardBackupR\x06backup\x12\x18\n" +
+	"\afailure\x18\x05 \x01(\tR\afailure\x12\x18\n" +
+	"\awaiting\x18\x06 \x01(\tR\awaiting\"@\n" +
+	"\x12ListBackupsRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\"K\n" +
+	"\x13ListBackupsResponse\x124\n" +
+	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"m\n" +
 	"\fShardCopying\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -1036,7 +1588,13 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\vunreachable\x18\x04 \x03(\x04R\vunreachable\x1a7\n" +
 	"\tNextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01*\xd9\x01\n" +
+	"\x11BackupProblemKind\x12#\n" +
+	"\x1fBACKUP_PROBLEM_KIND_UNSPECIFIED\x10\x00\x12'\n" +
+	"#BACKUP_PROBLEM_KIND_ARCHIVE_FAILING\x10\x01\x12'\n" +
+	"#BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING\x10\x02\x12%\n" +
+	"!BACKUP_PROBLEM_KIND_BACKUP_FAILED\x10\x03\x12&\n" +
+	"\"BACKUP_PROBLEM_KIND_BACKUP_OVERDUE\x10\x04B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_shard_proto_rawDescOnce sync.Once
@@ -1050,57 +1608,75 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_shard_proto_rawDescData
 }
 
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_api_clusterpb_shard_proto_goTypes = []any{
-	(*ListShardsRequest)(nil),      // 0: cairn.cluster.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),     // 1: cairn.cluster.v1.ListShardsResponse
-	(*ShardGroupStatus)(nil),       // 2: cairn.cluster.v1.ShardGroupStatus
-	(*AgentStatus)(nil),            // 3: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),            // 4: cairn.cluster.v1.ShardStatus
-	(*CopyStatus)(nil),             // 5: cairn.cluster.v1.CopyStatus
-	(*FollowerStatus)(nil),         // 6: cairn.cluster.v1.FollowerStatus
-	(*ShardCopying)(nil),           // 7: cairn.cluster.v1.ShardCopying
-	(*OwnRequest)(nil),             // 8: cairn.cluster.v1.OwnRequest
-	(*OwnResponse)(nil),            // 9: cairn.cluster.v1.OwnResponse
-	(*ListEventsRequest)(nil),      // 10: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),     // 11: cairn.cluster.v1.ListEventsResponse
-	nil,                            // 12: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                            // 13: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                            // 14: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                            // 15: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                            // 16: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                            // 17: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                            // 18: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),  // 19: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil), // 20: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),   // 21: cairn.meta.v1.ShardPosition
-	(*eventpb.Filter)(nil),         // 22: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),          // 23: cairn.event.v1.Event
+	(BackupProblemKind)(0),         // 0: cairn.cluster.v1.BackupProblemKind
+	(*ListShardsRequest)(nil),      // 1: cairn.cluster.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),     // 2: cairn.cluster.v1.ListShardsResponse
+	(*ShardGroupStatus)(nil),       // 3: cairn.cluster.v1.ShardGroupStatus
+	(*AgentStatus)(nil),            // 4: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),            // 5: cairn.cluster.v1.ShardStatus
+	(*CopyStatus)(nil),             // 6: cairn.cluster.v1.CopyStatus
+	(*FollowerStatus)(nil),         // 7: cairn.cluster.v1.FollowerStatus
+	(*BackupStatus)(nil),           // 8: cairn.cluster.v1.BackupStatus
+	(*BackupProblem)(nil),          // 9: cairn.cluster.v1.BackupProblem
+	(*BackUpShardRequest)(nil),     // 10: cairn.cluster.v1.BackUpShardRequest
+	(*BackUpShardResponse)(nil),    // 11: cairn.cluster.v1.BackUpShardResponse
+	(*ListBackupsRequest)(nil),     // 12: cairn.cluster.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),    // 13: cairn.cluster.v1.ListBackupsResponse
+	(*ShardCopying)(nil),           // 14: cairn.cluster.v1.ShardCopying
+	(*OwnRequest)(nil),             // 15: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),            // 16: cairn.cluster.v1.OwnResponse
+	(*ListEventsRequest)(nil),      // 17: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),     // 18: cairn.cluster.v1.ListEventsResponse
+	nil,                            // 19: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                            // 20: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                            // 21: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                            // 22: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                            // 23: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                            // 24: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                            // 25: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),  // 26: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil), // 27: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),   // 28: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),    // 29: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),     // 30: cairn.meta.v1.ShardBackup
+	(*eventpb.Filter)(nil),         // 31: cairn.event.v1.Filter
+	(*eventpb.Event)(nil),          // 32: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
-	2,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
-	4,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	19, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
-	3,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
-	20, // 4: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	5,  // 5: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	21, // 6: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
-	6,  // 7: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
-	20, // 8: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	12, // 9: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	13, // 10: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	14, // 11: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	15, // 12: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	16, // 13: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	22, // 14: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	17, // 15: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	23, // 16: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	18, // 17: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	18, // [18:18] is the sub-list for method output_type
-	18, // [18:18] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	3,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
+	5,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	26, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	4,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
+	9,  // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	27, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	6,  // 6: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
+	28, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	7,  // 8: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
+	29, // 9: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	8,  // 10: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
+	9,  // 11: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	30, // 12: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	0,  // 13: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
+	30, // 14: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	30, // 15: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	27, // 16: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	19, // 17: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	20, // 18: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	21, // 19: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	22, // 20: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	23, // 21: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	31, // 22: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	24, // 23: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	32, // 24: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	25, // 25: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -1113,13 +1689,14 @@ func file_api_clusterpb_shard_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   19,
+			NumEnums:      1,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_api_clusterpb_shard_proto_goTypes,
 		DependencyIndexes: file_api_clusterpb_shard_proto_depIdxs,
+		EnumInfos:         file_api_clusterpb_shard_proto_enumTypes,
 		MessageInfos:      file_api_clusterpb_shard_proto_msgTypes,
 	}.Build()
 	File_api_clusterpb_shard_proto = out.File

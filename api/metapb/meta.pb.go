@@ -2442,7 +2442,9 @@ type PlacementPolicy struct {
 	MinCopies           uint32        `protobuf:"varint,7,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"` // see ShardSettings.min_copies
 	Observers           uint32        `protobuf:"varint,8,opt,name=observers,proto3" json:"observers,omitempty"`
 	ObserverConstraints []*Constraint `protobuf:"bytes,9,rep,name=observer_constraints,json=observerConstraints,proto3" json:"observer_constraints,omitempty"`
-	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"` // copies on nodes that satisfy one of these vote, but lead only to pass on their writes
+	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"`                            // copies on nodes that satisfy one of these vote, but lead only to pass on their writes
+	FullBackups         string        `protobuf:"bytes,11,opt,name=full_backups,json=fullBackups,proto3" json:"full_backups,omitempty"`                      // a cron schedule, in UTC; empty: none
+	IncrementalBackups  string        `protobuf:"bytes,12,opt,name=incremental_backups,json=incrementalBackups,proto3" json:"incremental_backups,omitempty"` // likewise
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -2545,6 +2547,20 @@ func (x *PlacementPolicy) GetNeverLead() []*Constraint {
 		return x.NeverLead
 	}
 	return nil
+}
+
+func (x *PlacementPolicy) GetFullBackups() string {
+	if x != nil {
+		return x.FullBackups
+	}
+	return ""
+}
+
+func (x *PlacementPolicy) GetIncrementalBackups() string {
+	if x != nil {
+		return x.IncrementalBackups
+	}
+	return ""
 }
 
 // ClusterPolicy configures failure handling and rebalancing. Zero values are replaced by the defaults (meta/policy).
@@ -3515,6 +3531,168 @@ func (x *ShardGroup) GetDataless() bool {
 	return false
 }
 
+// ShardBackup is a complete backup in the repository of a shard. See shard.Backup.
+type ShardBackup struct {
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Name               string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Incremental        bool                   `protobuf:"varint,2,opt,name=incremental,proto3" json:"incremental,omitempty"`
+	StartedUnixMicros  int64                  `protobuf:"varint,3,opt,name=started_unix_micros,json=startedUnixMicros,proto3" json:"started_unix_micros,omitempty"`
+	FinishedUnixMicros int64                  `protobuf:"varint,4,opt,name=finished_unix_micros,json=finishedUnixMicros,proto3" json:"finished_unix_micros,omitempty"`
+	Bytes              uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Outdated           bool                   `protobuf:"varint,6,opt,name=outdated,proto3" json:"outdated,omitempty"` // the archived log does not lead from this backup to the present data
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *ShardBackup) Reset() {
+	*x = ShardBackup{}
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardBackup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardBackup) ProtoMessage() {}
+
+func (x *ShardBackup) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardBackup.ProtoReflect.Descriptor instead.
+func (*ShardBackup) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *ShardBackup) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ShardBackup) GetIncremental() bool {
+	if x != nil {
+		return x.Incremental
+	}
+	return false
+}
+
+func (x *ShardBackup) GetStartedUnixMicros() int64 {
+	if x != nil {
+		return x.StartedUnixMicros
+	}
+	return 0
+}
+
+func (x *ShardBackup) GetFinishedUnixMicros() int64 {
+	if x != nil {
+		return x.FinishedUnixMicros
+	}
+	return 0
+}
+
+func (x *ShardBackup) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *ShardBackup) GetOutdated() bool {
+	if x != nil {
+		return x.Outdated
+	}
+	return false
+}
+
+// ShardArchive describes how far a copy has archived the log of its shard. See shard.Archive. A time of 0 is unset.
+type ShardArchive struct {
+	state                  protoimpl.MessageState `protogen:"open.v1"`
+	Repository             string                 `protobuf:"bytes,1,opt,name=repository,proto3" json:"repository,omitempty"`
+	UntilUnixMicros        int64                  `protobuf:"varint,2,opt,name=until_unix_micros,json=untilUnixMicros,proto3" json:"until_unix_micros,omitempty"`
+	PendingBytes           uint64                 `protobuf:"varint,3,opt,name=pending_bytes,json=pendingBytes,proto3" json:"pending_bytes,omitempty"`
+	PendingSinceUnixMicros int64                  `protobuf:"varint,4,opt,name=pending_since_unix_micros,json=pendingSinceUnixMicros,proto3" json:"pending_since_unix_micros,omitempty"`
+	Failure                string                 `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
+}
+
+func (x *ShardArchive) Reset() {
+	*x = ShardArchive{}
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardArchive) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardArchive) ProtoMessage() {}
+
+func (x *ShardArchive) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardArchive.ProtoReflect.Descriptor instead.
+func (*ShardArchive) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *ShardArchive) GetRepository() string {
+	if x != nil {
+		return x.Repository
+	}
+	return ""
+}
+
+func (x *ShardArchive) GetUntilUnixMicros() int64 {
+	if x != nil {
+		return x.UntilUnixMicros
+	}
+	return 0
+}
+
+func (x *ShardArchive) GetPendingBytes() uint64 {
+	if x != nil {
+		return x.PendingBytes
+	}
+	return 0
+}
+
+func (x *ShardArchive) GetPendingSinceUnixMicros() int64 {
+	if x != nil {
+		return x.PendingSinceUnixMicros
+	}
+	return 0
+}
+
+func (x *ShardArchive) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
+}
+
 // StoreIdentity is the first record of a store (engine key 0x01).
 type StoreIdentity struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
@@ -3531,7 +3709,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3543,7 +3721,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3556,7 +3734,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -3619,7 +3797,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3631,7 +3809,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3644,7 +3822,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -3673,7 +3851,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3685,7 +3863,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3698,7 +3876,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -3921,7 +4099,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.meta.v1.ConstraintKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\tR\x05value\x12\x1a\n" +
-	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xa1\x04\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xf5\x04\n" +
 	"\x0fPlacementPolicy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12;\n" +
 	"\vconstraints\x18\x02 \x03(\v2\x19.cairn.meta.v1.ConstraintR\vconstraints\x123\n" +
@@ -3935,7 +4113,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x14observer_constraints\x18\t \x03(\v2\x19.cairn.meta.v1.ConstraintR\x13observerConstraints\x128\n" +
 	"\n" +
 	"never_lead\x18\n" +
-	" \x03(\v2\x19.cairn.meta.v1.ConstraintR\tneverLeadB\x18\n" +
+	" \x03(\v2\x19.cairn.meta.v1.ConstraintR\tneverLead\x12!\n" +
+	"\ffull_backups\x18\v \x01(\tR\vfullBackups\x12/\n" +
+	"\x13incremental_backups\x18\f \x01(\tR\x12incrementalBackupsB\x18\n" +
 	"\x16_failover_after_millis\"\x9f\x04\n" +
 	"\rClusterPolicy\x12.\n" +
 	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x125\n" +
@@ -4045,7 +4225,22 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\twitnesses\x18\x06 \x01(\rR\twitnesses\x12#\n" +
 	"\rwitness_nodes\x18\a \x03(\x04R\fwitnessNodes\x12\x1a\n" +
 	"\bupstream\x18\b \x01(\tR\bupstream\x12\x1a\n" +
-	"\bdataless\x18\t \x01(\bR\bdataless\"\xfc\x01\n" +
+	"\bdataless\x18\t \x01(\bR\bdataless\"\xd7\x01\n" +
+	"\vShardBackup\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
+	"\vincremental\x18\x02 \x01(\bR\vincremental\x12.\n" +
+	"\x13started_unix_micros\x18\x03 \x01(\x03R\x11startedUnixMicros\x120\n" +
+	"\x14finished_unix_micros\x18\x04 \x01(\x03R\x12finishedUnixMicros\x12\x14\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\x12\x1a\n" +
+	"\boutdated\x18\x06 \x01(\bR\boutdated\"\xd4\x01\n" +
+	"\fShardArchive\x12\x1e\n" +
+	"\n" +
+	"repository\x18\x01 \x01(\tR\n" +
+	"repository\x12*\n" +
+	"\x11until_unix_micros\x18\x02 \x01(\x03R\x0funtilUnixMicros\x12#\n" +
+	"\rpending_bytes\x18\x03 \x01(\x04R\fpendingBytes\x129\n" +
+	"\x19pending_since_unix_micros\x18\x04 \x01(\x03R\x16pendingSinceUnixMicros\x12\x18\n" +
+	"\afailure\x18\x05 \x01(\tR\afailure\"\xfc\x01\n" +
 	"\rStoreIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -4138,7 +4333,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),          // 1: cairn.meta.v1.ReplicaKind
@@ -4180,12 +4375,14 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*Candidate)(nil),         // 37: cairn.meta.v1.Candidate
 	(*KeyspaceRecord)(nil),    // 38: cairn.meta.v1.KeyspaceRecord
 	(*ShardGroup)(nil),        // 39: cairn.meta.v1.ShardGroup
-	(*StoreIdentity)(nil),     // 40: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 41: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 42: cairn.meta.v1.NodeAddress
-	(*NodeReport)(nil),        // 43: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 44: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 45: cairn.meta.v1.Rollout
+	(*ShardBackup)(nil),       // 40: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),      // 41: cairn.meta.v1.ShardArchive
+	(*StoreIdentity)(nil),     // 42: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 43: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 44: cairn.meta.v1.NodeAddress
+	(*NodeReport)(nil),        // 45: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 46: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 47: cairn.meta.v1.Rollout
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -4207,11 +4404,11 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	20, // 16: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	23, // 17: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	25, // 18: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	43, // 19: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	45, // 19: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
 	26, // 20: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
 	19, // 21: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
 	28, // 22: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	44, // 23: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	46, // 23: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
 	23, // 24: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
 	25, // 25: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
 	26, // 26: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
@@ -4227,7 +4424,7 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	30, // 36: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
 	6,  // 37: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
 	7,  // 38: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	45, // 39: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	47, // 39: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
 	12, // 40: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
 	37, // 41: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
 	36, // 42: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
@@ -4237,7 +4434,7 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	10, // 46: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
 	9,  // 47: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
 	19, // 48: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	42, // 49: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	44, // 49: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
 	50, // [50:50] is the sub-list for method output_type
 	50, // [50:50] is the sub-list for method input_type
 	50, // [50:50] is the sub-list for extension type_name
@@ -4258,7 +4455,7 @@ func file_api_metapb_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      11,
-			NumMessages:   32,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

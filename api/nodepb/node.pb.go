@@ -11,6 +11,7 @@ package nodepb
 import (
 	_ "github.com/cairndb/cairn/api/accesspb"
 	archivepb "github.com/cairndb/cairn/api/archivepb"
+	clusterpb "github.com/cairndb/cairn/api/clusterpb"
 	metapb "github.com/cairndb/cairn/api/metapb"
 	rangepb "github.com/cairndb/cairn/api/rangepb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
@@ -783,6 +784,190 @@ func (*ReportObstaclesResponse) Descriptor() ([]byte, []int) {
 	return file_api_nodepb_node_proto_rawDescGZIP(), []int{16}
 }
 
+type BackUpRequest struct {
+	state         protoimpl.MessageState        `protogen:"open.v1"`
+	RangeId       uint64                        `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Request       *clusterpb.BackUpShardRequest `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackUpRequest) Reset() {
+	*x = BackUpRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackUpRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackUpRequest) ProtoMessage() {}
+
+func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
+func (*BackUpRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *BackUpRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *BackUpRequest) GetRequest() *clusterpb.BackUpShardRequest {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+type BackUpResponse struct {
+	state         protoimpl.MessageState         `protogen:"open.v1"`
+	Response      *clusterpb.BackUpShardResponse `protobuf:"bytes,1,opt,name=response,proto3" json:"response,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackUpResponse) Reset() {
+	*x = BackUpResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackUpResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackUpResponse) ProtoMessage() {}
+
+func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
+func (*BackUpResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *BackUpResponse) GetResponse() *clusterpb.BackUpShardResponse {
+	if x != nil {
+		return x.Response
+	}
+	return nil
+}
+
+type ListBackupsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBackupsRequest) Reset() {
+	*x = ListBackupsRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBackupsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBackupsRequest) ProtoMessage() {}
+
+func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
+func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ListBackupsRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+type ListBackupsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Backups       []*metapb.ShardBackup  `protobuf:"bytes,1,rep,name=backups,proto3" json:"backups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBackupsResponse) Reset() {
+	*x = ListBackupsResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBackupsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBackupsResponse) ProtoMessage() {}
+
+func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
+func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
+	if x != nil {
+		return x.Backups
+	}
+	return nil
+}
+
 type LeaveSetRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -794,7 +979,7 @@ type LeaveSetRequest struct {
 
 func (x *LeaveSetRequest) Reset() {
 	*x = LeaveSetRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -806,7 +991,7 @@ func (x *LeaveSetRequest) String() string {
 func (*LeaveSetRequest) ProtoMessage() {}
 
 func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -819,7 +1004,7 @@ func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetRequest.ProtoReflect.Descriptor instead.
 func (*LeaveSetRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{17}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LeaveSetRequest) GetRangeId() uint64 {
@@ -851,7 +1036,7 @@ type LeaveSetResponse struct {
 
 func (x *LeaveSetResponse) Reset() {
 	*x = LeaveSetResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -863,7 +1048,7 @@ func (x *LeaveSetResponse) String() string {
 func (*LeaveSetResponse) ProtoMessage() {}
 
 func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -876,7 +1061,7 @@ func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetResponse.ProtoReflect.Descriptor instead.
 func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{18}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
 }
 
 type RequireCapabilityRequest struct {
@@ -889,7 +1074,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -901,7 +1086,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -914,7 +1099,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{19}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -939,7 +1124,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -951,7 +1136,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +1149,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{20}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{24}
 }
 
 type Obstacle struct {
@@ -978,7 +1163,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -990,7 +1175,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1003,7 +1188,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -1038,7 +1223,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1050,7 +1235,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1063,7 +1248,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -1100,7 +1285,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1112,7 +1297,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1125,7 +1310,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -1167,7 +1352,7 @@ var File_api_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1bapi/archivepb/archive.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"\x12\n" +
+	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1bapi/archivepb/archive.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"\x12\n" +
 	"\x10ReadClockRequest\"b\n" +
 	"\x11ReadClockResponse\x12\x1f\n" +
 	"\vunix_micros\x18\x01 \x01(\x03R\n" +
@@ -1212,7 +1397,16 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vexplanation\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\"O\n" +
 	"\x16ReportObstaclesRequest\x125\n" +
 	"\tobstacles\x18\x01 \x03(\v2\x17.cairn.node.v1.ObstacleR\tobstacles\"\x19\n" +
-	"\x17ReportObstaclesResponse\"c\n" +
+	"\x17ReportObstaclesResponse\"j\n" +
+	"\rBackUpRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12>\n" +
+	"\arequest\x18\x02 \x01(\v2$.cairn.cluster.v1.BackUpShardRequestR\arequest\"S\n" +
+	"\x0eBackUpResponse\x12A\n" +
+	"\bresponse\x18\x01 \x01(\v2%.cairn.cluster.v1.BackUpShardResponseR\bresponse\"/\n" +
+	"\x12ListBackupsRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\"K\n" +
+	"\x13ListBackupsResponse\x124\n" +
+	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"c\n" +
 	"\x0fLeaveSetRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -1260,10 +1454,12 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xff\x02\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xaa\x04\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
-	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
+	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
+	"\x06BackUp\x12\x1c.cairn.node.v1.BackUpRequest\x1a\x1d.cairn.node.v1.BackUpResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
+	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
 	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
 
@@ -1279,102 +1475,116 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_api_nodepb_node_proto_goTypes = []any{
-	(*ReadClockRequest)(nil),            // 0: cairn.node.v1.ReadClockRequest
-	(*ReadClockResponse)(nil),           // 1: cairn.node.v1.ReadClockResponse
-	(*CreateReplicasRequest)(nil),       // 2: cairn.node.v1.CreateReplicasRequest
-	(*CreateReplicasResponse)(nil),      // 3: cairn.node.v1.CreateReplicasResponse
-	(*RemoveReplicaRequest)(nil),        // 4: cairn.node.v1.RemoveReplicaRequest
-	(*RemoveReplicaResponse)(nil),       // 5: cairn.node.v1.RemoveReplicaResponse
-	(*PurgeKeyspacesRequest)(nil),       // 6: cairn.node.v1.PurgeKeyspacesRequest
-	(*PurgeKeyspacesResponse)(nil),      // 7: cairn.node.v1.PurgeKeyspacesResponse
-	(*AwaitGenerationRequest)(nil),      // 8: cairn.node.v1.AwaitGenerationRequest
-	(*AwaitGenerationResponse)(nil),     // 9: cairn.node.v1.AwaitGenerationResponse
-	(*AlignRequest)(nil),                // 10: cairn.node.v1.AlignRequest
-	(*AlignResponse)(nil),               // 11: cairn.node.v1.AlignResponse
-	(*AssignRequest)(nil),               // 12: cairn.node.v1.AssignRequest
-	(*ExplainRequest)(nil),              // 13: cairn.node.v1.ExplainRequest
-	(*ExplainResponse)(nil),             // 14: cairn.node.v1.ExplainResponse
-	(*ReportObstaclesRequest)(nil),      // 15: cairn.node.v1.ReportObstaclesRequest
-	(*ReportObstaclesResponse)(nil),     // 16: cairn.node.v1.ReportObstaclesResponse
-	(*LeaveSetRequest)(nil),             // 17: cairn.node.v1.LeaveSetRequest
-	(*LeaveSetResponse)(nil),            // 18: cairn.node.v1.LeaveSetResponse
-	(*RequireCapabilityRequest)(nil),    // 19: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),   // 20: cairn.node.v1.RequireCapabilityResponse
-	(*Obstacle)(nil),                    // 21: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                // 22: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),               // 23: cairn.node.v1.FenceResponse
-	(*metapb.KeyspaceRecord)(nil),       // 24: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),      // 25: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),          // 26: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),          // 27: cairn.meta.v1.Explanation
-	(*metapb.ShardPosition)(nil),        // 28: cairn.meta.v1.ShardPosition
-	(*metapb.HeartbeatRequest)(nil),     // 29: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),       // 30: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),      // 31: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),  // 32: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),     // 33: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),     // 34: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),    // 35: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),      // 36: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),      // 37: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),     // 38: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil), // 39: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),    // 40: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),    // 41: cairn.archive.v1.ExportResponse
+	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
+	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
+	(*CreateReplicasRequest)(nil),         // 2: cairn.node.v1.CreateReplicasRequest
+	(*CreateReplicasResponse)(nil),        // 3: cairn.node.v1.CreateReplicasResponse
+	(*RemoveReplicaRequest)(nil),          // 4: cairn.node.v1.RemoveReplicaRequest
+	(*RemoveReplicaResponse)(nil),         // 5: cairn.node.v1.RemoveReplicaResponse
+	(*PurgeKeyspacesRequest)(nil),         // 6: cairn.node.v1.PurgeKeyspacesRequest
+	(*PurgeKeyspacesResponse)(nil),        // 7: cairn.node.v1.PurgeKeyspacesResponse
+	(*AwaitGenerationRequest)(nil),        // 8: cairn.node.v1.AwaitGenerationRequest
+	(*AwaitGenerationResponse)(nil),       // 9: cairn.node.v1.AwaitGenerationResponse
+	(*AlignRequest)(nil),                  // 10: cairn.node.v1.AlignRequest
+	(*AlignResponse)(nil),                 // 11: cairn.node.v1.AlignResponse
+	(*AssignRequest)(nil),                 // 12: cairn.node.v1.AssignRequest
+	(*ExplainRequest)(nil),                // 13: cairn.node.v1.ExplainRequest
+	(*ExplainResponse)(nil),               // 14: cairn.node.v1.ExplainResponse
+	(*ReportObstaclesRequest)(nil),        // 15: cairn.node.v1.ReportObstaclesRequest
+	(*ReportObstaclesResponse)(nil),       // 16: cairn.node.v1.ReportObstaclesResponse
+	(*BackUpRequest)(nil),                 // 17: cairn.node.v1.BackUpRequest
+	(*BackUpResponse)(nil),                // 18: cairn.node.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),            // 19: cairn.node.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),           // 20: cairn.node.v1.ListBackupsResponse
+	(*LeaveSetRequest)(nil),               // 21: cairn.node.v1.LeaveSetRequest
+	(*LeaveSetResponse)(nil),              // 22: cairn.node.v1.LeaveSetResponse
+	(*RequireCapabilityRequest)(nil),      // 23: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 24: cairn.node.v1.RequireCapabilityResponse
+	(*Obstacle)(nil),                      // 25: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 26: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 27: cairn.node.v1.FenceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 28: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 29: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),            // 30: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 31: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 32: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 33: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 34: cairn.meta.v1.ShardBackup
+	(*metapb.ShardPosition)(nil),          // 35: cairn.meta.v1.ShardPosition
+	(*metapb.HeartbeatRequest)(nil),       // 36: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),         // 37: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),        // 38: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),    // 39: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),       // 40: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),       // 41: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 42: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),        // 43: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),        // 44: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),       // 45: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil),   // 46: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),      // 47: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),      // 48: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	24, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	25, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	25, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	26, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	25, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	27, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	21, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	28, // 7: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	28, // 8: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	0,  // 9: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	29, // 10: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 11: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 12: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 13: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 14: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 15: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 16: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	30, // 17: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	31, // 18: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 19: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	32, // 20: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	33, // 21: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	34, // 22: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	22, // 23: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	15, // 24: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	17, // 25: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	19, // 26: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	1,  // 27: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	35, // 28: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 29: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 30: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 31: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 32: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 33: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	36, // 34: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	37, // 35: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	38, // 36: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 37: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	39, // 38: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	40, // 39: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	41, // 40: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	23, // 41: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	16, // 42: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	18, // 43: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	20, // 44: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	27, // [27:45] is the sub-list for method output_type
-	9,  // [9:27] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	28, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	29, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	29, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	30, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	29, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	31, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	25, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	32, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	33, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	34, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	35, // 10: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	35, // 11: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	0,  // 12: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	36, // 13: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 14: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 15: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 16: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 17: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 18: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 19: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	37, // 20: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	38, // 21: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 22: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	39, // 23: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	40, // 24: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	41, // 25: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	26, // 26: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	15, // 27: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	17, // 28: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	19, // 29: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	21, // 30: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	23, // 31: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	1,  // 32: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	42, // 33: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 34: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 35: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 36: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 37: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 38: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	43, // 39: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	44, // 40: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	45, // 41: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 42: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	46, // 43: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	47, // 44: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	48, // 45: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	27, // 46: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	16, // 47: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	18, // 48: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	20, // 49: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	22, // 50: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	24, // 51: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	32, // [32:52] is the sub-list for method output_type
+	12, // [12:32] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_api_nodepb_node_proto_init() }
@@ -1388,7 +1598,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   24,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -920,6 +920,8 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 const (
 	Shards_Fence_FullMethodName             = "/cairn.node.v1.Shards/Fence"
 	Shards_ReportObstacles_FullMethodName   = "/cairn.node.v1.Shards/ReportObstacles"
+	Shards_BackUp_FullMethodName            = "/cairn.node.v1.Shards/BackUp"
+	Shards_ListBackups_FullMethodName       = "/cairn.node.v1.Shards/ListBackups"
 	Shards_LeaveSet_FullMethodName          = "/cairn.node.v1.Shards/LeaveSet"
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
 )
@@ -936,6 +938,9 @@ type ShardsClient interface {
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
 	// lasts. Nodes before version 0.3 do not implement it.
 	ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error)
+	// BackUp and ListBackups pass an operator's request to the node with the copy.
+	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
+	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(ctx context.Context, in *LeaveSetRequest, opts ...grpc.CallOption) (*LeaveSetResponse, error)
@@ -965,6 +970,26 @@ func (c *shardsClient) ReportObstacles(ctx context.Context, in *ReportObstaclesR
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReportObstaclesResponse)
 	err := c.cc.Invoke(ctx, Shards_ReportObstacles_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BackUpResponse)
+	err := c.cc.Invoke(ctx, Shards_BackUp_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListBackupsResponse)
+	err := c.cc.Invoke(ctx, Shards_ListBackups_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1003,6 +1028,9 @@ type ShardsServer interface {
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
 	// lasts. Nodes before version 0.3 do not implement it.
 	ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error)
+	// BackUp and ListBackups pass an operator's request to the node with the copy.
+	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)
+	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error)
@@ -1023,6 +1051,12 @@ func (UnimplementedShardsServer) Fence(context.Context, *FenceRequest) (*FenceRe
 }
 func (UnimplementedShardsServer) ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportObstacles not implemented")
+}
+func (UnimplementedShardsServer) BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method BackUp not implemented")
+}
+func (UnimplementedShardsServer) ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListBackups not implemented")
 }
 func (UnimplementedShardsServer) LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LeaveSet not implemented")
@@ -1087,6 +1121,42 @@ func _Shards_ReportObstacles_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_BackUp_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BackUpRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).BackUp(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_BackUp_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).BackUp(ctx, req.(*BackUpRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Shards_ListBackups_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListBackupsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).ListBackups(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_ListBackups_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).ListBackups(ctx, req.(*ListBackupsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_LeaveSet_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(LeaveSetRequest)
 	if err := dec(in); err != nil {
@@ -1137,6 +1207,14 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportObstacles",
 			Handler:    _Shards_ReportObstacles_Handler,
+		},
+		{
+			MethodName: "BackUp",
+			Handler:    _Shards_BackUp_Handler,
+		},
+		{
+			MethodName: "ListBackups",
+			Handler:    _Shards_ListBackups_Handler,
 		},
 		{
 			MethodName: "LeaveSet",

@@ -2842,6 +2842,7 @@ type RangeReport struct {
 	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`                                // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
 	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"` // time to build another copy of a shard; 0: unknown
 	Unfit             []uint64                `protobuf:"varint,7,rep,packed,name=unfit,proto3" json:"unfit,omitempty"`                      // nodes whose copy of a shard could not take over now
+	BackingUp         bool                    `protobuf:"varint,8,opt,name=backing_up,json=backingUp,proto3" json:"backing_up,omitempty"`    // the leader is taking a backup of the shard, which a hand-over would end
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2923,6 +2924,13 @@ func (x *RangeReport) GetUnfit() []uint64 {
 		return x.Unfit
 	}
 	return nil
+}
+
+func (x *RangeReport) GetBackingUp() bool {
+	if x != nil {
+		return x.BackingUp
+	}
+	return false
 }
 
 // ChangesRequest asks a replica for the changes in a span from a revision on. The replica may lag behind.
@@ -3689,7 +3697,7 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x06ranges\x18\x03 \x03(\v2\x1b.cairn.range.v1.RangeReportR\x06ranges\x12\x10\n" +
 	"\x03all\x18\x04 \x01(\bR\x03all\x12\x14\n" +
 	"\x05ended\x18\x05 \x03(\x04R\x05ended\x12\x12\n" +
-	"\x04more\x18\x06 \x01(\bR\x04more\"\xf6\x01\n" +
+	"\x04more\x18\x06 \x01(\bR\x04more\"\x95\x02\n" +
 	"\vRangeReport\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -3700,7 +3708,9 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x04busy\x18\x05 \x01(\tR\x04busy\x12\x1f\n" +
 	"\vcopy_micros\x18\x06 \x01(\x03R\n" +
 	"copyMicros\x12\x14\n" +
-	"\x05unfit\x18\a \x03(\x04R\x05unfit\"\xb8\x02\n" +
+	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12\x1d\n" +
+	"\n" +
+	"backing_up\x18\b \x01(\bR\tbackingUp\"\xb8\x02\n" +
 	"\x0eChangesRequest\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +

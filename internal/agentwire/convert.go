@@ -17,6 +17,7 @@ const (
 	FeatureThrottle  = "throttle"
 	FeatureSupervise = "supervise"
 	FeatureConfigure = "configure"
+	FeatureBackup    = "backup"
 	FeatureInSync    = string(shard.InSync)
 	FeatureUpstream  = string(shard.Upstream)
 	FeatureRecovery  = string(shard.Recovery)
@@ -139,6 +140,8 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		Term:             uint64(s.Term),
 		Obstacle:         s.Obstacle,
 		AtRisk:           s.AtRisk,
+		Archive:          EncodeArchive(s.Archive),
+		Database:         s.Database,
 		UpstreamRunning:  s.UpstreamRunning,
 		UpstreamShutDown: s.UpstreamShutDown,
 		Followers: ConvertAll(s.Followers, func(f shard.Follower) *agentpb.Follower {
@@ -168,6 +171,8 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		Term:             shard.Epoch(s.GetTerm()),
 		Obstacle:         s.GetObstacle(),
 		AtRisk:           s.GetAtRisk(),
+		Archive:          decodeArchive(s.GetArchive()),
+		Database:         s.GetDatabase(),
 		UpstreamRunning:  s.GetUpstreamRunning(),
 		UpstreamShutDown: s.GetUpstreamShutDown(),
 		Followers: ConvertAll(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {

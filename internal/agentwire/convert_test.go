@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"reflect"
 	"testing"
+	"time"
 
 	"github.com/cairndb/cairn/shard"
 )
@@ -12,7 +13,14 @@ import (
 func fill(v reflect.Value, n *int) {
 	*n += 1000 // durations are sent in microseconds
 	switch v.Kind() {
+	case reflect.Pointer:
+		v.Set(reflect.New(v.Type().Elem()))
+		fill(v.Elem(), n)
 	case reflect.Struct:
+		if t, ok := v.Addr().Interface().(*time.Time); ok {
+			*t = time.UnixMicro(int64(*n))
+			return
+		}
 		for i := range v.NumField() {
 			fill(v.Field(i), n)
 		}
@@ -33,11 +41,13 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 	type values struct {
 		Copy   shard.Copy
 		Status shard.Status
+		Backup shard.Backup
 	}
 	var want values
 	fill(reflect.ValueOf(&want).Elem(), new(int))
 	if got := (values{
 		DecodeCopy(EncodeCopy(want.Copy)), DecodeStatus(EncodeStatus(want.Status)),
+		DecodeBackup(EncodeBackup(want.Backup)),
 	}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

@@ -119,7 +119,7 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	resp, err := a.client.Attach(s.ctx, &agentpb.AttachRequest{
 		NodeId: uint64(s.cfg.Node), Session: sent, Group: a.group.Name, Versions: []uint32{agentwire.Version},
 		Features: []string{
-			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure,
+			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure, agentwire.FeatureBackup,
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
 		},
 	})

@@ -114,6 +114,22 @@ func (a *agent) SetPaused(ctx context.Context, id shard.ID, paused bool) error {
 	return err
 }
 
+// BackUp implements shard.Archiver.
+func (a *agent) BackUp(ctx context.Context, id shard.ID, e shard.Epoch, incremental bool) error {
+	_, err := a.client.BackUp(ctx, &agentpb.BackUpRequest{
+		Shard:       uint32(id),
+		Epoch:       uint64(e),
+		Incremental: incremental,
+	})
+	return err
+}
+
+// ListBackups implements shard.Archiver.
+func (a *agent) ListBackups(ctx context.Context, id shard.ID) ([]shard.Backup, error) {
+	resp, err := a.client.ListBackups(ctx, &agentpb.ListBackupsRequest{Shard: uint32(id)})
+	return agentwire.ConvertAll(resp.GetBackups(), agentwire.DecodeBackup), err
+}
+
 // Supports implements shard.Capable. It answers for the attached agent, and returns false if there is none.
 func (a *agent) Supports(c shard.Capability) bool {
 	s := a.session.Load()

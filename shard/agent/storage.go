@@ -104,6 +104,27 @@ func (a *server) SetPaused(ctx context.Context, req *agentpb.SetPausedRequest) (
 	return &agentpb.SetPausedResponse{}, s.SetPaused(ctx, shard.ID(req.Shard), req.Paused)
 }
 
+// BackUp implements agentpb.AgentServer.
+func (a *server) BackUp(ctx context.Context, req *agentpb.BackUpRequest) (*agentpb.BackUpResponse, error) {
+	s, ok := a.storage.(shard.Archiver)
+	if !ok {
+		return a.UnimplementedAgentServer.BackUp(ctx, req)
+	}
+	return &agentpb.BackUpResponse{}, s.BackUp(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), req.Incremental)
+}
+
+// ListBackups implements agentpb.AgentServer.
+func (a *server) ListBackups(
+	ctx context.Context, req *agentpb.ListBackupsRequest,
+) (*agentpb.ListBackupsResponse, error) {
+	s, ok := a.storage.(shard.Archiver)
+	if !ok {
+		return a.UnimplementedAgentServer.ListBackups(ctx, req)
+	}
+	all, err := s.ListBackups(ctx, shard.ID(req.Shard))
+	return &agentpb.ListBackupsResponse{Backups: agentwire.ConvertAll(all, agentwire.EncodeBackup)}, err
+}
+
 // decode decodes a copy and supplies its functions. Copy.Leads reads the lease file, and Copy.Notify reaches the node
 // through the Watch stream.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
