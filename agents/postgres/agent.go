@@ -35,6 +35,7 @@
 //	upstream.go   follow a foreign primary
 //	delay.go      delay an observer; incoming.go links the files of pg_receivewal
 //	rebuild.go    initdb, clone, rewind
+//	replace.go    run the steps of a restore or an upgrade; switch.go puts their data in place
 //	backoff.go    pauses between clones and restarts
 //	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
 //	takeover.go   could this copy take over now?

@@ -37,6 +37,8 @@ type instance struct {
 	calls *semaphore.Weighted // serializes the calls from Cairn
 	task  *task               // guarded by calls
 
+	replacer replacer
+
 	reserved   session // guarded by calls; see reserveSession
 	self       selfStandby
 	promotion  atomic.Pointer[promotion]  // the latest one, which may have ended
@@ -386,6 +388,7 @@ func (in *instance) stop(ctx context.Context, reason string) error {
 // close stops the copy because the agent exits.
 func (in *instance) close(ctx context.Context) error {
 	in.stopTask()
+	_ = in.replacer.reset(ctx) // if a step does not end, the next agent cleans up after it
 	if st := in.state.Load(); !st.hasData() || st.Released || st.Paused && !st.Primary {
 		return nil
 	}
@@ -397,6 +400,14 @@ func (in *instance) close(ctx context.Context) error {
 func (in *instance) drop(ctx context.Context) error {
 	in.stopTask()
 	defer in.self.stop()
+	if err := in.replacer.reset(ctx); err != nil {
+		return err
+	}
+	if in.state.Load().Staged.Replacement != 0 {
+		if err := in.removeStaged(ctx); err != nil {
+			return err
+		}
+	}
 	if st := in.state.Load(); !st.Released && (st.hasData() || st.Phase == partial) {
 		if err := in.deleteData(ctx, st); err != nil {
 			return err

@@ -262,7 +262,7 @@ func (in *instance) install(next server, p phase) error {
 	if err := in.vacateTablespaces(suffix); err != nil {
 		return err
 	}
-	if err := in.installTablespaces(next); err != nil {
+	if err := in.installTablespaces(next, newSuffix); err != nil {
 		return err
 	}
 	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {

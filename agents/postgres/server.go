@@ -101,8 +101,17 @@ func (s server) realPath() string {
 	if dir, err := filepath.EvalSymlinks(s.data); err == nil {
 		return dir
 	}
-	parent, _ := filepath.EvalSymlinks(filepath.Dir(s.data))
-	return filepath.Join(parent, filepath.Base(s.data))
+	dir := s.data
+	if target, err := os.Readlink(dir); err == nil { // the directory behind the link is being replaced
+		if dir = filepath.Clean(target); !filepath.IsAbs(target) {
+			dir = filepath.Join(filepath.Dir(s.data), target)
+		}
+	}
+	parent, err := filepath.EvalSymlinks(filepath.Dir(dir))
+	if err != nil {
+		return dir
+	}
+	return filepath.Join(parent, filepath.Base(dir))
 }
 
 // signal signals the postmaster, if it runs.

@@ -55,6 +55,10 @@ type state struct {
 	// Upstream is the foreign primary that the copy has followed, until the copy leads or streams from a leader.
 	Upstream string `json:",omitempty"`
 
+	Lineage uint64  `json:",omitempty"` // shard.Lineage.ID of the data
+	Staged  staging `json:",omitzero"`
+	KeepAs  string  `json:",omitempty"` // during a switch of the lineage: the suffix for the former data
+
 	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see ownedDirs
 
 	Primary    bool // the server may be running as a primary

@@ -207,7 +207,9 @@ func (in *instance) vacateTablespaces(suffix string) error {
 		dir, aside := filepath.Join(l.location, version), in.siblingDir(l.location, suffix)
 		var err error
 		switch {
-		case !exists(dir) || strings.HasSuffix(l.location, oldSuffix) || in.server.sharesTablespace(dir):
+		case suffix != keepNothing && strings.HasSuffix(l.location, suffix): // an interrupted call has moved it
+		case !exists(dir) && !exists(filepath.Join(aside, version)):
+		case strings.HasSuffix(l.location, oldSuffix) || in.server.sharesTablespace(dir):
 		case suffix == keepNothing:
 			err = in.recordOwnedDir(dir)
 		case suffix == oldSuffix:
@@ -222,11 +224,12 @@ func (in *instance) vacateTablespaces(suffix string) error {
 	return in.removeOwned(isVersionDir)
 }
 
-// installTablespaces moves the tablespaces of a clone to their locations, after vacateTablespaces.
-func (in *instance) installTablespaces(next server) error {
+// installTablespaces moves the tablespaces of the sibling with the given suffix to their locations, after
+// vacateTablespaces.
+func (in *instance) installTablespaces(next server, suffix string) error {
 	version := next.versionDir()
 	for _, l := range next.tablespaceLinks() {
-		if !strings.HasSuffix(l.location, newSuffix) { // it was created after placeTablespaces, and is in its place
+		if !strings.HasSuffix(l.location, suffix) { // it is in its place, as when it was created during a clone
 			continue
 		}
 		location := filepath.Dir(l.location)
@@ -240,14 +243,16 @@ func (in *instance) installTablespaces(next server) error {
 	return nil
 }
 
-// move moves the version directory to another location on the same file system, durably.
+// move moves the version directory to another location on the same file system, durably. It completes a move that a
+// crash has interrupted.
 func (l tablespaceLink) move(version, location string) error {
-	to := filepath.Join(location, version)
-	if err := os.Remove(to); err != nil && !errors.Is(err, fs.ErrNotExist) { // succeeds only if it is empty
-		return err
-	}
-	if err := os.Rename(filepath.Join(l.location, version), to); err != nil {
-		return err
+	if from, to := filepath.Join(l.location, version), filepath.Join(location, version); exists(from) || !exists(to) {
+		if err := os.Remove(to); err != nil && !errors.Is(err, fs.ErrNotExist) { // succeeds only if it is empty
+			return err
+		}
+		if err := os.Rename(from, to); err != nil {
+			return err
+		}
 	}
 	return errors.Join(platform.SyncDir(location), renameio.Symlink(location, l.path),
 		platform.SyncDir(filepath.Dir(l.path)))
