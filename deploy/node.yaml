@@ -42,7 +42,7 @@
 
 # --- Your database ---
 
-# Manage PostgreSQL as this file describes. The unit then needs the drop-in /usr/share/cairn/postgres.conf.
+# Manage PostgreSQL as this file describes. Enable the unit cairn-postgres too, which runs the agent.
 #postgres: /etc/cairn/postgres.yaml
 
 # Manage another database through its agent.

@@ -45,6 +45,7 @@ fuzz fuzz FUZZTIME=5s
 sim sim N=3000 FIRST=$seed
 rollouts e2e SUITE=rollouts
 servers test-servers
+newest-postgres test-servers POSTGRES=newest
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick
 END

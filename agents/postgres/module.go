@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	_ "embed" // for the module's source
 	"fmt"
@@ -16,7 +17,7 @@ var moduleSource []byte
 
 // InstallModule compiles the fencing module for the PostgreSQL whose programs are in binDir, and returns the module's
 // path. It writes the module to output, or into the server's library directory if output is empty. It needs a C
-// compiler and the server's headers. Running servers keep the module that they have loaded.
+// compiler ($CC or cc) and the server's headers. Running servers keep the module that they have loaded.
 func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	out, err := exec.CommandContext(ctx, filepath.Join(binDir, "pg_config"),
 		"--includedir-server", "--includedir", "--pkglibdir").Output()
@@ -37,7 +38,7 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	if err := os.WriteFile(filepath.Join(fallback, "xlocale.h"), nil, 0o644); err != nil {
 		return "", err
 	}
-	cc := exec.CommandContext(ctx, "cc", "-O2", "-Wall", "-D_GNU_SOURCE", "-fPIC", "-shared",
+	cc := exec.CommandContext(ctx, cmp.Or(os.Getenv("CC"), "cc"), "-O2", "-Wall", "-D_GNU_SOURCE", "-fPIC", "-shared",
 		"-I", dirs[0], "-I", dirs[1], "-idirafter", fallback, "-o", output+".new", "-x", "c", "-")
 	cc.Stdin = bytes.NewReader(moduleSource)
 	if out, err := cc.CombinedOutput(); err != nil {
@@ -87,3 +88,8 @@ func findModule(ctx context.Context, p programs) (string, error) {
 }
 
 func moduleName(major int) string { return fmt.Sprintf("cairn-postgres-%d.so", major) }
+
+// isModule reports whether a library, given without its directory and extension, is the module.
+func isModule(library string) bool {
+	return library == "cairn" || strings.HasPrefix(library, "cairn-postgres-")
+}

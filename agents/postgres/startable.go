@@ -259,7 +259,7 @@ func (f fileSettings) checkReplication(members []shard.Member, userSlots int) st
 func (f fileSettings) shortfalls(primary fileSettings) (names []string) {
 	library := func(path string) string { return strings.TrimSuffix(filepath.Base(path), ".so") }
 	lacksLibrary := slices.ContainsFunc(primary.list("shared_preload_libraries"), func(theirs string) bool {
-		return library(theirs) != "cairn" && // the module has its own warning
+		return !isModule(library(theirs)) && // the module has its own warning
 			!slices.ContainsFunc(f.list("shared_preload_libraries"), func(ours string) bool {
 				return library(ours) == library(theirs)
 			})

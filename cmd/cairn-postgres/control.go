@@ -21,8 +21,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres"
 )
 
-// This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only the agent's user
-// and root can open.
+// This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only the agent's user,
+// the members of its --socket-group and root can open.
 
 var errNoAgent = errors.New("no agent is running")
 
@@ -170,6 +170,7 @@ func newStop() *cobra.Command {
 		Short: "Stop the agent and its servers",
 		Long: `Stop the agent and its servers, and return when they have exited. Stop the Cairn
 node first, so that it hands over its primaries and does not start a new agent.
+The unit cairn-postgres always starts a new one: use systemctl to stop it.
 
 The agent keeps running when its node restarts, so upgrading the node does not
 upgrade the agent. Pass this command as the node's --restart-command to make

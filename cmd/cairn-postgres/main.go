@@ -70,17 +70,21 @@ func withConfig(c *cobra.Command, run func(context.Context, postgres.Config) err
 }
 
 // newDescribe returns the hidden command that "cairn start" runs to check the configuration file, and to learn the
-// agent's group, socket and endpoint.
+// agent's group, socket and endpoint, and whether the node has to start the agent.
 func newDescribe() *cobra.Command {
 	c := &cobra.Command{Use: "describe FILE", Hidden: true}
 	return withConfig(c, func(ctx context.Context, cfg postgres.Config) error {
-		if err := becomeUser(cfg); err != nil {
-			return err
+		separate := runsSeparately(cfg)
+		if !separate { // otherwise this user cannot read the agent's files
+			if err := becomeUser(cfg); err != nil {
+				return err
+			}
+			if err := postgres.Check(ctx, cfg); err != nil {
+				return err
+			}
 		}
-		if err := postgres.Check(ctx, cfg); err != nil {
-			return err
-		}
-		return json.NewEncoder(os.Stdout).Encode(map[string]string{
+		return json.NewEncoder(os.Stdout).Encode(map[string]any{
+			"Separate": separate,
 			"Name":     cfg.Group,
 			"Socket":   cfg.Socket(),
 			"Endpoint": cfg.Listen,
@@ -93,8 +97,11 @@ func newInstallModule() *cobra.Command {
 		Use:   "install-module",
 		Short: "Build and install the server module that fences a former primary",
 		Long: `Build the server module for each installed version of PostgreSQL, and install it
-in that version's library directory. The build needs a C compiler and the
-server's headers. Agents that start afterwards use the module.`,
+in that version's library directory. The build needs a C compiler ($CC or cc)
+and the server's headers. Agents that start afterwards use the module.
+
+Cairn's packages contain the module, so you need this command only for a build
+from source, or for a version of PostgreSQL that the package does not cover.`,
 		Example: `  apt-get install gcc libkrb5-dev postgresql-server-dev-all
   cairn-postgres install-module
   cairn-postgres install-module --bin-dir /opt/pg18/bin --output ./cairn.so`,

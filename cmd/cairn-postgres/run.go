@@ -27,19 +27,30 @@ import (
 const headerTimeout = 5 * time.Second
 
 func newRun() *cobra.Command {
-	return withConfig(&cobra.Command{
+	c := &cobra.Command{
 		Use:   "run FILE",
 		Short: "Run the agent",
 		Long: `Run the agent until it receives SIGTERM. The agent then hands over the shards
 that it leads, and stops its servers. If the agent is killed, its standbys keep
 running.
 
-"cairn start --postgres FILE" runs this command whenever no agent is running.
-Use it directly only if a supervisor such as systemd should manage the agent.`,
-	}, run)
+"cairn start --postgres FILE" runs this command whenever no agent is running,
+unless it cannot become the agent's user. In production, let systemd or a
+container run the agent as another user than the node, with --socket-group.
+Otherwise a PostgreSQL superuser is also an admin of the Cairn cluster.`,
+	}
+	group := c.Flags().String("socket-group", "",
+		"let the members of the Unix `GROUP` (a name or number) control the agent")
+	return withConfig(c, func(ctx context.Context, cfg postgres.Config) error {
+		gid, err := lookupGroup(*group)
+		if err != nil {
+			return err
+		}
+		return run(ctx, cfg, gid)
+	})
 }
 
-func run(ctx context.Context, cfg postgres.Config) (err error) {
+func run(ctx context.Context, cfg postgres.Config, socketGroup int) (err error) {
 	if err := becomeUser(cfg); err != nil {
 		return err
 	}
@@ -70,6 +81,9 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 	if err != nil {
 		return err
 	}
+	if err := shareControl(cfg, socketGroup); err != nil {
+		return err
+	}
 	for l, handler := range map[net.Listener]http.Handler{public: a.Handler(), private: controlHandler(a)} {
 		s := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
 		go func() { _ = s.Serve(openfiles.Listener(l, log)) }() // returns when the server is closed
@@ -77,7 +91,7 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 	}
 	log.Info("agent started",
 		"version", version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP, "bin_dir", cfg.BinDir)
-	if err := agent.Serve(ctx, cfg.Socket(), a); err != nil {
+	if err := agent.ServeShared(ctx, cfg.Socket(), socketGroup, a); err != nil {
 		return err
 	}
 	log.Info("stopping the servers")
@@ -88,7 +102,7 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 // refuses to run as root.
 func becomeUser(cfg postgres.Config) error {
 	if err := os.MkdirAll(cfg.Directory, 0o755); err != nil {
-		return fmt.Errorf("directory: %w", err)
+		return fmt.Errorf("directory: %w: create it, or start the unit cairn-postgres first", err)
 	}
 	if os.Geteuid() == 0 {
 		u, err := user.Lookup(cfg.User)

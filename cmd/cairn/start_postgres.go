@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -25,6 +26,7 @@ const agentRestartInterval = time.Second
 type postgresAgent struct {
 	program, file string
 	group         shards.Group
+	separate      bool // a service manager runs the agent, as another user
 }
 
 // findPostgresAgent finds the program, and lets it check its configuration file.
@@ -56,12 +58,22 @@ func findPostgresAgentOf(binary, file string) (a *postgresAgent, err error) {
 		}
 		return nil, base.SettingErrorf("{postgres}: %s: %w", cmd, err)
 	}
-	return a, json.Unmarshal(out, &a.group)
+	var description struct {
+		shards.Group
+		Separate bool
+	}
+	err = json.Unmarshal(out, &description)
+	a.group, a.separate = description.Group, description.Separate
+	return a, err
 }
 
 // supervise starts the agent whenever none is running, until ctx ends. The agent outlives this process, so that its
 // PostgreSQL standbys keep running while Cairn restarts.
 func (a *postgresAgent) supervise(ctx context.Context, log *slog.Logger) {
+	if a.separate {
+		log.Info("the PostgreSQL agent runs as another user, so this node does not start it", "socket", a.group.Socket)
+		return
+	}
 	logFile := filepath.Join(filepath.Dir(a.group.Socket), "agent.log")
 	for ctx.Err() == nil {
 		notBefore := time.After(agentRestartInterval)
@@ -88,5 +100,7 @@ func (a *postgresAgent) run(logFile string) error {
 	defer out.Close()
 	cmd := exec.Command(a.program, "run", a.file)
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = out, out, platform.OwnSession()
+	// PostgreSQL inherits the agent's environment, where a superuser could read the join token.
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "CAIRN_") })
 	return cmd.Run()
 }

@@ -17,7 +17,7 @@ description: |-
   restarts nothing: "cairn upgrade start" does that, one node at a time.
 
 contents:
-  # The programs, man pages, shell completions and licences.
+  # The programs, PostgreSQL's modules, man pages, shell completions and licences.
   - src: ${ROOT}/usr/
     dst: /usr
     expand: true
@@ -29,9 +29,12 @@ contents:
   - src: deploy/systemd/cairn.service
     dst: /usr/lib/systemd/system/cairn.service
     file_info: {mode: 0644}
-  - src: deploy/systemd/postgres.conf
-    dst: /usr/share/cairn/postgres.conf
+  - src: deploy/systemd/cairn-postgres.service
+    dst: /usr/lib/systemd/system/cairn-postgres.service
     file_info: {mode: 0644}
+  - src: deploy/systemd/link-version
+    dst: /usr/lib/cairn-postgres/link-version
+    file_info: {mode: 0755}
   - src: deploy/node.yaml
     dst: /etc/cairn/node.yaml
     type: config|noreplace
@@ -43,7 +46,7 @@ contents:
     file_info: {mode: 0600}
   # rpm removes only the directories that the package lists.
   - {dst: /etc/cairn, type: dir}
-  - {dst: /usr/share/cairn, type: dir}
+  - {dst: /usr/lib/cairn-postgres, type: dir}
   - {dst: /usr/share/doc/cairn, type: dir}
 
 scripts:

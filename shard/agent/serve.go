@@ -60,7 +60,14 @@ var errSessionEnded = status.Error(codes.FailedPrecondition, "the session has en
 //
 // Serve also creates the file socket+".lease". When ctx ends, it waits up to 10 seconds for the node to hand over the
 // shards that s leads. No copy leads after it returns. Either process may restart without the other.
-func Serve(ctx context.Context, socket string, s shard.Storage) (err error) {
+// Only this process's Unix user and root can connect to the socket.
+func Serve(ctx context.Context, socket string, s shard.Storage) error {
+	return ServeShared(ctx, socket, -1, s)
+}
+
+// ServeShared is like Serve, for a node that runs as another Unix user. The members of the Unix group gid can connect
+// too, and so control the storage. This process must be a member. As in os.Chown, -1 stands for no group.
+func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (err error) {
 	file, err := openLeaseFile(socket + ".lease")
 	if err != nil {
 		return err
@@ -73,7 +80,7 @@ func Serve(ctx context.Context, socket string, s shard.Storage) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := os.Chmod(socket, 0o600); err != nil {
+	if err := restrictAccess(socket, gid); err != nil {
 		return errors.Join(err, l.Close())
 	}
 	a := &server{storage: s, file: file, requests: map[*atomic.Uint64]shard.ID{}, notified: map[uint32]bool{}}
@@ -267,4 +274,14 @@ func (a *server) sessionOf(ctx context.Context) (*session, error) {
 		return nil, errSessionEnded
 	}
 	return s, nil
+}
+
+func restrictAccess(socket string, gid int) error {
+	if gid == -1 {
+		return os.Chmod(socket, 0o600)
+	}
+	if err := os.Chown(socket, -1, gid); err != nil {
+		return err
+	}
+	return os.Chmod(socket, 0o660)
 }

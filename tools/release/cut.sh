@@ -12,8 +12,13 @@ version=${1:-}
 notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGELOG.md)
 grep -q '^- ' <<<"$notes" || fail "describe the changes under Unreleased in CHANGELOG.md"
 
+# A published release has all of PostgreSQL's modules, for both architectures.
+type {x86_64,aarch64}-linux-gnu-gcc >/dev/null || fail "install the cross compiler"
+tools/install-postgres.sh 15 16 17 18
+
 sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
-sed -i -E "s/(cairn[:_])[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" deploy/kubernetes/cairn.yaml
+sed -i -E "s/(cairn:|cairn-postgres:)[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" \
+	deploy/kubernetes/{cairn,postgres/postgres}.yaml
 sed -i "s/^## Unreleased$/&\n\n## $version - $(date -u +%F)/" CHANGELOG.md
 git commit --quiet --all --message "release: $version"
 git tag --cleanup=whitespace --annotate "v$version" --message "Cairn $version" --message "$notes"

@@ -43,6 +43,7 @@ func newMachineWithoutSystemd(t *testing.T) *machine {
 	m := newMachine(t)
 	mount(t, m.root+"/proc", "-t", "proc", "proc")
 	mount(t, m.root+"/dev", "--bind", "/dev")
+	mount(t, m.root+"/dev/shm", "-t", "tmpfs", "tmpfs")
 	mount(t, m.root+"/run", "-t", "tmpfs", "tmpfs") // so that the scripts do not find a running systemd
 	mount(t, m.root+"/tmp", "-t", "tmpfs", "tmpfs")
 	network := m.root + "/run/network-namespace"
@@ -72,23 +73,17 @@ func (m *machine) retry(script string) (out string) {
 
 // startUnit starts the installed unit as systemd would, apart from confining it, and waits until it reports readiness.
 func (m *machine) startUnit() (stop func()) {
-	t, unit := m.t, m.run("cat "+unitFile)
-	setting := func(key string) string {
-		if match := regexp.MustCompile("(?m)^" + key + "=-?(.*)").FindStringSubmatch(unit); match != nil {
-			return match[1]
-		}
-		return ""
-	}
+	t := m.t
 	m.run("rm -f /run/notify")
 	socket, err := net.ListenPacket("unixgram", m.root+"/run/notify")
 	must(t, err)
 	defer socket.Close()
-	stop = start(t, m.shell(os.Expand(`chmod 666 /run/notify
+	stop = start(t, m.shell(m.expandUnit(unitFile, `chmod 666 /run/notify
 		install -d -o $User -m $StateDirectoryMode /var/lib/$StateDirectory
 		set -a
 		NOTIFY_SOCKET=/run/notify $Environment
 		. $EnvironmentFile
-		exec chroot --userspec $User / $ExecStart`, setting)))
+		exec chroot --userspec $User / $ExecStart`)))
 
 	must(t, socket.SetDeadline(time.Now().Add(waitTimeout)))
 	message := make([]byte, 1024)
@@ -98,6 +93,17 @@ func (m *machine) startUnit() (stop func()) {
 		t.Fatalf("got notification %q, want READY=1", got)
 	}
 	return stop
+}
+
+// expandUnit replaces each $Key in a script by that setting of an installed unit.
+func (m *machine) expandUnit(path, script string) string {
+	unit := m.run("cat " + path)
+	return os.Expand(script, func(key string) string {
+		if match := regexp.MustCompile("(?m)^" + key + "=[-+]?(.*)").FindStringSubmatch(unit); match != nil {
+			return match[1]
+		}
+		return ""
+	})
 }
 
 // awaitNode waits until the node runs a version from /usr/lib/cairn and answers. It returns the node's process id.

@@ -1,7 +1,7 @@
 // Command release builds the files of a release. Every platform gets an archive and a software bill of materials
 // (SBOM). Linux also gets a Debian package, an RPM package and a container image. Run it with make release.
 //
-// The files are reproducible: they depend only on the commit and on the version of Go.
+// The files are reproducible: they depend only on the commit, and on the versions of Go, gcc and PostgreSQL's headers.
 package main
 
 import (
@@ -63,6 +63,9 @@ func build(outDir string, platforms []string, version string) error {
 	for _, platform := range platforms {
 		t := newTarget(platform, workDir)
 		if err := t.compile(version); err != nil {
+			return err
+		}
+		if err := t.compileModules(filepath.Join(native.dir, "cairn-postgres")); err != nil {
 			return err
 		}
 		if err := t.pack(r); err != nil {

@@ -110,7 +110,8 @@ func (m *machine) install(manager packageManager, release string) (version strin
 
 func checkInstalledFiles(t *testing.T, m *machine, manager packageManager) {
 	// Both commands report some problems without failing. Problems of the machine's other units do not matter.
-	verifyUnit := "systemd-analyze verify --man=no --recursive-errors=no " + unitFile + " 2>&1 || echo failed"
+	verifyUnit := "systemd-analyze verify --man=no --recursive-errors=no " + unitFile + " " + agentUnitFile +
+		" 2>&1 || echo failed"
 	if got := m.run(manager.verify + "; " + verifyUnit); got != "" {
 		t.Errorf("the installed files have problems:\n%s", got)
 	}

@@ -71,15 +71,10 @@ func (t *target) writeSBOM(w io.Writer) error {
 		maps.Copy(components, libraries)
 		references := slices.Sorted(maps.Keys(libraries))
 		dependencies = append(dependencies, cdx.Dependency{Ref: program, Dependencies: &references})
-
-		hash := fmt.Sprintf("%x", sha256.Sum256(t.binaries[program]))
-		components[program] = cdx.Component{
-			BOMRef:  program,
-			Type:    cdx.ComponentTypeApplication,
-			Name:    program,
-			Version: t.version,
-			Hashes:  &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: hash}},
-		}
+		components[program] = t.ownComponent(program, cdx.ComponentTypeApplication, t.binaries[program])
+	}
+	for name, module := range t.modules {
+		components[name] = t.ownComponent(name, cdx.ComponentTypeLibrary, module)
 	}
 	bom := cdx.NewBOM()
 	bom.Metadata = &cdx.Metadata{Timestamp: t.date.Format(time.RFC3339), Component: &cdx.Component{
@@ -93,6 +88,17 @@ func (t *target) writeSBOM(w io.Writer) error {
 	bom.Components = new(slices.SortedFunc(maps.Values(components), byReference))
 	bom.Dependencies = &dependencies
 	return cdx.NewBOMEncoder(w, cdx.BOMFileFormatJSON).SetPretty(true).EncodeVersion(bom, cdx.SpecVersion1_6)
+}
+
+// ownComponent describes one of Cairn's own files.
+func (t *target) ownComponent(name string, kind cdx.ComponentType, content []byte) cdx.Component {
+	return cdx.Component{
+		BOMRef:  name,
+		Type:    kind,
+		Name:    name,
+		Version: t.version,
+		Hashes:  &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: fmt.Sprintf("%x", sha256.Sum256(content))}},
+	}
 }
 
 // libraryComponents returns a component for each library of an ecosystem, by its package URL.

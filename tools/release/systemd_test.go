@@ -36,7 +36,7 @@ func (m *machine) boot() {
 	})
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Log(m.run("journalctl --unit cairn; cat /var/lib/cairn-postgres/agent.log || true"))
+			t.Log(m.run("journalctl --unit 'cairn*'; cat /var/lib/cairn-postgres/agent.log || true"))
 		}
 	})
 }
@@ -72,39 +72,65 @@ func TestUnderSystemd(t *testing.T) {
 	m.awaitProperty("SubState=failed")
 	m.run("chmod -R u+w /var/lib/cairn")
 
-	m.run(`install -D /usr/share/cairn/postgres.conf /etc/systemd/system/cairn.service.d/postgres.conf
-		echo a-password-for-tests >/etc/cairn/password
-		echo '{directory: /var/lib/cairn-postgres, listen: "127.0.0.1:6432", password_file: password}' \
-			>/etc/cairn/postgres.yaml
-		echo 'postgres: /etc/cairn/postgres.yaml' >>/etc/cairn/node.yaml
+	// Up to version 0.2, a drop-in ran the node as postgres, and the node started the agent. That still works.
+	m.configurePostgres()
+	m.run(`mkdir /etc/systemd/system/cairn.service.d
+		printf '[Service]\nUser=postgres\nStateDirectory=cairn-postgres\nMemoryDenyWriteExecute=no\n' \
+			>/etc/systemd/system/cairn.service.d/postgres.conf
+		echo CAIRN_TOKEN=$(cairn token create --bootstrap) >>/etc/default/cairn
 		systemctl daemon-reload
 		systemctl start cairn
 		cairn shard-group create pg --storage postgres --replicas 1 --wait`)
-	query := func() error {
-		const psql = "runuser -u postgres -- psql -h /var/lib/cairn-postgres -p 6432"
-		return checkOutput(m.shell(psql+" -Atc 'select not pg_is_in_recovery()'"), "t")
-	}
-	await(t, query)
-	const findAgent = "pgrep -f '^[^ ]*/cairn-postgres run'"
-	agent, node := m.run(findAgent), m.awaitNode(current)
-	if got := m.run("grep -c NOTIFY_SOCKET /proc/" + agent + "/environ || true"); got != "0" {
+	m.checkModule("/usr/lib/cairn/" + current + "/")
+	m.checkAttacks(current, true)
+	if got := m.run("grep -c NOTIFY_SOCKET /proc/$(" + findAgent + ")/environ || true"); got != "0" {
 		t.Error("the agent has inherited the node's socket for notifications")
 	}
+	m.restartNodeAlone()
+	m.run("cairn-postgres reload /etc/cairn/postgres.yaml") // the agent needs its /tmp for that
 
+	m.run(guideBlock(t, "Separate the users of an older installation"))
+	m.checkModule("/usr/lib/cairn/" + current + "/")
+	m.checkAttacks(current, false)
+	m.restartNodeAlone()
+
+	// The unit's other processes outlive a crash of the agent. The next agent would keep a standby, but this machine
+	// has only a primary, so another process stands in.
+	m.run(psqlCommand + `"copy (select where false) to program 'setsid -f sleep infinity'"`)
+	m.run("kill -9 $(" + findAgent + ")")
+	m.retry(findAgent + " && systemctl show cairn-postgres --property NRestarts | grep =1")
+	m.checkModule("cairn")
+	m.run("pgrep -u postgres -x sleep")
+
+	// The agent and its module change their version with the node, and not with the package.
+	node := m.awaitNode(current)
 	next := m.install(debManager, "next")
 	if got := m.awaitNode(current); got != node {
 		t.Errorf("after the upgrade of the package, the node is process %s, want %s", got, node)
 	}
-	m.run("systemctl restart cairn")
-	m.upgrade(next)
+	m.run("systemctl restart cairn-postgres")
+	m.checkModule("/usr/lib/cairn/" + current + "/")
+	operation := m.upgrade(next)
 	m.awaitProperty("StatusText=version " + next + " serves")
-	if got := m.run(findAgent); got != agent {
-		t.Errorf("after restarts of the node, the agent is process %s, want %s", got, agent)
-	}
-	await(t, query)
-	m.run("cairn-postgres reload /etc/cairn/postgres.yaml") // the agent needs its /tmp for that
-	t.Log(m.run("systemctl status cairn --lines 0"))
+	m.checkModule("/usr/lib/cairn/" + next + "/")
+	m.retry("cairn op cancel " + operation)
+	m.awaitNode(current)
+	m.checkModule("/usr/lib/cairn/" + current + "/")
+	t.Log(m.run("systemctl status cairn cairn-postgres --lines 0"))
 
 	m.run(dpkgCommand + "--remove cairn")
 	m.awaitProperty("ActiveState=inactive")
+	m.run(findAgent)
+}
+
+const findAgent = "pgrep -f '^[^ ]*/cairn-postgres run'"
+
+// restartNodeAlone restarts the node's unit, and checks that the agent keeps running.
+func (m *machine) restartNodeAlone() {
+	m.t.Helper()
+	agent := m.run(findAgent)
+	if got := m.run("systemctl restart cairn; " + findAgent); got != agent {
+		m.t.Errorf("after a restart of the node, the agent is process %s, want %s", got, agent)
+	}
+	m.checkModule("cairn")
 }

@@ -16,7 +16,8 @@ import (
 type target struct {
 	os, arch string // as in GOOS and GOARCH
 	programs []string
-	dir      string // a temporary directory, which receives the binaries
+	dir      string            // a temporary directory, which receives the binaries
+	modules  map[string][]byte // PostgreSQL's server modules, by file name
 
 	// pack sets the remaining fields.
 	*release
@@ -102,6 +103,9 @@ func (t *target) files(prefix string) tree {
 	files := tree{prefix + "/share/doc/cairn/copyright": {Data: t.licences, Mode: 0o644}}
 	for program, binary := range t.binaries {
 		files[prefix+"/bin/"+t.executable(program)] = &file{Data: binary, Mode: 0o755}
+	}
+	for name, module := range t.modules {
+		files[prefix+"/lib/cairn-postgres/"+name] = &file{Data: module, Mode: 0o644}
 	}
 	if t.os == "linux" { // the manuals describe the programs for Linux
 		for name, manual := range t.manuals {
