@@ -43,7 +43,8 @@
 //	password.go   check and change the agents' password
 //	pause.go      respect a paused replay
 //	slots.go      replication slots
-//	settings.go   the configuration files of a server
+//	repository.go take and list backups; backup/ runs the tool
+//	settings.go   the configuration files of a server; autoconf.go keeps the agent's parameters out of backups
 //	document.go   settings from Cairn, and reading them back
 //	adopt.go      take over a running server, and hand it back
 //	config.go     the agent's configuration file
@@ -114,6 +115,11 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		return nil, err
 	}
 	a.settings.Store(a.local.with(a.document))
+	if cfg.Backup != nil {
+		if err := cfg.Backup.Install(cfg.backupDir()); err != nil {
+			return nil, fmt.Errorf("backup: %w", err)
+		}
+	}
 	return a, os.RemoveAll(filepath.Join(cfg.Directory, "pgpass")) // agents before 0.3 kept the password there
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/cairndb/cairn/agents/postgres/backup"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -46,6 +47,8 @@ type Config struct {
 	// Adopt names the data directories of shards that exist already. The agent never creates a database for these
 	// shards.
 	Adopt map[shard.ID]string `yaml:"adopt"`
+	// Backup selects the tool for backups and the WAL archive. Optional.
+	Backup *backup.Config `yaml:"backup"`
 
 	Settings `yaml:",inline"`
 }
@@ -148,6 +151,10 @@ func (c *Config) Validate() error {
 		"replay_delay: %s is not between 0s and %s", c.ReplayDelay, maxReplayDelay)
 	for id, dir := range c.Adopt {
 		require(filepath.IsAbs(dir), "adopt: shard %d needs a data directory", id)
+	}
+	if c.Backup != nil {
+		err = c.Backup.Validate()
+		require(err == nil, "backup: %w", err)
 	}
 	return errors.Join(errs...)
 }

@@ -63,7 +63,7 @@ func parseDocument(text []byte) (s Settings, err error) {
 		default:
 			errs = append(errs, fmt.Errorf("parameters: %s needs a string, a number or a boolean", name))
 		}
-		if machineParameter.MatchString(name) && name != "search_path" ||
+		if isMachineParameter(name) ||
 			strings.HasSuffix(name, "_libraries") && !installedLibraries.MatchString(s.Parameters[name]) {
 			errs = append(errs,
 				fmt.Errorf("parameters: %s gives access to the machine: set it in the agent's configuration file",
@@ -77,6 +77,10 @@ func parseDocument(text []byte) (s Settings, err error) {
 		}
 	}
 	return s, cmp.Or(s.validate(), errors.Join(errs...))
+}
+
+func isMachineParameter(name string) bool {
+	return machineParameter.MatchString(name) && name != "search_path"
 }
 
 // with returns s with a document layered over it: its parameters replace those of the same name, and its rules come

@@ -76,7 +76,8 @@ func TestHandOverAndFailover(t *testing.T) {
 	lines, _ := exec.Command("ps", "axeww").Output()
 	for _, m := range c.machines {
 		if text := m.read("cairn.log") + m.read("pg/agent.log") + m.read("pg/0/server.log") +
-			m.read("pg/0/data/postgresql.auto.conf") + string(lines); strings.Contains(text, "s3cr") {
+			m.read("pg/0/data/postgresql.auto.conf") + m.read("pg/0/data/pg_replslot/postgresql.auto.conf") +
+			string(lines); strings.Contains(text, "s3cr") {
 			t.Errorf("the password appears in the logs, settings or processes of %s", m.name)
 		}
 	}

@@ -39,6 +39,8 @@ type instance struct {
 
 	replacer replacer
 
+	preparing *semaphore.Weighted // serializes prepareRepository
+
 	reserved   session // guarded by calls; see reserveSession
 	self       selfStandby
 	promotion  atomic.Pointer[promotion]  // the latest one, which may have ended
@@ -147,6 +149,7 @@ func newInstance(a *Agent, id shard.ID) (*instance, error) {
 		calls: semaphore.NewWeighted(1), warnings: map[topic]string{}, observed: observation{healthyAt: time.Now()},
 	}
 	in.state.Store(st)
+	in.preparing = semaphore.NewWeighted(1)
 	in.reserved.open = in.connectWithLockTimeout
 	return in, nil
 }

@@ -28,7 +28,9 @@ func TestInSyncSetChangesWithoutCheckpointer(t *testing.T) {
 		s.setStandbys()
 		holder := primary.lockCatalog("pg_authid")
 		removal := s.start(s.confirm)
-		s.await("the rule", func() error { return contains(primary.read("pg/0/data/postgresql.auto.conf"), "_self") })
+		s.await("the rule", func() error {
+			return contains(primary.read("pg/0/data/pg_replslot/postgresql.auto.conf"), "_self")
+		})
 		removal.interrupt()
 		s.must(holder.Close(s.Context()))
 		s.confirmStandbys(standby)

@@ -114,6 +114,8 @@ const (
 	peerProbeInterval = 10 * time.Second
 	// archiveOverdue is how long a segment may wait for the archiver before that counts as a failure.
 	archiveOverdue = 30 * time.Second
+	// repositoryTimeout limits reading the list of backups, and creating the repository. Both move a few small files.
+	repositoryTimeout = 30 * time.Second
 	// passwordExpiryWarning is how long before its expiry the password causes a warning: longer than a weekend.
 	passwordExpiryWarning = 7 * 24 * time.Hour
 	// eventWarningTTL is how long the status shows a warning about a past event. Afterwards, only the log has the

@@ -30,7 +30,7 @@ func keptSuffix() string { return fmt.Sprint(".cairn-kept-", time.Now().Unix()) 
 
 // localFiles belong to a node, but clones and rewinds replace them with those of the primary.
 var localFiles = []string{
-	"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf", "server.crt", "server.key",
+	"postgresql.conf", autoFile, privateFile, "pg_hba.conf", "pg_ident.conf", "server.crt", "server.key",
 }
 
 // initdb creates the shard's first copy.

@@ -66,6 +66,9 @@ var roleParameters = []string{
 	"primary_slot_name", "synchronous_standby_names", observersParameter,
 }
 
+// archiveParameters belong to the agent if Config.Backup is set.
+var archiveParameters = []string{"archive_command", "archive_library", "archive_mode"}
+
 var (
 	parameterName     = regexp.MustCompile(`^[a-zA-Z_]\w*(\.\w+)*$`)
 	parameterLine     = regexp.MustCompile(`^\s*([\w.]+)\s*=\s*(.*?)\s*$`)
@@ -140,6 +143,11 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 
 // checkSettings lets each version of PostgreSQL that is in use parse the parameters.
 func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
+	for name := range s.Parameters {
+		if a.cfg.Backup != nil && slices.Contains(archiveParameters, strings.ToLower(name)) {
+			return fmt.Errorf("parameters: %s is set by the section backup: remove it", name)
+		}
+	}
 	versions, err := a.programsInUse(ctx)
 	if err != nil {
 		return err
@@ -255,6 +263,10 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
+	if repository := in.repository(); repository != nil {
+		p["archive_mode"], p["archive_command"], p["archive_library"] = "on", repository.ArchiveCommand(), ""
+		p["archive_timeout"] = cmp.Or(p["archive_timeout"], "60s")
+	}
 	if in.wantsDelay() {
 		p["hot_standby_feedback"] = "off" // see startDelay
 	}
@@ -290,63 +302,6 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	p[tablespaceParameter], p["cairn.managed"] = in.moduleSocket(), ""
 	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
 	return p
-}
-
-// writeParameters updates postgresql.auto.conf. in.files is held.
-func (in *instance) writeParameters(p map[string]string) (changed bool, err error) {
-	path := in.server.path("postgresql.auto.conf")
-	old, err := os.ReadFile(path)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return false, err
-	}
-	next, found := mergeParameters(string(old), p)
-	var tampered []string
-	for name, value := range in.written {
-		if found[name] != quote(value) {
-			tampered = append(tampered, name)
-		}
-	}
-	if changed, err = writeFile(path, next); err != nil {
-		return false, err
-	}
-	if in.written = p; len(tampered) > 0 {
-		slices.Sort(tampered)
-		in.warn(topicDrift,
-			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
-			strings.Join(tampered, ", "))
-	}
-	return changed, nil
-}
-
-// mergeParameters returns postgresql.auto.conf with the parameters p, and without those that the agent managed before.
-// It also returns the values that it found.
-func mergeParameters(file string, p map[string]string) (next string, found map[string]string) {
-	found = map[string]string{}
-	for line := range strings.Lines(file) {
-		if m := parameterLine.FindStringSubmatch(line); m != nil {
-			found[strings.ToLower(m[1])] = m[2]
-		}
-	}
-	previous := strings.Split(strings.Trim(found["cairn.managed"], "'"), ",")
-	next = "# Written by cairn-postgres and by ALTER SYSTEM. The agent owns the parameters in cairn.managed.\n"
-	for _, name := range slices.Sorted(maps.Keys(found)) {
-		if _, ours := p[name]; !ours && !slices.Contains(previous, name) {
-			next += name + " = " + found[name] + "\n"
-		}
-	}
-	return next + formatParameters(p), found
-}
-
-func formatParameters(p map[string]string) (s string) {
-	for _, name := range slices.Sorted(maps.Keys(p)) {
-		s += name + " = " + quote(p[name]) + "\n"
-	}
-	return s
-}
-
-// quote quotes a value as ALTER SYSTEM does.
-func quote(value string) string {
-	return "'" + strings.NewReplacer(`'`, `''`, `\`, `\\`).Replace(value) + "'"
 }
 
 // writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. An empty path means the file in the

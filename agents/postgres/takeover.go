@@ -39,6 +39,7 @@ type inspector struct {
 	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
 
 	replayChecked bool // checkReplay has succeeded at least once
+	hasRepository bool
 	probedAt      time.Time
 	unreachable   bool // the last probe of the standbys has failed
 }
@@ -163,6 +164,10 @@ func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 // checkArchive warns if WAL waits for the archiver. The statistics do not count all failures, such as a missing
 // program, so the age of the oldest waiting segment counts too.
 func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
+	if i.repository() != nil && i.primary.Load() != nil && !i.hasRepository {
+		_, err := i.prepareRepository(ctx)
+		i.hasRepository = err == nil
+	}
 	var archives, failing bool
 	if err := conn.QueryRow(ctx, `
 		select current_setting('archive_mode') = 'always' or

@@ -90,10 +90,11 @@ func TestTrimHistoriesKeepsThoseBelowTheNewestWAL(t *testing.T) {
 	}
 }
 
-func TestMergeParametersKeepsOnlyForeignEntries(t *testing.T) {
-	got, _ := mergeParameters(
+func TestStripParametersKeepsOnlyForeignEntries(t *testing.T) {
+	got, _ := stripParameters(
 		"# comment\nWork_Mem = '1MB'\nlock_timeout = '3s'\nport = '1'\ncairn.managed = 'cairn.managed,work_mem'\n",
-		map[string]string{"port": `it's`})
+		map[string]string{"port": "2"})
+	got += formatParameters(map[string]string{"port": `it's`})
 	if _, got, _ = strings.Cut(got, "\n"); got != "lock_timeout = '3s'\nport = 'it''s'\n" {
 		t.Errorf("got %q", got)
 	}
@@ -209,7 +210,7 @@ func FuzzConfig(f *testing.F) {
 			return
 		}
 		for name, value := range c.Parameters {
-			if _, found := mergeParameters(formatParameters(map[string]string{name: value}), nil); len(found) != 1 ||
+			if _, found := stripParameters(formatParameters(map[string]string{name: value}), nil); len(found) != 1 ||
 				found[strings.ToLower(name)] != quote(value) {
 				t.Errorf("%s = %q: got %v", name, value, found)
 			}

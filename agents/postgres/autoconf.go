@@ -1,0 +1,117 @@
+package postgres
+
+import (
+	"errors"
+	"io/fs"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+)
+
+// Parameters and backups
+//
+// A backup must start as plain PostgreSQL on any machine. It must not load the module, wait for standbys, or write to
+// the archive of the original. So postgresql.auto.conf has only the parameters that suit any machine, and ends by
+// including privateFile, which has all that the agent manages. Every backup tool leaves out the contents of
+// pg_replslot, and the server ignores plain files there.
+//
+// ALTER SYSTEM replaces the include directive with the contents of privateFile. The server thus stays fenced, and the
+// next upkeep separates the files again.
+
+const (
+	autoFile = "postgresql.auto.conf"
+	// privateFile has the same base name, by which agents of all versions recognize the source of a setting.
+	privateFile = "pg_replslot/" + autoFile
+	// includePrivate has no equals sign, so an agent of version 0.2 drops it when it rewrites the file.
+	includePrivate = "include_if_exists '" + privateFile + "'\n"
+)
+
+// writeParameters updates autoFile and privateFile. in.files is held.
+func (in *instance) writeParameters(p map[string]string) (changed bool, err error) {
+	old, err := in.server.readAutoFile()
+	if err != nil {
+		return false, err
+	}
+	others, found := stripParameters(old, p)
+	var tampered []string
+	for name, value := range in.written {
+		if found[name] != quote(value) {
+			tampered = append(tampered, name)
+		}
+	}
+	if changed, err = writeFile(in.server.path(privateFile), formatParameters(p)); err != nil {
+		return false, err
+	}
+	ours := formatParameters(in.agent.portableParameters(p)) + includePrivate
+	if in.state.Load().Released { // the operator expects one ordinary file
+		ours = formatParameters(p)
+	}
+	autoChanged, err := writeFile(in.server.path(autoFile), others+ours)
+	if err != nil {
+		return changed, err
+	}
+	if in.written = p; len(tampered) > 0 {
+		slices.Sort(tampered)
+		in.warn(topicDrift,
+			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
+			strings.Join(tampered, ", "))
+	}
+	return changed || autoChanged, nil
+}
+
+// readAutoFile returns autoFile with the contents of privateFile in place of the directive. Both may be missing.
+func (s server) readAutoFile() (string, error) {
+	auto, err := os.ReadFile(s.path(autoFile))
+	private, privateErr := os.ReadFile(s.path(privateFile))
+	for _, err := range []error{err, privateErr} {
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return "", err
+		}
+	}
+	return strings.Replace(string(auto), includePrivate, string(private), 1), nil
+}
+
+// portableParameters returns the operator's parameters that a backup keeps. Its recovery needs some of them, such as
+// max_connections. cairn.managed lets the agent of a clone tell them from the results of ALTER SYSTEM.
+func (a *Agent) portableParameters(managed map[string]string) map[string]string {
+	p := map[string]string{"cairn.managed": managed["cairn.managed"]}
+	for name, value := range a.settings.Load().Parameters {
+		_, isManaged := managed[name] // the settings may have just changed
+		if isManaged && !isMachineParameter(name) && name != "ssl" && name != "archive_mode" {
+			p[name] = value
+		}
+	}
+	return p
+}
+
+// stripParameters returns postgresql.auto.conf without the parameters p, and without those that the agent managed
+// before. It also returns the values that it found.
+func stripParameters(file string, p map[string]string) (next string, found map[string]string) {
+	found = map[string]string{}
+	for line := range strings.Lines(file) {
+		if m := parameterLine.FindStringSubmatch(line); m != nil {
+			found[strings.ToLower(m[1])] = m[2]
+		}
+	}
+	previous := strings.Split(strings.Trim(found["cairn.managed"], "'"), ",")
+	next = "# Written by cairn-postgres and by ALTER SYSTEM. The agent owns the parameters in cairn.managed.\n"
+	for _, name := range slices.Sorted(maps.Keys(found)) {
+		if _, ours := p[name]; !ours && !slices.Contains(previous, name) {
+			next += name + " = " + found[name] + "\n"
+		}
+	}
+	return next, found
+}
+
+func formatParameters(p map[string]string) (s string) {
+	for _, name := range slices.Sorted(maps.Keys(p)) {
+		s += name + " = " + quote(p[name]) + "\n"
+	}
+	return s
+}
+
+// quote quotes a value as ALTER SYSTEM does.
+func quote(value string) string {
+	return "'" + strings.NewReplacer(`'`, `''`, `\`, `\\`).Replace(value) + "'"
+}

@@ -1,0 +1,58 @@
+package backup
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+)
+
+// Config selects the tool. It is a section of the agent's configuration file.
+type Config struct {
+	// PgBackRest has options of pgBackRest, such as repo1-path. "stanza" names the stanza of shard 0, and shard n adds
+	// "-n" to it. The default is GROUP-SHARD. "config" names an existing file, which replaces all other options.
+	PgBackRest map[string]string `yaml:"pgbackrest"`
+	Commands   *Commands         `yaml:"commands"`
+
+	Unknown map[string]any `yaml:",inline"` // rejected by Validate
+}
+
+// Validate returns all problems of the configuration.
+func (c *Config) Validate() error {
+	switch unknown := rejectKeys(c.Unknown); {
+	case (len(c.PgBackRest) == 0) == (c.Commands == nil):
+		return errors.Join(unknown, errors.New("want either pgbackrest or commands"))
+	case c.Commands != nil:
+		return errors.Join(unknown, c.Commands.validate())
+	default:
+		return errors.Join(unknown, validateOptions(c.PgBackRest))
+	}
+}
+
+// Install writes the tool's own configuration to dir, which only this Config may use. It creates the directory.
+func (c *Config) Install(dir string) error {
+	if c.Commands != nil {
+		return nil
+	}
+	return pgBackRest{options: c.PgBackRest, dir: dir}.install()
+}
+
+// Open returns the repository of a server, without any I/O. dir is the directory of Install.
+func (c *Config) Open(dir string, s Server) Repository {
+	if c.Commands != nil {
+		return commandTool{commands: *c.Commands, server: s}
+	}
+	return pgBackRest{options: c.PgBackRest, dir: dir, server: s}
+}
+
+// TakesBackups reports whether the tool does more than archive WAL. c may be nil.
+func (c *Config) TakesBackups() bool {
+	return c != nil && (c.Commands == nil || c.Commands.Backup != "")
+}
+
+func rejectKeys(unknown map[string]any) (err error) {
+	for _, key := range slices.Sorted(maps.Keys(unknown)) {
+		err = errors.Join(err, fmt.Errorf("key %s is unknown", key))
+	}
+	return err
+}

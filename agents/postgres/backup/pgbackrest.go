@@ -1,0 +1,284 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/google/renameio/v2"
+)
+
+// pgBackRest is a stanza of pgBackRest. The operator's options are in a file, because they may be secret. The options
+// that describe the server are on the command line.
+type pgBackRest struct {
+	options map[string]string
+	dir     string
+	server  Server
+}
+
+// stanzaInfo is the output of "pgbackrest info".
+type stanzaInfo struct {
+	Repo []struct {
+		Status struct {
+			Code    int
+			Message string
+		}
+	}
+	DB []struct { // oldest first
+		databaseKey
+		SystemID uint64 `json:"system-id"`
+	}
+	Archive []struct {
+		Database databaseKey
+		Max      string
+	}
+	Backup []struct {
+		Label, Type string
+		Database    databaseKey
+		Archive     struct{ Start string }
+		LSN         struct{ Start, Stop LSN }
+		Timestamp   struct{ Start, Stop int64 }
+		Info        struct {
+			Size       int64
+			Repository struct{ Delta int64 }
+		}
+		Tablespace []struct { // only with --set
+			OID         uint32
+			Destination string
+		}
+	}
+}
+
+type databaseKey struct {
+	ID   int
+	Repo int `json:"repo-key"`
+}
+
+// Status codes of a repository in stanzaInfo.
+const (
+	statusMissingPath = 1
+	statusMissingData = 3
+	statusError       = 99
+)
+
+var (
+	optionName   = regexp.MustCompile(`^[a-z][a-z0-9-]*$`)
+	serverOption = regexp.MustCompile(`^pg1?-(path|port|socket-path|user)$`)
+	// invocationOptions select the program, its file and the stanza, so they cannot be in that file.
+	invocationOptions = []string{"cmd", "config", "stanza"}
+)
+
+func validateOptions(options map[string]string) error {
+	var errs []error
+	for _, name := range slices.Sorted(maps.Keys(options)) {
+		switch value := options[name]; {
+		case !optionName.MatchString(name) || value == "" || strings.ContainsAny(value, "\r\n\x00"):
+			errs = append(errs, fmt.Errorf("pgbackrest: %q is not an option with a value on one line", name))
+		case serverOption.MatchString(name):
+			errs = append(errs, fmt.Errorf("pgbackrest: %s is set by the agent: remove it", name))
+		case options["config"] != "" && !slices.Contains(invocationOptions, name):
+			errs = append(errs, fmt.Errorf("pgbackrest: move %s to %s", name, options["config"]))
+		case (name == "config" || strings.HasSuffix(name, "-path")) && !filepath.IsAbs(value):
+			errs = append(errs, fmt.Errorf("pgbackrest: %s must be an absolute path", name))
+		}
+	}
+	if options["config"] == "" && options["repo1-path"] == "" {
+		errs = append(errs, errors.New("pgbackrest: repo1-path is required, unless config names a file that has it"))
+	}
+	return errors.Join(errs...)
+}
+
+func (p pgBackRest) String() string { return "pgBackRest stanza " + p.stanza() }
+
+func (p pgBackRest) ArchiveCommand() string {
+	return escapePercent(shellWords(p.argv("archive-push", p.dataOption())...)) + " %p"
+}
+
+func (p pgBackRest) RestoreCommand() string {
+	get := shellWords(p.argv("archive-get", p.dataOption(), "--no-archive-async")...)
+	return stopOnError(escapePercent(get)+" %f %p", fmt.Sprint(exitNotFound))
+}
+
+// Push needs no data directory, so it also works for the segments of a copy that was dropped.
+func (p pgBackRest) Push(ctx context.Context, path string) error {
+	_, err := p.run(ctx, "archive-push", "--reset-pg1-path",
+		"--reset-archive-push-queue-max", "--no-archive-async", path)
+	return err
+}
+
+func (p pgBackRest) Fetch(ctx context.Context, name, path string) error {
+	_, err := p.run(ctx, "archive-get", p.dataOption(), "--no-archive-async", name, path)
+	if exitCode(err) == exitNotFound {
+		return fmt.Errorf("%w %s", ErrNotFound, name)
+	}
+	return err
+}
+
+func (p pgBackRest) Create(ctx context.Context) error {
+	_, err := p.run(ctx, "stanza-create", p.dataOption(), "--no-online")
+	return err
+}
+
+func (p pgBackRest) Upgrade(ctx context.Context) error {
+	_, err := p.run(ctx, "stanza-upgrade", p.dataOption(), "--no-online")
+	return err
+}
+
+func (p pgBackRest) Info(ctx context.Context) (info Info, err error) {
+	stanza, err := p.readInfo(ctx)
+	if err != nil {
+		return info, err
+	}
+	for _, r := range stanza.Repo {
+		info.Missing = info.Missing || r.Status.Code == statusMissingPath || r.Status.Code == statusMissingData
+	}
+	systemIDs := map[databaseKey]uint64{}
+	for _, db := range stanza.DB {
+		systemIDs[db.databaseKey], info.SystemID = db.SystemID, db.SystemID
+	}
+	for _, a := range stanza.Archive {
+		if systemIDs[a.Database] == info.SystemID {
+			info.NewestSegment = max(info.NewestSegment, a.Max)
+		}
+	}
+	for _, b := range stanza.Backup {
+		var timeline uint32
+		if _, err := fmt.Sscanf(b.Archive.Start, "%8X", &timeline); err != nil {
+			continue // the backup of a stopped server has no place in the WAL
+		}
+		info.Backups = append(info.Backups, Backup{
+			Name:        b.Label,
+			Incremental: b.Type != "full",
+			Started:     time.Unix(b.Timestamp.Start, 0),
+			Finished:    time.Unix(b.Timestamp.Stop, 0),
+			Timeline:    timeline,
+			StartLSN:    b.LSN.Start,
+			StopLSN:     b.LSN.Stop,
+			SystemID:    systemIDs[b.Database],
+			Bytes:       b.Info.Size,
+			StoredBytes: b.Info.Repository.Delta,
+		})
+	}
+	return info, nil
+}
+
+func (p pgBackRest) BackUp(ctx context.Context, incremental bool) error {
+	_, err := p.run(ctx, "backup", "--type="+backupType(incremental), p.dataOption(),
+		"--pg1-socket-path="+p.server.SocketDir, fmt.Sprint("--pg1-port=", p.server.Port), "--pg1-user="+p.server.User)
+	return err
+}
+
+func (p pgBackRest) Tablespaces(ctx context.Context, name string) (map[uint32]string, error) {
+	stanza, err := p.readInfo(ctx, "--set="+name)
+	if err != nil {
+		return nil, err
+	}
+	for _, b := range stanza.Backup {
+		if b.Label == name {
+			locations := map[uint32]string{}
+			for _, t := range b.Tablespace {
+				locations[t.OID] = t.Destination
+			}
+			return locations, nil
+		}
+	}
+	return nil, fmt.Errorf("%s has no backup %s", p, name)
+}
+
+func (p pgBackRest) Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string) error {
+	// With delta or links from the operator's file, the restore could overwrite the files of the running server.
+	args := []string{
+		"--set=" + name, "--pg1-path=" + dir, "--type=none", "--no-delta", "--no-link-all", "--reset-link-map",
+	}
+	for oid, location := range tablespaces {
+		args = append(args, fmt.Sprintf("--tablespace-map=%d=%s", oid, location))
+	}
+	if _, err := p.run(ctx, "restore", args...); err != nil {
+		return err
+	}
+	return removeSignalFiles(dir)
+}
+
+func (p pgBackRest) install() error {
+	if p.options["config"] != "" {
+		return nil
+	}
+	options := map[string]string{ // defaults
+		"lock-path":      filepath.Join(p.dir, "lock"),
+		"spool-path":     filepath.Join(p.dir, "spool"),
+		"log-level-file": "off", // nothing would rotate the files, and the agent reports the errors
+		"start-fast":     "y",
+		"compress-type":  "zst", // gzip is too slow for the WAL of a busy server
+	}
+	maps.Copy(options, p.options)
+	text := "# Written by cairn-postgres. Change the agent's configuration file instead.\n[global]\n"
+	for _, name := range slices.Sorted(maps.Keys(options)) {
+		if !slices.Contains(invocationOptions, name) {
+			text += name + "=" + options[name] + "\n"
+		}
+	}
+	if old, _ := os.ReadFile(p.configFile()); string(old) == text { // the agent must also start on a full disk
+		return nil
+	}
+	if err := os.MkdirAll(p.dir, 0o700); err != nil {
+		return err
+	}
+	return renameio.WriteFile(p.configFile(), []byte(text), 0o600, renameio.WithTempDir(p.dir))
+}
+
+func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, error) {
+	out, err := p.run(ctx, "info", append(args, "--output=json")...)
+	if err != nil {
+		return stanzaInfo{}, err
+	}
+	var stanzas [1]stanzaInfo
+	if err := json.Unmarshal(out, &stanzas); err != nil {
+		return stanzaInfo{}, fmt.Errorf("pgbackrest info: %w", err)
+	}
+	for _, r := range stanzas[0].Repo {
+		if r.Status.Code == statusError { // the program still exits with 0
+			return stanzaInfo{}, fmt.Errorf("pgbackrest info: %s", summarize(r.Status.Message))
+		}
+	}
+	return stanzas[0], nil
+}
+
+func (p pgBackRest) run(ctx context.Context, command string, args ...string) ([]byte, error) {
+	args = append([]string{"--log-level-console=off", "--log-level-stderr=warn"}, args...)
+	return run(ctx, "pgbackrest "+command, "/", p.argv(command, args...)...)
+}
+
+func (p pgBackRest) argv(command string, args ...string) []string {
+	program := cmp.Or(p.options["cmd"], "pgbackrest")
+	return append([]string{program, "--config=" + p.configFile(), "--stanza=" + p.stanza(), command}, args...)
+}
+
+func (p pgBackRest) dataOption() string { return "--pg1-path=" + p.server.DataDir }
+
+func (p pgBackRest) configFile() string {
+	return cmp.Or(p.options["config"], filepath.Join(p.dir, "pgbackrest.conf"))
+}
+
+func (p pgBackRest) stanza() string {
+	name := p.options["stanza"]
+	if name != "" && p.server.Shard == 0 {
+		return name
+	}
+	return fmt.Sprintf("%s-%d", cmp.Or(name, p.server.Group), p.server.Shard)
+}
+
+func backupType(incremental bool) string {
+	if incremental {
+		return "incr"
+	}
+	return "full"
+}

@@ -1,0 +1,88 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+// Exit codes with which a tool reports that the archive lacks a file.
+const (
+	exitNotFound     = 1
+	exitNotFoundWALG = 74
+)
+
+var (
+	plainWord = regexp.MustCompile(`^[\w./=-]+$`)
+	hintLine  = regexp.MustCompile(`(?m)^\s*HINT: .*$`) // pgBackRest's hints assume a set-up without the agent
+)
+
+// run runs a program, and returns its standard output. An error starts with title, and never has the arguments, which
+// may be secret.
+func run(ctx context.Context, title, dir string, argv ...string) ([]byte, error) {
+	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
+	var stderr bytes.Buffer
+	cmd.Dir, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = dir, &stderr, platform.DependentChild(), outputWait
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	out, err := cmd.Output()
+	switch {
+	case err == nil || errors.Is(err, exec.ErrWaitDelay):
+		return out, nil
+	case ctx.Err() != nil:
+		return nil, fmt.Errorf("%s has not finished: %w", title, ctx.Err())
+	case stderr.Len() == 0:
+		return nil, fmt.Errorf("%s: %w", title, err)
+	}
+	return nil, fmt.Errorf("%s: %w: %s", title, err, summarize(stderr.String()))
+}
+
+// summarize returns the end of a tool's messages on one line.
+func summarize(output string) string {
+	line := strings.Join(strings.Fields(hintLine.ReplaceAllString(output, "")), " ")
+	if len(line) > maxMessageBytes {
+		line = "..." + line[len(line)-maxMessageBytes:]
+	}
+	return strings.ToValidUTF8(line, "")
+}
+
+// exitCode returns the exit code of the program that caused err, or -1.
+func exitCode(err error) int {
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		return exit.ExitCode()
+	}
+	return -1
+}
+
+// shellWords quotes words for the shell, and joins them.
+func shellWords(words ...string) string {
+	var quoted []string
+	for _, word := range words {
+		if !plainWord.MatchString(word) {
+			word = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+		quoted = append(quoted, word)
+	}
+	return strings.Join(quoted, " ")
+}
+
+// escapePercent protects text in which PostgreSQL would replace placeholders.
+func escapePercent(text string) string { return strings.ReplaceAll(text, "%", "%%") }
+
+// stopOnError wraps a restore_command. PostgreSQL stops if the exit code is above 125.
+func stopOnError(command, notFoundPattern string) string {
+	return fmt.Sprintf("( %s ) || case $? in %s) exit 1;; *) exit 255;; esac", command, notFoundPattern)
+}
+
+func removeSignalFiles(dir string) error {
+	return errors.Join(os.RemoveAll(filepath.Join(dir, "recovery.signal")),
+		os.RemoveAll(filepath.Join(dir, "standby.signal")))
+}

@@ -1,0 +1,106 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+)
+
+// withRepository configures a machine for the pgBackRest repository of its cluster.
+func withRepository(m *machine) { m.config["backup"] = m.cluster.backupSection() }
+
+// backupSection returns the section of an agent's file that selects the cluster's repository.
+func (c *cluster) backupSection() map[string]any {
+	if _, err := exec.LookPath("pgbackrest"); err != nil {
+		c.Skip("pgBackRest is not installed")
+	}
+	return map[string]any{"pgbackrest": map[string]any{
+		"repo1-path": c.repository(), "repo1-retention-full": 9, "repo1-bundle": "y", "compress-type": "lz4",
+	}}
+}
+
+// repository returns a directory that all machines share.
+func (c *cluster) repository() string {
+	dir := filepath.Join(c.dir, "repository")
+	if err := os.Mkdir(dir, 0o777); !os.IsExist(err) {
+		c.must(errors.Join(err, os.Chmod(dir, 0o777)))
+	}
+	return dir
+}
+
+// pgbackrest runs a command for the stanza of shard 0, as the user of the servers.
+func (m *machine) pgbackrest(args ...string) (string, error) {
+	args = append([]string{"pgbackrest", "--config=" + m.path("pg/backup/pgbackrest.conf"), "--stanza=pg-0"}, args...)
+	if os.Geteuid() == 0 {
+		args = append([]string{"runuser", "-u", "postgres", "--"}, args...)
+	}
+	cmd := exec.Command(args[0], args[1:]...)
+	cmd.Dir = "/"
+	return run(cmd)
+}
+
+// backUp takes a full backup of the primary m.
+func (m *machine) backUp() {
+	m.cluster.Helper()
+	m.archiveAll()
+	_, err := m.pgbackrest("backup", "--type=full", "--pg1-path="+m.path("pg/0/data"),
+		"--pg1-socket-path="+m.path("pg"), fmt.Sprint("--pg1-port=", m.port))
+	m.cluster.must(err)
+}
+
+// archiveAll waits until the archive has all that was written so far. m is the primary.
+func (m *machine) archiveAll() {
+	m.cluster.Helper()
+	segment := m.exec("select pg_walfile_name(pg_switch_wal())")
+	m.awaitValue("select coalesce(last_archived_wal, '') >= '"+segment+"' from pg_stat_archiver", "t")
+}
+
+// startPlain restores the last backup with pgBackRest alone, and starts it on a machine that has no agent.
+func (c *cluster) startPlain(from *machine) *machine {
+	c.Helper()
+	m := &machine{cluster: c, name: "plain", ip: c.subnet + "99", port: 6432, dir: filepath.Join(c.dir, "plain")}
+	data := filepath.Join(m.ownDir("."), "data")
+	c.Cleanup(m.kill)
+	_, err := from.pgbackrest("restore", "--pg1-path="+data)
+	c.must(err)
+	m.byHand("pg_ctl", "start", "-D", data, "-l", m.path("log"), "-o", "-p 6432 -h "+m.ip+" -k "+m.dir)
+	m.awaitValue("select pg_is_in_recovery()", "f")
+	return m
+}
+
+func TestBackupStartsAsPlainPostgreSQL(t *testing.T) {
+	c := startCluster(t, func(m *machine) {
+		withRepository(m)
+		m.parameters["max_connections"], m.parameters["shared_preload_libraries"] = 120, "pg_stat_statements"
+	})
+	p := c.primary()
+	// ALTER SYSTEM rewrites postgresql.auto.conf. That must not unfence the server, even before the agent reacts.
+	const fencing = `select string_agg(setting, ' ' order by name) from pg_file_settings
+		where applied and name in ('cairn.lease_file', 'synchronous_standby_names', 'shared_preload_libraries')`
+	before := p.exec(fencing)
+	if after := p.exec("alter system set work_mem = '7MB'", fencing); after != before {
+		t.Fatalf("after ALTER SYSTEM: got %q, want %q", after, before)
+	}
+	c.await("the agent's upkeep", func() error { return contains(p.read("pg/0/data/postgresql.auto.conf"), "include") })
+	p.backUp()
+	p.exec("insert into t values ('archived')")
+	p.archiveAll()
+
+	plain := c.startPlain(p)
+	plain.exec("insert into t values ('new')")
+	plain.awaitValue("select string_agg(v, ',' order by v) from t", "archived,new")
+	for name, want := range map[string]string{
+		"shared_preload_libraries": "pg_stat_statements",
+		"archive_mode":             "off",
+		"work_mem":                 "7MB",
+		"max_connections":          "120",
+	} {
+		plain.awaitValue("show "+name, want)
+	}
+	p.wantLog("reverted ALTER SYSTEM", 0)
+}
