@@ -129,6 +129,9 @@ type Range struct {
 	// Unfit lists the nodes whose copy of a shard could not become its leader now. Such copies still count for quorums
 	// under the present leader. Balancing does not move a shard that has an unfit copy.
 	Unfit []base.NodeID
+	// BackingUp reports that the leader is taking a backup, which a hand-over would end. Balancing and the preferences
+	// for leaders wait for the backup. Repairs, drains and requested moves do not.
+	BackingUp bool `json:",omitzero"`
 	// Busy is the reason why the range must not change now, such as a merge. It is empty if the range may change.
 	Busy string
 	// Wanted and WantedLeader are the voters and the leader that an operation has requested. Their zero values leave

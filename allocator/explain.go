@@ -113,6 +113,8 @@ func (p *pass) explain(v *view, x *Explanation) {
 // whyNotBalanced explains why balancing leaves a range where it is. No other goal wants to change the range.
 func (p *pass) whyNotBalanced(v *view) string {
 	switch {
+	case v.extra.backingUp:
+		return "balancing and the preferences for leaders wait for the running backup"
 	case p.snap.policy.NoBalance:
 		return "well placed; the policy turns balancing off"
 	case v.extra.hasRequestedVoters:

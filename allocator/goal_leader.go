@@ -112,6 +112,9 @@ func needsBetterLeader(s *Snapshot, v *view) bool {
 	if s.neverLeads(v, l) {
 		return true
 	}
+	if v.extra.backingUp && !s.nodes[l].slowTooLong {
+		return false
+	}
 	if s.nodes[l].Slow != "" {
 		// A keyspace with at most one shard per node is probably a database such as PostgreSQL, where a hand-over ends
 		// all sessions. Its leaders move only when the node has been slow for long.

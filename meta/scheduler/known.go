@@ -30,6 +30,7 @@ type rangeInfo struct {
 	behind     []base.NodeID
 	cannotLead []base.NodeID
 	busy       string
+	backingUp  bool
 	copyTime   time.Duration
 
 	reportedLoad     float64      // requests per second in the last report
@@ -129,6 +130,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	out := PlannerRange(r.desc)
 	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
 	out.Behind, out.Unfit, out.Busy, out.Refused = r.behind, r.cannotLead, s.whyBusy(id, r), s.refusals[id].reasons
+	out.BackingUp = r.backingUp
 	if op := s.relocations[id]; op != nil {
 		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
 	}
@@ -405,6 +407,7 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 	}
 	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
 	r.copyTime, r.cannotLead = time.Duration(m.CopyMicros)*time.Microsecond, sortedNodeIDs(m.Unfit)
+	r.backingUp = m.BackingUp
 	// The descriptor in a report usually has only a generation, and no replicas.
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {
 		r.desc = proto.CloneOf(m.Descriptor_)

@@ -256,6 +256,11 @@ func (c *Controller) OnShardSized(id base.RangeID, bytes int64, copyTime time.Du
 	c.reports.SetCopyTime(id, copyTime)
 }
 
+// OnShardBackingUp implements shards.Observer.
+func (c *Controller) OnShardBackingUp(id base.RangeID, running bool) {
+	c.reports.SetBackingUp(id, running)
+}
+
 // PeerUp implements transport.PeerObserver. It retries the steps that may have failed while the node was down.
 func (c *Controller) PeerUp(base.NodeID) { c.visitAll() }
 

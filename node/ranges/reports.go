@@ -45,6 +45,7 @@ type ledRange struct {
 	behind     []base.NodeID // nodes whose replica lags behind the leader
 	unfit      []base.NodeID // nodes whose replica could not take over as the leader
 	busy       string        // why the scheduler should leave the range alone now, or ""
+	backingUp  bool
 }
 
 // endedRange is a range that this node no longer leads.
@@ -118,6 +119,16 @@ func (r *Reports) SetCopyTime(id base.RangeID, d time.Duration) {
 	defer r.mu.Unlock()
 	if l, ok := r.led[id]; ok && changedSignificantly(l.copyTime.Seconds(), d.Seconds(), 1) {
 		l.copyTime = d
+		r.record(id, l)
+	}
+}
+
+// SetBackingUp records whether the leader of a shard is taking a backup.
+func (r *Reports) SetBackingUp(id base.RangeID, running bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if l, ok := r.led[id]; ok && l.backingUp != running {
+		l.backingUp = running
 		r.record(id, l)
 	}
 }
@@ -307,6 +318,7 @@ func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *rangepb.R
 		Bytes:             uint64(max(0, l.bytes)),
 		RequestsPerSecond: l.rate,
 		Busy:              l.busy,
+		BackingUp:         l.backingUp,
 		CopyMicros:        l.copyTime.Microseconds(),
 	}
 	for _, n := range l.behind {
