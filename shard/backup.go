@@ -15,7 +15,8 @@ type Archiver interface {
 	// it. It may take hours, and must not delay any other call. Cairn runs one backup of a shard at a time. The storage
 	// may take a full backup instead of an incremental one.
 	//
-	// ctx ends when the copy stops leading. BackUp must then abandon the backup and return promptly.
+	// ctx ends when the copy stops leading. BackUp must then abandon the backup and return promptly. A node that
+	// hangs cannot end ctx, so also give up when Copy.HasLease has been false for longer than Copy.FailoverAfter.
 	BackUp(ctx context.Context, id ID, e Epoch, incremental bool) error
 	// ListBackups reads the shard's complete backups from the repository, in any order. It works on any copy, and also
 	// during a backup. If the repository cannot be read, it must return an error instead of an empty list.

@@ -34,7 +34,7 @@ const unset = "default"
 
 // Keys returns all settings in display order.
 func Keys() []Key {
-	return slices.Concat(placementKeys(), roleKeys(), failureKeys(), movementKeys(), upgradeKeys())
+	return slices.Concat(placementKeys(), roleKeys(), backupKeys(), failureKeys(), movementKeys(), upgradeKeys())
 }
 
 // Values describes the valid values, with their limits.

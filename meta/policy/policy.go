@@ -138,6 +138,7 @@ func Check(p *metapb.PolicyRecord) error {
 		checkConstraints(pl.GetWitnessConstraints(), "witnesses", pl.GetWitnesses()),
 		checkConstraints(pl.GetObserverConstraints(), "observers", pl.GetObservers()),
 		checkConstraints(pl.GetNeverLead(), "replicas", pl.GetReplicas()),
+		checkSchedules(p),
 		checkRoles(p))
 }
 

@@ -7,13 +7,14 @@ import (
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/backup"
 )
 
 // This file has the keys that give the replicas of a shard group different roles.
 
 // RoleKey returns the name of the first key of a placement that is set and applies only to shard groups, or "".
 func RoleKey(p *metapb.PlacementPolicy) string {
-	for _, k := range roleKeys() {
+	for _, k := range slices.Concat(roleKeys(), backupKeys()) {
 		if k.Get(&metapb.PolicyRecord{Placement: p}) != unset {
 			return k.Name
 		}
@@ -48,7 +49,9 @@ func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 	case key == "":
 	case g.GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE:
 		return malformed(key+" does not apply to a database that elects its own leaders",
-			"configure the roles in the database")
+			"configure that in the database")
+	case g.GetDataless() && backup.IsScheduled(p):
+		return malformed("a group without data has no backups", "leave the schedule out")
 	case g.GetDataless() && key != "never_lead":
 		return malformed(key+" does not apply to a group without data", "leave it out")
 	case g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC && p.Witnesses > 0:

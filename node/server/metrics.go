@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/meta/backup"
 )
 
 // This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a
@@ -97,6 +98,7 @@ type Group struct {
 	AtRisk                  int
 	Bytes                   uint64
 	Rate                    float64
+	Backups                 backup.Summary
 
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
 	DisconnectedObservers                            uint32

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/backup"
 )
 
 // This file defines the series. Names are only added, never changed or removed; deploy/monitoring has the alerts and
@@ -90,7 +91,26 @@ func (s *sink) shardGroups(m *Member) {
 			"Recent request rate of the copies of the group's shards on this node.",
 			g.Rate, "group", g.Group)
 		s.shardRoles(g)
+		s.shardBackups(g.Group, &g.Backups)
 	}
+}
+
+func (s *sink) shardBackups(group string, b *backup.Summary) {
+	s.gauge("cairn_shard_group_archive_failing_copies", "Copies on this node that fail to archive their log.",
+		float64(b.Count(backup.ArchiveFailing)), "group", group)
+	s.gauge("cairn_shard_group_archive_lagging_copies",
+		"Copies on this node whose archiver does not fail, but is at least five minutes behind.",
+		float64(b.Count(backup.ArchiveLagging)), "group", group)
+	s.gauge("cairn_shard_group_archive_pending_bytes", "Size of the log on this node that waits to be archived.",
+		float64(b.PendingBytes), "group", group)
+	s.gauge("cairn_shard_group_backup_failed_shards",
+		"Shards led by this node whose latest backup has failed, or whose repository cannot be read.",
+		float64(b.Count(backup.Failed)), "group", group)
+	s.gauge("cairn_shard_group_backup_overdue_shards", "Shards led by this node that lack a scheduled backup.",
+		float64(b.Count(backup.Overdue)), "group", group)
+	s.gauge("cairn_shard_group_last_backup_timestamp_seconds",
+		"End of the latest backup: the minimum over the shards that this node leads, or 0 if none has a backup.",
+		float64(b.LastBackupMicros)/1e6, "group", group)
 }
 
 func (s *sink) shardRoles(g Group) {

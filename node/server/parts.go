@@ -157,6 +157,10 @@ type Shards interface {
 	SurveyCopies(context.Context, *recoverypb.Survey)
 	Inspect(context.Context, *clusterpb.ListShardsRequest) ([]*clusterpb.AgentStatus, []*clusterpb.ShardStatus)
 	Copying() []*clusterpb.ShardCopying
+	RequestBackup(
+		context.Context, *clusterpb.ShardStatus, *clusterpb.BackUpShardRequest,
+	) (*clusterpb.BackUpShardResponse, error)
+	FindBackups(context.Context, *clusterpb.ShardStatus) ([]*metapb.ShardBackup, error)
 	Own(context.Context, *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error)
 }
 

@@ -77,6 +77,9 @@ func (c *localCopy) setServing(v *servingRight) {
 	if c.serving.Swap(v) == v {
 		return
 	}
+	if v == nil {
+		c.stopBackups()
+	}
 	if a, ok := c.group.Storage.(*agent); ok && v == nil {
 		a.lender.Revoke(c.id)
 	} else if ok {

@@ -25,6 +25,7 @@ type localCopy struct {
 	id      base.RangeID
 	group   *Group                       // nil: this node has no storage for the group
 	serving atomic.Pointer[servingRight] // nil unless the copy leads
+	backups atomic.Pointer[backupRunner] // nil unless the copy leads, and has a repository or a schedule
 	woken   chan struct{}                // capacity 1: something has changed since the current step started
 
 	// recordLock guards record, and serializes Fence and Drop. It is a semaphore so that a wait for it can be
@@ -36,13 +37,14 @@ type localCopy struct {
 
 	mu         sync.Mutex
 	core       leadership.Copy
-	running    bool         // a goroutine is executing Shards.run for this copy
-	removed    bool         // the replica was removed: delete its data
-	retired    bool         // its data is deleted, and a new replica gets a new localCopy
-	waitReason string       // why the latest step could not complete, or ""
-	status     shard.Status // the latest status that the storage has reported
-	statusAt   time.Time    // when that status was requested
-	started    bool         // Follow or Lead has succeeded, and the storage has reported no failure since
+	running    bool                    // a goroutine is executing Shards.run for this copy
+	removed    bool                    // the replica was removed: delete its data
+	retired    bool                    // its data is deleted, and a new replica gets a new localCopy
+	waitReason string                  // why the latest step could not complete, or ""
+	status     shard.Status            // the latest status that the storage has reported
+	statusAt   time.Time               // when that status was requested
+	policy     *metapb.PlacementPolicy // the group's policy, as of the latest step
+	started    bool                    // Follow or Lead has succeeded, and the storage has reported no failure since
 	// creating is set from the first call of Follow until a call succeeds or the storage restarts. During that time a
 	// missing copy is new, not lost.
 	creating      bool
@@ -181,6 +183,8 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	if !c.core.Serves(f) {
 		c.setServing(nil)
 	}
+	c.policy = f.Policy
+	s.updateBackups(c)
 	c.mu.Unlock()
 	if !isWitness {
 		// A detached agent needs no retry, because it wakes its copies when it attaches.
@@ -287,7 +291,7 @@ func (c *localCopy) onStorageEnded() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.obsolete, c.started, c.creating, c.status.Leader, c.paused = true, false, false, 0, nil
-	c.stopping, c.rebuilding, c.status.Followers = false, false, nil
+	c.stopping, c.rebuilding, c.status.Followers, c.status.Archive = false, false, nil, nil
 	c.core.OnRestarted()
 	c.setServing(nil)
 	if c.cancel != nil {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/raftgroup"
@@ -19,6 +20,7 @@ type GroupCounts struct {
 	AtRisk                  int // copies that could not take over, or that report a risk to the next failover
 	Bytes                   uint64
 	Rate                    float64 // requests per second
+	Backups                 backup.Summary
 
 	// The remaining fields cover the shards whose ranges this node leads. See clusterpb.AgentStatus.
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
@@ -43,6 +45,7 @@ func (s *Shards) Counts() (out []GroupCounts) {
 			}
 			st := s.inspectCopy(c, nil /* status */, "" /* problem */)
 			n.Copies, n.Bytes, n.Rate = n.Copies+1, n.Bytes+st.Bytes, n.Rate+st.Rate
+			n.Backups.Add(st)
 			if st.Serves && n.Attached {
 				n.Leaders++
 			}

@@ -15,6 +15,8 @@ import (
 func (s *Shards) recordEvent(n shardName, e *eventpb.Event) {
 	switch e.Kind {
 	case eventpb.Kind_KIND_LEADER_CHANGED, eventpb.Kind_KIND_COPY_DELETED:
+	case eventpb.Kind_KIND_BACKUP:
+		s.cfg.Logger.Info("backup of a shard", "shard", n, "state", e.Message)
 	case eventpb.Kind_KIND_IN_SYNC_CHANGED:
 		s.cfg.Logger.Info("in-sync set changed", "shard", n, "reason", e.Message)
 	default:

@@ -3,6 +3,7 @@ package shards
 import (
 	"cmp"
 	"context"
+	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -27,14 +28,15 @@ func (s *Shards) Inspect(
 		} else if v, ok := g.Storage.(*service); ok {
 			a.Problem = reasonOf(v.unavailable())
 		}
-		var roles GroupCounts
+		var counts GroupCounts
 		for _, c := range s.copiesOfGroup(g) {
-			s.countRoles(&roles, c)
+			s.countRoles(&counts, c)
 			if !s.store.Has(c.id) || s.kindOf(c) == desc.Witness {
 				continue
 			}
 			st := s.inspectCopy(c, requested[c.shard], a.Problem)
 			a.Copies, a.Bytes, a.Rate = a.Copies+1, a.Bytes+st.Bytes, a.Rate+st.Rate
+			counts.Backups.Add(st)
 			if st.Serves {
 				a.Leaders++
 			}
@@ -46,8 +48,9 @@ func (s *Shards) Inspect(
 				})
 			}
 		}
-		a.Following, a.OutOfSync, a.Alone = roles.Following, roles.OutOfSync, roles.Alone
-		a.Blocked, a.SharedZone = roles.Blocked, roles.SharedZone
+		a.Following, a.OutOfSync, a.Alone = counts.Following, counts.OutOfSync, counts.Alone
+		a.Blocked, a.SharedZone = counts.Blocked, counts.SharedZone
+		a.BackupProblems = counts.Backups.Problems
 		agents = append(agents, a)
 	}
 	return agents, append(shards, s.inspectWitnesses(req)...)
@@ -114,7 +117,7 @@ func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*s
 // inspectCopy describes a copy. status is nil if the storage was not asked about the copy, or has not reported it.
 func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
-	latest, waiting := c.status, c.waitReason
+	latest, readAt, waiting := c.status, c.statusAt, c.waitReason
 	c.mu.Unlock()
 	out := &clusterpb.CopyStatus{NodeId: uint64(s.cfg.Node), Rate: s.store.Rate(c.id)}
 	if status != nil && !status.Held.Missing {
@@ -131,8 +134,11 @@ func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string)
 	}
 	if status != nil {
 		out.Warnings = status.Warnings
+		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
 		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
 	}
+	out.Database = latest.Database
+	c.inspectBackups(out, latest.Archive, readAt)
 	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
 	if v := c.serving.Load(); v != nil {
 		lease, ok := s.store.Lease(c.id) // not Shards.leads, which counts a request

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/policy"
@@ -22,6 +24,8 @@ type monitor struct {
 	shards   *Shards
 	group    *Group
 	notified chan struct{} // wakes run; capacity 1
+
+	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 
 	// Only the goroutine of run uses these fields.
 	listedAll bool         // the storage has listed all its copies
@@ -43,6 +47,9 @@ func newMonitor(s *Shards, g *Group) *monitor {
 		notified: make(chan struct{}, 1),
 		stale:    make(map[shard.ID]bool),
 		copying:  make(map[shard.ID]int64),
+
+		backupSlots:  semaphore.NewWeighted(concurrentBackups),
+		listingSlots: semaphore.NewWeighted(concurrentListings),
 	}
 }
 
@@ -239,6 +246,7 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) 
 	mustLeave := rebuilding && !c.rebuilding && c.mayLeave
 	c.rebuilding = rebuilding
 	s.bytes.Add(st.Bytes - old.Bytes)
+	s.updateBackups(c)
 	c.mu.Unlock()
 	if failed {
 		s.onFailed(c, st.Failure)

@@ -15,6 +15,7 @@
 //	claim.go     which range owns the data of a shard, and its deletion
 //	recovery.go  before and after cairn recover
 //	monitor.go   reads the status of a storage, and paces its copying
+//	backups.go   takes backups; backups_request.go has the requests of operators
 //	status.go    answers for node/ranges and node/placement
 //	inspect.go   answers for operators
 //	configure.go settings and health, for node/configsync
@@ -105,6 +106,8 @@ type Observer interface {
 	// OnShardChanged is called when the result of ChangeBlockers may have changed.
 	OnShardChanged(base.RangeID)
 	OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration)
+	// OnShardBackingUp is called when a backup starts or ends.
+	OnShardBackingUp(id base.RangeID, running bool)
 }
 
 // Shards runs the copies of shards on this node. It is safe for concurrent use. The methods that report changes do not
@@ -223,7 +226,9 @@ func (s *Shards) Stop() {
 	s.mu.Lock()
 	s.running = false
 	for _, c := range s.copies {
+		c.mu.Lock() // no backupRunner starts afterwards
 		c.setServing(nil)
+		c.mu.Unlock()
 	}
 	s.mu.Unlock()
 	s.cancel()

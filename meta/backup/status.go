@@ -1,0 +1,125 @@
+package backup
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// Short names for the kinds of problems.
+const (
+	ArchiveFailing = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_ARCHIVE_FAILING
+	ArchiveLagging = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING
+	Failed         = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_FAILED
+	Overdue        = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_OVERDUE
+)
+
+// Summary sums up the backups and archives of one node's copies of a group.
+type Summary struct {
+	Problems     []*clusterpb.BackupProblem // at most one of each kind, sorted by kind
+	PendingBytes uint64                     // the log that waits for the archiver
+	// LastBackupMicros is the end of the latest backup of the shard whose latest backup is the oldest, in Unix
+	// microseconds. It is 0 if no shard that the node leads has a backup.
+	LastBackupMicros int64
+}
+
+// Add adds a copy to the summary.
+func (s *Summary) Add(c *clusterpb.CopyStatus) {
+	s.PendingBytes += c.Archive.GetPendingBytes()
+	if at := c.Backups.GetLatest().GetFinishedUnixMicros(); at != 0 {
+		s.LastBackupMicros = min(cmp.Or(s.LastBackupMicros, at), at)
+	}
+	for _, p := range c.BackupProblems {
+		i, ok := s.search(p.Kind)
+		if !ok {
+			s.Problems = slices.Insert(s.Problems, i, &clusterpb.BackupProblem{Kind: p.Kind})
+		}
+		sum := s.Problems[i]
+		if sum.Shards++; !ok || p.Shard < sum.Shard {
+			sum.Shard, sum.Cause = p.Shard, p.Cause
+		}
+	}
+}
+
+// Count returns the number of copies that have a kind of problem.
+func (s *Summary) Count(kind clusterpb.BackupProblemKind) uint32 {
+	if i, ok := s.search(kind); ok {
+		return s.Problems[i].Shards
+	}
+	return 0
+}
+
+func (s *Summary) search(kind clusterpb.BackupProblemKind) (int, bool) {
+	return slices.BinarySearchFunc(s.Problems,
+		kind, func(p *clusterpb.BackupProblem, k clusterpb.BackupProblemKind) int {
+			return cmp.Compare(p.Kind, k)
+		})
+}
+
+// ArchiveProblems returns what is wrong with an archive, which may be nil. readAt is when the storage reported it.
+func ArchiveProblems(readAt time.Time, a *metapb.ShardArchive) []*clusterpb.BackupProblem {
+	switch delay := readAt.Sub(time.UnixMicro(a.GetPendingSinceUnixMicros())); {
+	case a.GetFailure() != "":
+		return []*clusterpb.BackupProblem{{Kind: ArchiveFailing, Cause: "archiving fails: " + a.Failure}}
+	case a.GetPendingSinceUnixMicros() != 0 && delay >= maxArchiveDelay:
+		cause := fmt.Sprintf("archiving is %s behind", delay.Truncate(time.Second))
+		return []*clusterpb.BackupProblem{{Kind: ArchiveLagging, Cause: cause}}
+	}
+	return nil
+}
+
+// Problems returns what is wrong with the backups.
+func (p *Planner) Problems(now time.Time) (problems []*clusterpb.BackupProblem) {
+	if f := cmp.Or(p.listFailure, p.failure); f != nil {
+		problems = append(problems, &clusterpb.BackupProblem{Kind: Failed, Cause: f.cause})
+	}
+	last := p.newest(false /* anyKind */)
+	duration := time.Duration(last.GetFinishedUnixMicros()-last.GetStartedUnixMicros()) * time.Microsecond
+	for _, job := range p.scheduled() {
+		if now.Sub(job.Since) > overdueAfter+2*duration {
+			cause := fmt.Sprintf("the %s backup that was due at %s is missing",
+				KindName(job.Incremental), job.Since.UTC().Format(time.RFC3339))
+			return append(problems, &clusterpb.BackupProblem{Kind: Overdue, Cause: cause})
+		}
+	}
+	return problems
+}
+
+// Status describes the backups. archive is the leader's archive, and may be nil.
+func (p *Planner) Status(archive *metapb.ShardArchive) *clusterpb.BackupStatus {
+	st := &clusterpb.BackupStatus{Latest: p.newest(true /* anyKind */)}
+	if !p.listedAt.IsZero() {
+		st.ListedUnixMicros = p.listedAt.UnixMicro()
+	}
+	if st.Latest != nil {
+		st.RestorableFromUnixMicros = p.backups[0].FinishedUnixMicros
+		st.RestorableUntilUnixMicros = max(st.Latest.FinishedUnixMicros, archive.GetUntilUnixMicros())
+	}
+	if p.running != nil {
+		st.RunningSinceUnixMicros, st.Incremental = p.running.Since.UnixMicro(), p.running.Incremental
+		return st
+	}
+	for _, job := range p.scheduled() {
+		if at := p.postpone(job).Since.UnixMicro(); st.NextUnixMicros == 0 || at < st.NextUnixMicros {
+			st.NextUnixMicros, st.Incremental = at, job.Incremental
+		}
+	}
+	return st
+}
+
+// Progress says what an open request is waiting for.
+func (p *Planner) Progress(now time.Time, job Job) string {
+	switch r := p.running; {
+	case r != nil && (r.Since.Before(job.Since) || r.Incremental && !job.Incremental):
+		return "an earlier backup is running"
+	case r != nil:
+		return "the backup is running"
+	case p.IsDue(now):
+		return "the backup is queued"
+	}
+	return "the backup is about to start"
+}

@@ -1,0 +1,35 @@
+package server
+
+import (
+	"context"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// BackUpShard asks the leader of a shard for a backup.
+func (s *clusterService) BackUpShard(
+	ctx context.Context, req *clusterpb.BackUpShardRequest,
+) (*clusterpb.BackUpShardResponse, error) {
+	if err := sysrecords.RequireVersion(ctx, s.services.node().Router, base.VersionRoles); err != nil {
+		return nil, err
+	}
+	listed, err := s.ListShards(ctx, &clusterpb.ListShardsRequest{Group: req.Group, First: req.Shard, Limit: 1})
+	if err != nil {
+		return nil, err
+	}
+	return s.services.node().Shards.RequestBackup(ctx, listed.Shards[0], req)
+}
+
+// ListBackups reads the backups of a shard from its repository. It needs no quorum.
+func (s *clusterService) ListBackups(
+	ctx context.Context, req *clusterpb.ListBackupsRequest,
+) (*clusterpb.ListBackupsResponse, error) {
+	listed, err := s.ListShards(ctx, &clusterpb.ListShardsRequest{Group: req.Group, First: req.Shard, Limit: 1})
+	if err != nil {
+		return nil, err
+	}
+	backups, err := s.services.node().Shards.FindBackups(ctx, listed.Shards[0])
+	return &clusterpb.ListBackupsResponse{Backups: backups}, err
+}

@@ -1,0 +1,125 @@
+package shards
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/meta/leadership"
+)
+
+// This file has both sides of the operators' requests about backups, which any node passes to a node with a copy.
+
+const configureRepository = "configure the repository in the database's agent on every node"
+
+// RequestBackup passes a request for a backup to the leader of a shard, whose status the caller has just collected.
+func (s *Shards) RequestBackup(
+	ctx context.Context, st *clusterpb.ShardStatus, req *clusterpb.BackUpShardRequest,
+) (*clusterpb.BackUpShardResponse, error) {
+	name := fmt.Sprintf("%s/%d", req.Group, req.Shard)
+	refuse := func(reason, instead string) error {
+		return &base.Refused{For: base.RefusedState, Reason: name + " " + reason, Instead: instead}
+	}
+	i := slices.IndexFunc(st.Copies, (*clusterpb.CopyStatus).GetServes)
+	switch {
+	case leadership.FollowsUpstream(st.Descriptor_):
+		return nil, refuse("follows a foreign primary", "back up that primary, or run cairn shard promote first")
+	case leadership.DatabaseElects(st.Descriptor_):
+		return nil, refuse("elects its own leaders", "use the backup tool of the database")
+	case i < 0 || st.Copies[i].Position == nil:
+		return nil, status.Errorf(codes.Unavailable, "%s has no leader that answers: see cairn shard show %[1]s", name)
+	case st.Copies[i].Archive.GetRepository() == "":
+		return nil, refuse(fmt.Sprint("has no repository for backups on ", base.NodeID(st.Copies[i].NodeId)),
+			configureRepository)
+	}
+	leader := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.Copies[i].NodeId)))
+	resp, err := leader.BackUp(ctx, &nodepb.BackUpRequest{RangeId: st.Descriptor_.RangeId, Request: req})
+	return resp.GetResponse(), err
+}
+
+// BackUp implements nodepb.ShardsServer.
+func (s *Shards) BackUp(ctx context.Context, in *nodepb.BackUpRequest) (*nodepb.BackUpResponse, error) {
+	c, req := s.findCopy(base.RangeID(in.RangeId)), in.Request
+	repository, err := s.readRepository(ctx, c)
+	if err != nil {
+		return nil, status.Error(codes.Unavailable, reasonOf(err))
+	}
+	resp := &clusterpb.BackUpShardResponse{NodeId: uint64(s.cfg.Node), Repository: repository}
+	if req.GetDryRun() {
+		if _, err := s.listBackups(ctx, c); err != nil {
+			resp.Failure = "cannot read the repository: " + reasonOf(err)
+		}
+		return &nodepb.BackUpResponse{Response: resp}, nil
+	}
+	r := c.backups.Load()
+	if r == nil {
+		return nil, status.Errorf(codes.Unavailable, "the leader of %s is changing: try again", c.shardName)
+	}
+	job := backup.Job{Incremental: req.GetIncremental()}
+	if req.GetSinceUnixMicros() != 0 {
+		job.Since = time.UnixMicro(req.SinceUnixMicros)
+	}
+	r.plan(func(p *backup.Planner, now time.Time) {
+		job = p.Request(now, job)
+		resp.SinceUnixMicros = job.Since.UnixMicro()
+		if resp.Backup, resp.Failure = p.Result(now, job); resp.Backup == nil && resp.Failure == "" {
+			resp.Waiting = fmt.Sprint(p.Progress(now, job), " on ", s.cfg.Node)
+		}
+	})
+	signal(r.woken)
+	return &nodepb.BackUpResponse{Response: resp}, nil
+}
+
+// FindBackups returns the backups of a shard, oldest first. It asks the leader, or else the other copies in turn.
+func (s *Shards) FindBackups(ctx context.Context, st *clusterpb.ShardStatus) ([]*metapb.ShardBackup, error) {
+	copies := st.Copies
+	if i := slices.IndexFunc(copies, (*clusterpb.CopyStatus).GetServes); i >= 0 {
+		copies = slices.Concat(copies[i:], copies[:i])
+	}
+	var failure string
+	for _, c := range copies {
+		if c.Archive.GetRepository() == "" {
+			continue
+		}
+		node := base.NodeID(c.NodeId)
+		req := &nodepb.ListBackupsRequest{RangeId: st.Descriptor_.RangeId}
+		resp, err := nodepb.NewShardsClient(s.router.Conn(node)).ListBackups(ctx, req)
+		if err == nil {
+			backup.Sort(resp.Backups)
+			return resp.Backups, nil
+		}
+		if _, timedOut := errors.AsType[*base.NotLeader](err); timedOut {
+			err = noAnswer(base.RequestTimeout)
+		}
+		failure = cmp.Or(failure, fmt.Sprintf("%s cannot read the repository: %s", node, reasonOf(err)))
+	}
+	if failure != "" {
+		return nil, &base.Refused{
+			For:     base.RefusedState,
+			Reason:  failure,
+			Instead: "check the repository from that node",
+		}
+	}
+	return nil, &base.Refused{
+		For:     base.RefusedState,
+		Reason:  "no reachable copy has a repository for backups",
+		Instead: configureRepository,
+	}
+}
+
+// ListBackups implements nodepb.ShardsServer.
+func (s *Shards) ListBackups(ctx context.Context, req *nodepb.ListBackupsRequest) (*nodepb.ListBackupsResponse, error) {
+	backups, err := s.listBackups(ctx, s.findCopy(base.RangeID(req.RangeId)))
+	return &nodepb.ListBackupsResponse{Backups: backups}, err
+}
