@@ -504,6 +504,7 @@ func (in *instance) status() shard.Status {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	st := in.observed.Status
+	st.Database = "postgres"
 	st.UpstreamShutDown = in.observed.shutDownAt != 0 && in.observed.shutDownAt == st.Held.Position.Offset
 	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent || s.Phase == lost || gone
 	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {

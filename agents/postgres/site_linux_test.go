@@ -101,9 +101,9 @@ func (c *cluster) awaitMatch(command string, patterns ...string) {
 // awaitSite waits until the roles of pg/0 are on the machines that match the patterns. observers may be empty.
 func (c *cluster) awaitSite(copies, witness, observers string) {
 	c.Helper()
-	patterns := []string{copies + ` +voter .*leading`, copies + ` +voter .*caught up`, witness + ` +witness`}
+	patterns := []string{copies + ` +primary .*running`, copies + ` +standby .*streaming`, witness + ` +witness`}
 	if observers != "" {
-		patterns = append(patterns, `(?s)(`+observers+` +observer [^\n]*caught up.*){2}`)
+		patterns = append(patterns, `(?s)(`+observers+` +observer [^\n]*streaming.*){2}`)
 	}
 	c.awaitMatch("shard show pg/0", patterns...)
 }

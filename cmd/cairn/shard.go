@@ -147,7 +147,7 @@ func (p printer) shardGroups(views ...shardGroupView) error {
 func newShard(e env) *cobra.Command {
 	c := &cobra.Command{Use: "shard", Short: "List, inspect and move the shards of a database"}
 	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject),
-		newMove(e, shardSubject), newTransfer(e, shardSubject),
+		newMove(e, shardSubject), newTransfer(e, shardSubject), newShardBackup(e), newShardBackups(e),
 		newShardPause(e), newShardResume(e), newShardRecover(e), newShardPromote(e))
 	return c
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -76,7 +75,7 @@ func newShardGroupShow(e env) *cobra.Command {
 		for _, k := range policy.Keys() {
 			switch {
 			case k.Name != "replicas" && k.Name != "constraints" && k.Name != "leaders":
-				if err == nil && isRoleKey(k.Name) && k.Get(p.Effective) != k.Get(&metapb.PolicyRecord{}) {
+				if err == nil && k.GroupOnly && k.Get(p.Effective) != k.Get(&metapb.PolicyRecord{}) {
 					add(k.Name, k.Get(p.Effective))
 				}
 			case err != nil: // without a quorum, still show everything but the policy
@@ -97,12 +96,6 @@ func newShardGroupShow(e env) *cobra.Command {
 	}
 	runWithClient(c, e, changeTimeout, action)
 	return c
-}
-
-func isRoleKey(name string) bool {
-	return slices.Contains([]string{
-		"witnesses", "witness_constraints", "min_copies", "observers", "observer_constraints", "never_lead",
-	}, name)
 }
 
 // currentAcks returns how the first listed shard acknowledges writes. The record of its group has only the initial

@@ -39,9 +39,10 @@ type shardView struct {
 	Upstream  string   `json:"upstream,omitempty"` // the foreign primary that the shard follows
 
 	// Only in cairn shard show.
-	Members  []copyView  `json:"members,omitempty"`
-	Warnings []string    `json:"warnings,omitempty"`
-	Events   []eventView `json:"events,omitempty"`
+	Members  []copyView        `json:"members,omitempty"`
+	Backups  *backupStatusView `json:"backups,omitempty"`
+	Warnings []string          `json:"warnings,omitempty"`
+	Events   []eventView       `json:"events,omitempty"`
 }
 
 type copyView struct {
@@ -109,7 +110,12 @@ func newShardShow(e env) *cobra.Command {
   POSITION  EPOCH:OFFSET of the last record that the copy has synced
   LAG       data that the copy lacks, according to the leader
   REPLAY    data that the copy has not applied, including LAG; it delays a failover to the copy
-  WAITING   why the copy cannot take its next step`,
+  WAITING   why the copy cannot take its next step
+
+For PostgreSQL, the table uses that database's terms. The leader is the primary, the other voters are standbys, a
+standby that has caught up is streaming, and the position is a TIMELINE and an LSN. The JSON is the same for all.
+
+If the storage has a repository, the command also prints the last backup and the times that can be restored.`,
 		Example: `  cairn shard show orders/112
   cairn shard show orders/112 -o json | jq .members`,
 		Args: cobra.ExactArgs(1),
@@ -192,6 +198,9 @@ func toCopyView(d *metapb.RangeDescriptor, r *metapb.Replica, c, leader *cluster
 		Waiting:  c.GetWaiting(),
 		Warnings: c.GetWarnings(),
 	}
+	for _, p := range c.GetBackupProblems() {
+		v.Warnings = append(v.Warnings, p.Cause)
+	}
 	for _, f := range leader.GetFollowers() {
 		if f.ReplicaId == r.ReplicaId {
 			v.Replay = new(f.BytesLeft + f.BytesUnapplied)
@@ -239,18 +248,9 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterpb.ListEventsResponse) error {
 	v := toShardView(st)
 	v.Warnings = p.roleWarnings(st.Descriptor_)
-	rows := append(p.shardRows(group, v), nil)
-	addRow := func(node, role, sync string, rest ...string) {
-		row := []string{node, role}
-		if desc.HasInSyncSet(st.Descriptor_) {
-			row = append(row, sync)
-		}
-		rows = append(rows, append(row, rest...))
-	}
-	addRow("NODE", "ROLE", "SYNC", "STATE", "POSITION", "SIZE", "LAG", "REPLAY", "WAITING")
+	v.Backups = toBackupStatusView(copyOn(st, v.Leader))
 	for _, r := range st.Descriptor_.GetReplicas() {
 		c := toCopyView(st.Descriptor_, r, copyOn(st, r.NodeId), copyOn(st, v.Leader))
-		size, lag, replay := "-", "-", "-"
 		if slices.Contains(events.Unreachable, r.NodeId) {
 			c.State = "unreachable"
 			if l := st.Descriptor_.GetShardLeader(); v.Leader == 0 && l.GetNodeId() == r.NodeId && !l.GetClosed() {
@@ -259,19 +259,12 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 		} else if v.Leader == 0 {
 			c.Waiting = cmp.Or(c.Waiting, missingMajority(st))
 		}
-		if c.Position != "" {
-			size = byteCount(c.Bytes)
-		}
-		if c.Lag != nil {
-			lag, replay = byteCount(*c.Lag), byteCount(*c.Replay)
-		}
 		v.Members = append(v.Members, c)
-		addRow(p.nodes.name(c.Node), c.title(), orDash(c.Sync), c.State, orDash(c.Position), size, lag, replay,
-			orDash(oneLine(p.nodes.withNames(c.Waiting))))
 	}
 	for _, e := range events.Events {
 		v.Events = append(v.Events, p.eventView(e))
 	}
+	rows := slices.Concat(p.summaryRows(group, st, v), p.copyRows(st, v.Members), v.Backups.rows())
 	if err := p.rows(v, rows); err != nil || p.json {
 		return err
 	}
@@ -291,4 +284,48 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 	}
 	fmt.Fprintln(p.writer)
 	return p.events(events.Events)
+}
+
+// summaryRows returns the first table of cairn shard show.
+func (p printer) summaryRows(group string, st *clusterpb.ShardStatus, v shardView) [][]string {
+	if !isPostgres(st) {
+		return p.shardRows(group, v)
+	}
+	v.State = postgresState(v.State)
+	rows := p.shardRows(group, v)
+	rows[0][slices.Index(rows[0], "LEADER")] = "PRIMARY"
+	return rows
+}
+
+// copyRows returns an empty line and the table of a shard's copies.
+func (p printer) copyRows(st *clusterpb.ShardStatus, copies []copyView) [][]string {
+	rows := [][]string{nil}
+	addRow := func(node, role, sync, state string, position []string, rest ...string) {
+		row := []string{node, role}
+		if desc.HasInSyncSet(st.Descriptor_) {
+			row = append(row, sync)
+		}
+		rows = append(rows, slices.Concat(row, []string{state}, position, rest))
+	}
+	positionTitles := []string{"POSITION"}
+	if isPostgres(st) {
+		positionTitles = []string{"TIMELINE", "LSN"}
+	}
+	addRow("NODE", "ROLE", "SYNC", "STATE", positionTitles, "SIZE", "LAG", "REPLAY", "WAITING")
+	for _, c := range copies {
+		role, state, position := c.title(), c.State, []string{orDash(c.Position)}
+		if isPostgres(st) {
+			role, state, position = postgresCells(st, &c)
+		}
+		size, lag, replay := "-", "-", "-"
+		if c.Position != "" {
+			size = byteCount(c.Bytes)
+		}
+		if c.Lag != nil {
+			lag, replay = byteCount(*c.Lag), byteCount(*c.Replay)
+		}
+		addRow(p.nodes.name(c.Node), role, orDash(c.Sync), state, position, size, lag, replay,
+			orDash(oneLine(p.nodes.withNames(c.Waiting))))
+	}
+	return rows
 }

@@ -111,16 +111,21 @@ func (w *shardWait) poll(
 			w.reason = status.Convert(err).Message()
 		}
 		name := shardName(req.Group, req.First)
-		if w.reason != w.reported && time.Since(w.reportedAt) > progressInterval {
-			w.reported, w.reportedAt = w.reason, time.Now()
-			fmt.Fprintf(w.stderr, "waiting for %s: %s\n", name, w.names.withNames(w.reason))
-		}
+		w.report(name)
 		select {
 		case <-time.After(shardPollInterval):
 		case <-ctx.Done():
 			return fmt.Errorf("%s is not ready yet: %s: see cairn shard show %[1]s",
 				name, cmp.Or(w.reason, "no answer"))
 		}
+	}
+}
+
+// report prints the reason for waiting, if it has changed.
+func (w *shardWait) report(name string) {
+	if w.reason != w.reported && time.Since(w.reportedAt) > progressInterval {
+		w.reported, w.reportedAt = w.reason, time.Now()
+		fmt.Fprintf(w.stderr, "waiting for %s: %s\n", name, w.names.withNames(w.reason))
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 )
@@ -149,6 +150,9 @@ func (d *diagnosis) checkDatabases() {
 			d.add(next, "no reachable leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
 		}
 		d.checkInSync(v)
+		for _, a := range g.Agents {
+			d.checkBackups(a)
+		}
 		var detached []uint64
 		for _, a := range v.Agents {
 			if a.Problem != "" && d.reachable[a.Node] {
@@ -184,6 +188,26 @@ func (d *diagnosis) checkInSync(v groupStatusView) {
 	add(v.OutOfSync-min(v.OutOfSync, v.Alone), "a copy is not in sync", inspect)
 	add(v.SharedZone, "a witness shares its zone with a copy",
 		"one failure could stop both. Start a node in a zone without a copy, and check witness_constraints")
+}
+
+// checkBackups reports the problems of one node's backups and archives.
+func (d *diagnosis) checkBackups(a *clusterpb.AgentStatus) {
+	for _, p := range a.BackupProblems {
+		name, node, others := shardName(a.Group, p.Shard), d.names.name(a.NodeId), ""
+		if p.Shards > 1 {
+			others = fmt.Sprintf(" (and %d more)", p.Shards-1)
+		}
+		next := "check the repository from " + node
+		switch p.Kind {
+		case backup.Failed:
+			next += ", then cairn shard backup " + name + " --wait"
+		case backup.Overdue:
+			next = "cairn events --kind backup --shard " + name + " shows whether backups hang, fail or are interrupted"
+		default:
+			next += ". Until the log is archived, it cannot be restored, and fills the disk"
+		}
+		d.add(next, "%s%s on %s: %s", name, others, node, oneLine(p.Cause))
+	}
 }
 
 func (d *diagnosis) isDetached(node uint64) bool {

@@ -1,0 +1,158 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/backup"
+)
+
+// maxBackupRequestPause limits the time between two requests for the same backup while the status of its shard does
+// not change. The pause is long because each request enters the audit log.
+const maxBackupRequestPause = 10 * time.Minute
+
+// backupRequestView is the output of cairn shard backup. Scripts rely on its JSON: fields may only be added.
+type backupRequestView struct {
+	Shard      string      `json:"shard"`
+	Node       uint64      `json:"node"`
+	Repository string      `json:"repository"`
+	DryRun     bool        `json:"dry_run"`
+	Backup     *backupView `json:"backup,omitempty"` // only with --wait
+}
+
+// backupProgress is the part of a shard's status that changes when a backup starts or ends. It is zero without a
+// leader.
+type backupProgress struct {
+	epoch                  uint64
+	runningSince, listedAt int64
+}
+
+func newShardBackup(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "backup SHARD",
+		Short: "Take a backup of a shard now",
+		Long: `Let the leader of a shard take a backup into the repository of its storage. The backup contains every
+write that was acknowledged before this command. If another backup is running, the new one follows it.
+
+A change of the leader ends a running backup. With --wait, the command then asks the new leader. For regular
+backups, set the policies full_backups and incremental_backups.`,
+		Example: `  cairn shard backup pg/0 --wait
+  cairn shard backup pg/0 --incremental
+  cairn shard backup pg/0 --dry-run    # check that the leader can read the repository`,
+		Args: cobra.ExactArgs(1),
+	}
+	completeArgs(c, e, listShards)
+	incremental := c.Flags().Bool("incremental", false, "store only the changes since the previous backup")
+	flags := addWaitFlags(c)
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
+		req := &clusterpb.BackUpShardRequest{Incremental: *incremental, DryRun: *flags.dryRun}
+		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+			return err
+		}
+		resp, err := requestBackup(ctx, cl, req)
+		if err == nil && *flags.wait && !req.DryRun {
+			ctx, cancel := context.WithTimeout(ctx, cmp.Or(*flags.limit, waitTimeout))
+			defer cancel()
+			resp, err = newShardWait(e, cl, out).awaitBackup(ctx, req, resp)
+		}
+		if err != nil {
+			return err
+		}
+		return out.backupRequest(req, resp)
+	}
+	runWithClient(c, e, waitTimeout, action)
+	return c
+}
+
+func requestBackup(
+	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.BackUpShardRequest,
+) (*clusterpb.BackUpShardResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	return cl.BackUpShard(ctx, req)
+}
+
+// awaitBackup repeats a request whenever the shard's status changes, until the backup is complete or has failed. resp
+// is the answer to the first request.
+func (w *shardWait) awaitBackup(
+	ctx context.Context, req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse,
+) (*clusterpb.BackUpShardResponse, error) {
+	ctx, name := context.WithValue(ctx, noNotice{}, true), shardName(req.Group, req.Shard)
+	var seen backupProgress
+	askedAt, pause := time.Now(), waitPause
+	for failures := 0; resp.Waiting != ""; w.report(name) {
+		select {
+		case <-time.After(waitPause):
+		case <-ctx.Done():
+		}
+		if ctx.Err() != nil || failures == waitTries {
+			return nil, &exitError{
+				exitStillRunning,
+				fmt.Sprintf("stopped waiting for the backup: %s: see cairn shard show %s",
+					w.names.withNames(cmp.Or(w.reason, resp.Waiting)), name),
+			}
+		}
+		current, err := w.backupProgress(ctx, req)
+		if current.epoch != 0 && (current != seen || time.Since(askedAt) > pause) {
+			var next *clusterpb.BackUpShardResponse
+			req.SinceUnixMicros = resp.SinceUnixMicros
+			if next, err = requestBackup(ctx, w.client, req); err == nil {
+				resp, seen, askedAt, pause = next, current, time.Now(), min(2*pause, maxBackupRequestPause)
+			}
+		}
+		switch code := status.Code(err); {
+		case code == codes.FailedPrecondition || code == codes.NotFound:
+			return nil, err
+		case err != nil:
+			failures, w.reason = failures+1, status.Convert(err).Message()
+		case current.epoch == 0:
+			failures, w.reason, seen = 0, "the shard has no leader", current
+		default:
+			failures, w.reason = 0, cmp.Or(resp.Waiting, w.reported)
+		}
+	}
+	return resp, nil
+}
+
+func (w *shardWait) backupProgress(ctx context.Context, req *clusterpb.BackUpShardRequest) (backupProgress, error) {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	resp, err := w.client.ListShards(ctx, &clusterpb.ListShardsRequest{Group: req.Group, First: req.Shard, Limit: 1})
+	if err != nil {
+		return backupProgress{}, err
+	}
+	v := toShardView(resp.Shards[0])
+	if v.Leader == 0 {
+		return backupProgress{}, nil
+	}
+	st := copyOn(resp.Shards[0], v.Leader).Backups
+	return backupProgress{v.Epoch, st.GetRunningSinceUnixMicros(), st.GetListedUnixMicros()}, nil
+}
+
+func (p printer) backupRequest(req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse) error {
+	v := backupRequestView{
+		Shard:      shardName(req.Group, req.Shard),
+		Node:       resp.NodeId,
+		Repository: resp.Repository,
+		DryRun:     req.DryRun,
+		Backup:     toBackupView(resp.Backup),
+	}
+	node, kind := p.nodes.name(v.Node), backup.KindName(req.Incremental)
+	switch {
+	case resp.Failure != "":
+		return &exitError{exitUnsuccessful, fmt.Sprintf("%s on %s: %s\n  hint: check the repository (%s) from %[2]s, "+
+			"and run this command again", v.Shard, node, oneLine(resp.Failure), v.Repository)}
+	case v.DryRun:
+		return p.value(v, "%s would take the %s backup of %s into %s\n", node, kind, v.Shard, v.Repository)
+	case v.Backup == nil:
+		return p.value(v, "%s takes the %s backup of %s: follow it with cairn shard show %[3]s\n", node, kind, v.Shard)
+	}
+	return p.value(v, "backed up %s: %s\n", v.Shard, v.Backup)
+}
