@@ -44,6 +44,8 @@
 //	pause.go      respect a paused replay
 //	slots.go      replication slots
 //	repository.go take and list backups; backup/ runs the tool
+//	archive.go    keep the WAL archive complete, with inherit.go and spool.go; segments.go names the files
+//	catchup.go    give a standby data and WAL from the repository
 //	settings.go   the configuration files of a server; autoconf.go keeps the agent's parameters out of backups
 //	document.go   settings from Cairn, and reading them back
 //	adopt.go      take over a running server, and hand it back
@@ -91,6 +93,8 @@ type Agent struct {
 	copyRate atomic.Int64 // bytes per second; 0: new clones wait
 	logins   sync.Map     // by connection string: a semaphore for the logins that are in progress
 
+	stopDraining context.CancelFunc // ends drainSpools
+
 	mu        sync.Mutex
 	instances map[shard.ID]*instance
 }
@@ -110,6 +114,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		if err := in.killPrimary(ctx); err != nil {
 			return nil, err
 		}
+		in.removeScratch()
 	}
 	if err := errors.Join(a.inspectMachine(ctx), a.readDocument()); err != nil {
 		return nil, err
@@ -120,6 +125,8 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 			return nil, fmt.Errorf("backup: %w", err)
 		}
 	}
+	ctx, a.stopDraining = context.WithCancel(context.WithoutCancel(ctx))
+	go a.drainSpools(ctx)
 	return a, os.RemoveAll(filepath.Join(cfg.Directory, "pgpass")) // agents before 0.3 kept the password there
 }
 
@@ -181,6 +188,7 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 
 // Close stops all servers except the standbys of paused shards. Call it after agent.Serve has returned.
 func (a *Agent) Close(ctx context.Context) error {
+	a.stopDraining()
 	all := a.allInstances()
 	errs := make([]error, len(all))
 	var wg sync.WaitGroup

@@ -1,6 +1,319 @@
 package postgres
 
-import "syscall"
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres/backup"
+	"github.com/cairndb/cairn/shard"
+)
+
+// The archive
+//
+// With archive_mode = on, PostgreSQL archives only the segments that it completes as a primary. The agents archive
+// those that a former primary has left behind:
+//
+//   - The primary records how far the archive is complete (archiveProgress), and the standbys copy that record.
+//   - Every copy keeps the WAL after that point (keepUnarchived).
+//   - A new primary archives the segments that it has inherited (inherit.go).
+//   - Another copy archives those that the new primary lacks, even after a rewind or a drop (spool.go).
+//
+// docs/rfc/0025-archive-and-backups.md explains why no two copies push different files under one name.
+
+const (
+	// progressFile is in a directory that backups omit, so restored data starts without it.
+	progressFile = "pg_replslot/cairn-archive.json"
+	readySuffix  = ".ready"
+	doneSuffix   = ".done"
+)
+
+// archiveFailure matches the last line that a failed archive_command has written to the server's log. Unlike the
+// server's own lines, it does not start with a date.
+var archiveFailure = regexp.MustCompile(`(?m)^ *([a-zA-Z].*)\n.*LOG: +archive command failed`)
+
+// archiveProgress records how far the archive is complete.
+type archiveProgress struct {
+	// Timeline is that of the last primary that has archived all that it had inherited.
+	Timeline shard.Epoch
+	// Next is the start of a segment. The archive has the WAL before it, except for Gaps.
+	Next  uint64
+	Until time.Time    `json:",omitzero"` // when the segment before Next was completed
+	Gaps  []archiveGap `json:",omitempty"`
+}
+
+// archiveGap is the range [From, To) of LSNs, which neither the archive nor the primary had.
+type archiveGap struct {
+	From, To uint64
+	Found    time.Time
+}
+
+// archiveState is what the agent knows about a copy's archive.
+type archiveState struct {
+	archiver archiverStats
+	// accepted is the system identifier for which prepareRepository has succeeded. A primary archives nothing before
+	// that, because some tools would overwrite the WAL of another database.
+	accepted uint64
+
+	until          time.Time
+	ready, missing backlog // for the server's archiver, and for the primary's agent
+	spooled        backlog
+}
+
+// backlog is WAL that waits to be archived.
+type backlog struct {
+	bytes   int64
+	since   time.Time
+	failure string
+}
+
+// archiverStats describes the archiver of a server.
+type archiverStats struct {
+	Mode, Command string // Command is empty if the server uses an archive_library
+	Runs, Fails   bool
+	LastSuccess   time.Time
+}
+
+// guarded is a value with a lock.
+type guarded[T any] struct {
+	mu    sync.Mutex
+	value T
+}
+
+func (g *guarded[T]) load() T {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.value
+}
+
+func (g *guarded[T]) update(change func(*T)) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	change(&g.value)
+}
+
+// archive returns the archive that the agent completes, or nil.
+func (in *instance) archive() backup.Archive {
+	if repository := in.repository(); repository != nil {
+		return repository
+	}
+	archiver := in.archiving.load().archiver
+	if p := in.agent.settings.Load().Parameters; archiver.Mode == "" || !in.state.Load().hasData() {
+		archiver.Mode = cmp.Or(p["archive_mode"], archiver.Mode)
+		archiver.Command = cmp.Or(p["archive_command"], archiver.Command)
+	}
+	if archiver.Mode != "on" || archiver.Command == "" {
+		return nil
+	}
+	return backup.PushOnly(archiver.Command, in.backupServer(in.server))
+}
+
+// setArchiveParameters adds the parameters for the archive to p.
+func (in *instance) setArchiveParameters(p map[string]string, st *state) {
+	if st.raisesWALKeepSize(p["wal_keep_size"]) {
+		p["wal_keep_size"] = fmt.Sprint(st.KeepWALBytes>>20, "MB")
+	}
+	repository := in.repository()
+	if repository == nil {
+		return
+	}
+	p["archive_mode"], p["archive_command"], p["archive_library"] = "on", repository.ArchiveCommand(), ""
+	p["archive_timeout"] = cmp.Or(p["archive_timeout"], "60s")
+	if st.Primary && !st.Released && in.archiving.load().accepted != st.SystemID {
+		p["archive_command"] = "" // the server keeps its segments meanwhile
+	}
+}
+
+// raisesWALKeepSize reports whether the unarchived WAL needs more than a value of wal_keep_size.
+func (s *state) raisesWALKeepSize(value string) bool {
+	number, unit := 0.0, "MB"
+	_, _ = fmt.Sscanf(value, "%f%s", &number, &unit) // the unit is optional, and PostgreSQL has checked the value
+	factor := map[string]float64{"B": 1, "kB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30, "TB": 1 << 40}[unit]
+	return !s.Released && float64(s.KeepWALBytes) > number*factor
+}
+
+// keepUnarchived makes the server keep the WAL from p.Next to end, and as much again for the time until the next call.
+// The next upkeep applies the result.
+func (in *instance) keepUnarchived(p archiveProgress, end uint64) error {
+	keep := uint64(minKeepWALBytes)
+	for keep < 2*(end-min(p.Next, end)) {
+		keep *= 2
+	}
+	return in.update(func(s *state) {
+		if s.hasData() {
+			s.KeepWALBytes = min(keep, in.agent.diskBytes/slotDiskDivisor)
+		}
+	})
+}
+
+// checkArchive observes the server's archiver. It never waits for the repository.
+func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
+	stats, err := queryOne[archiverStats](ctx, conn, `
+		select mode,
+		       case when current_setting('archive_library') = '' then current_setting('archive_command') else '' end,
+		       mode = 'always' or mode = 'on' and not pg_is_in_recovery(),
+		       coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false),
+		       coalesce(last_archived_time, 'epoch')
+		from pg_stat_archiver, current_setting('archive_mode') mode`)
+	if err != nil {
+		return err
+	}
+	var ready backlog
+	if stats.Runs {
+		ready = i.server.readyBacklog(stats)
+	} else if stats.Mode == "off" && i.repository() != nil && i.primary.Load() != nil {
+		ready.failure = "archive_mode is off until the primary restarts: run cairn shard transfer " +
+			i.name() + " --to NODE"
+	}
+	i.archiving.update(func(a *archiveState) { a.archiver, a.ready = stats, ready })
+	if stats.Mode == "on" && stats.Runs && i.archive() == nil {
+		i.warn(topicArchive,
+			"the agent cannot archive without a command, so a failover may leave a gap in the archive: "+
+				"add the section backup to the agent's file")
+	} else {
+		i.clearWarning(topicArchive)
+	}
+	if stats.Mode != "on" || i.archive() == nil {
+		return errors.Join(os.RemoveAll(i.server.path(progressFile)), i.update(func(s *state) { s.KeepWALBytes = 0 }))
+	} else if p, ok := i.server.readProgress(); ok && stats.Runs {
+		return i.keepUnarchived(p, i.lastObserved().Held.Position.Offset)
+	}
+	return nil
+}
+
+// readyBacklog returns the files that wait for the archiver. The statistics do not count all failures, such as a
+// missing program or a command that hangs, so an archiver also fails if it completes nothing for archiveOverdue.
+func (s server) readyBacklog(stats archiverStats) (b backlog) {
+	for _, name := range s.readyFiles() {
+		status, err := os.Stat(s.statusFile(name, readySuffix))
+		if file, fileErr := os.Stat(s.path("pg_wal", name)); err == nil && fileErr == nil { // or it was just archived
+			b.add(backlog{bytes: file.Size(), since: status.ModTime()})
+		}
+	}
+	if b.bytes > 0 && (stats.Fails || min(time.Since(b.since), time.Since(stats.LastSuccess)) > archiveOverdue) {
+		b.failure = "archive_command fails or hangs: see " + s.log
+		tail, _ := s.readLogTail() // the reason is optional
+		if all := archiveFailure.FindAllSubmatch(tail, -1); len(all) > 0 && stats.Fails {
+			b.failure = fmt.Sprintf("archive_command fails: %s (see %s)",
+				bytes.ToValidUTF8(all[len(all)-1][1], nil), s.log)
+		}
+	}
+	return b
+}
+
+func (b *backlog) add(other backlog) {
+	if other.bytes > 0 && (b.bytes == 0 || other.since.Before(b.since)) {
+		b.since = other.since
+	}
+	b.bytes, b.failure = b.bytes+other.bytes, cmp.Or(b.failure, other.failure)
+}
+
+// archiveStatus returns shard.Status.Archive.
+func (in *instance) archiveStatus() *shard.Archive {
+	a := in.archiving.load()
+	var all backlog
+	for _, b := range []backlog{a.missing, a.ready, a.spooled} { // the agent's failures have the better explanation
+		all.add(b)
+	}
+	if in.agent.cfg.Backup == nil && !a.archiver.Runs && all.bytes == 0 {
+		return nil
+	}
+	status := &shard.Archive{Until: a.until, PendingBytes: all.bytes, PendingSince: all.since, Failure: all.failure}
+	if in.agent.cfg.Backup.TakesBackups() {
+		status.Repository = in.repository().String()
+	}
+	return status
+}
+
+// awaitArchived returns when the archive has all WAL that the local primary has written so far, apart from known gaps.
+func (in *instance) awaitArchived(ctx context.Context) error {
+	lsn, err := in.switchSegment(ctx)
+	if err != nil {
+		return err
+	}
+	return poll(ctx, func() (bool, error) {
+		if in.primary.Load() == nil {
+			return false, errors.New("the server no longer leads")
+		}
+		p, _ := in.server.readProgress()
+		return p.Timeline == in.lastObserved().Held.Position.Epoch && p.Next >= lsn, nil
+	})
+}
+
+// switchSegment completes the current segment of a primary, and returns the end of its last record. That segment has a
+// commit, so a recovery to any earlier time can tell that it has reached its target.
+func (in *instance) switchSegment(ctx context.Context) (lsn uint64, _ error) {
+	conn, err := in.connectWithLockTimeout(ctx)
+	if err != nil {
+		return 0, err
+	}
+	defer conn.Close(ctx)
+	if _, err := conn.Exec(ctx, "select pg_logical_emit_message(true, 'cairn', 'archive')"); err != nil {
+		return 0, err
+	}
+	err = conn.QueryRow(ctx, "select (pg_switch_wal() - '0/0')::int8").Scan(&lsn)
+	return lsn, err
+}
+
+// hasGapAfter reports whether a recovery that starts at an LSN would meet a gap.
+func (p archiveProgress) hasGapAfter(lsn uint64) bool {
+	return slices.ContainsFunc(p.Gaps, func(g archiveGap) bool { return lsn < g.To })
+}
+
+func (p archiveProgress) isInGap(lsn uint64) bool {
+	return slices.ContainsFunc(p.Gaps, func(g archiveGap) bool { return g.From <= lsn && lsn < g.To })
+}
+
+func (s server) readProgress() (p archiveProgress, ok bool) {
+	text, _ := os.ReadFile(s.path(progressFile)) // without the file, the next primary checks all its segments
+	ok = json.Unmarshal(text, &p) == nil
+	return p, ok
+}
+
+func (s server) writeProgress(p archiveProgress) error {
+	text, err := json.Marshal(p)
+	if err == nil {
+		_, err = writeFile(s.path(progressFile), string(text)+"\n")
+	}
+	return err
+}
+
+// queryProgress returns the archiveProgress of another server, or nil.
+func queryProgress(ctx context.Context, conn *pgx.Conn) (p *archiveProgress, err error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	err = conn.QueryRow(ctx, "select pg_read_file($1, 0, 1 << 20, true)::json", progressFile).Scan(&p)
+	return p, err
+}
+
+func (s server) statusFile(name, suffix string) string {
+	return s.path("pg_wal", "archive_status", name+suffix)
+}
+
+// readyFiles returns the names of the files in pg_wal that wait for the archiver, in order.
+func (s server) readyFiles() (names []string) {
+	paths, _ := filepath.Glob(s.statusFile("*", readySuffix)) // the pattern is valid
+	for _, path := range paths {
+		names = append(names, strings.TrimSuffix(filepath.Base(path), readySuffix))
+	}
+	return names
+}
+
+// archiving reports whether files wait for the archiver.
+func (s server) archiving() bool { return len(s.readyFiles()) > 0 }
 
 // wakeArchiver makes the archiver try again. After three failures, it would pause for a minute.
 func (s server) wakeArchiver() { s.signalAll("archiver", syscall.SIGUSR1) }

@@ -195,6 +195,9 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 	if libraries, ok := parameters["shared_preload_libraries"]; ok {
 		parameters["shared_preload_libraries"] = in.server.programs().withModule(libraries)
 	}
+	if st.raisesWALKeepSize(parameters["wal_keep_size"]) {
+		delete(parameters, "wal_keep_size")
+	}
 	differences, err := queryDifferences(ctx, conn, parameters, leads)
 	if err != nil {
 		return err

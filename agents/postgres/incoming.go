@@ -99,7 +99,7 @@ func (s server) receivedEnd(ctx context.Context) (walEnd, error) {
 
 // segmentBytes returns the size of the server's WAL segments.
 func (s server) segmentBytes() (int64, error) {
-	for _, path := range s.walFiles(strings.Repeat("[0-9A-F]", 24)) {
+	for _, path := range s.walFiles(segmentPattern) {
 		if info, err := os.Stat(path); err == nil && info.Size() > 0 { // a restartpoint may have just removed it
 			return info.Size(), nil
 		}

@@ -40,6 +40,7 @@ type instance struct {
 	replacer replacer
 
 	preparing *semaphore.Weighted // serializes prepareRepository
+	archiving guarded[archiveState]
 
 	reserved   session // guarded by calls; see reserveSession
 	self       selfStandby
@@ -188,6 +189,7 @@ func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 	in.task = t
 	in.updateObserved(func(o *observation) { o.Failure = "" })
 	go in.inspectRegularly(ctx, c)
+	go in.keepArchive(ctx, c)
 	go in.measure(ctx)
 	go in.watchPostmaster(ctx)
 	go func() {
@@ -451,6 +453,8 @@ func (in *instance) deleteData(ctx context.Context, st *state) error {
 		if err := os.Rename(dir, dir+suffix); err != nil {
 			return err
 		}
+	} else if err := in.spoolBeforeDrop(); err != nil {
+		in.log.Warn("cannot keep the unarchived WAL of a dropped copy", "error", err)
 	}
 	in.log.Info("deleting the copy", "path", dir)
 	if err := in.update(func(s *state) { s.Phase, s.Primary = partial, false }); err != nil {
@@ -500,7 +504,7 @@ func (in *instance) warnTemporarily(t topic, text string) {
 }
 
 func (in *instance) status() shard.Status {
-	s, gone := in.state.Load(), in.dataIsGone()
+	s, gone, archive := in.state.Load(), in.dataIsGone(), in.archiveStatus()
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	st := in.observed.Status
@@ -513,6 +517,7 @@ func (in *instance) status() shard.Status {
 		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == topicSlots && !s.Primary && s.Phase == whole
 	}
 	st.AtRisk = st.AtRisk && !in.isObserver() // no failover involves an observer
+	st.Archive = archive
 	st.Followers = markStalled(st.Followers, in.observed.stalled)
 	return st
 }

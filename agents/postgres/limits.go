@@ -116,6 +116,21 @@ const (
 	archiveOverdue = 30 * time.Second
 	// repositoryTimeout limits reading the list of backups, and creating the repository. Both move a few small files.
 	repositoryTimeout = 30 * time.Second
+	// transferTimeout limits the transfer of one segment to or from the archive. It is above pgBackRest's io-timeout.
+	transferTimeout = 2 * time.Minute
+	// repositoryCheckInterval is how often each copy reads a healthy repository, which may charge for each request.
+	repositoryCheckInterval = time.Minute
+	// archiveRetryInterval is the pause after a failure of the archive. The server logs three errors for each attempt.
+	archiveRetryInterval = 5 * time.Second
+	// minKeepWALBytes is the least wal_keep_size of a server with an archive. It covers a second of a busy primary.
+	minKeepWALBytes = 128 << 20
+	// fetchAheadBytes limits the WAL from the archive that waits in a standby's pg_wal: some seconds of replay.
+	fetchAheadBytes = 256 << 20
+	// fetchedReplayTimeout is how long a standby may show no progress on such WAL before it is cloned. A server that is
+	// not consistent yet shows its progress only at each restartpoint, by default every five minutes.
+	fetchedReplayTimeout = 10 * time.Minute
+	// A copy is cloned from a backup if the WAL since then is at most max(size of the backup, minReplayBytes).
+	minReplayBytes = 1 << 30
 	// passwordExpiryWarning is how long before its expiry the password causes a warning: longer than a weekend.
 	passwordExpiryWarning = 7 * 24 * time.Hour
 	// eventWarningTTL is how long the status shows a warning about a past event. Afterwards, only the log has the

@@ -170,7 +170,7 @@ func (s server) readEnd(ctx context.Context) (end walEnd, err error) {
 	end.replayed = max(parseLSN(control["Minimum recovery ending location"]),
 		parseLSN(control["Latest checkpoint's REDO location"]))
 	last := map[shard.Epoch]string{} // the newest segment of each timeline that is in use
-	for _, path := range slices.Backward(s.walFiles(strings.Repeat("[0-9A-F]", 24))) {
+	for _, path := range slices.Backward(s.walFiles(segmentPattern)) {
 		start, used, err := readSegmentStart(path)
 		if err != nil {
 			return end, err

@@ -50,7 +50,8 @@ func (in *instance) initdb(ctx context.Context) error {
 	return in.install(next, whole)
 }
 
-// clone copies the leader's data with pg_basebackup. The copy's present data stays in use until that has succeeded.
+// clone copies the leader's data from a backup, or with pg_basebackup. The copy's present data stays in use until that
+// has succeeded.
 func (s *standby) clone(ctx context.Context, reason string) error {
 	floor, err := s.freezeFloor(ctx)
 	if err != nil {
@@ -84,19 +85,24 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	s.updateObserved(func(o *observation) { o.activity = "cloning" })
 	next := s.newData()
 	next.bin = version.bin
-	if err := s.onCloneEnded(ctx, s.baseBackup(ctx, next, tablespaces, rate)); err != nil {
+	s.followArchive(ctx)
+	fromBackup := s.cloneBackup(ctx, next, tablespaces)
+	if !fromBackup {
+		err = s.baseBackup(ctx, next, tablespaces, rate)
+	}
+	if err := s.onCloneEnded(ctx, err); err != nil {
 		return errors.Join(err, s.removeNewData())
 	}
 	if err := s.stop(ctx, "replace its data"); err != nil {
 		return err
 	}
-	if err := s.update(func(s *state) { s.Phase, s.Floor = partial, floor }); err != nil {
+	if err := s.update(func(s *state) { s.Phase, s.Floor, s.FromBackup = partial, floor, fromBackup }); err != nil {
 		return refusal{err}
 	}
 	if err := s.install(next, recovering); err != nil {
 		return refusal{err}
 	}
-	s.stuckSince = time.Time{}
+	s.stuckSince, s.fetched = time.Time{}, fetchProgress{}
 	return inProgress("starting the clone")
 }
 
@@ -337,6 +343,7 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	if err := checkpointAfterPromotion(ctx, s.leader.conn); err != nil {
 		return err
 	}
+	s.followArchive(ctx)
 	if err := s.stop(ctx, "rewind"); err != nil {
 		return err
 	}

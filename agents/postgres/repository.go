@@ -50,6 +50,7 @@ func (a *Agent) ListBackups(ctx context.Context, id shard.ID) (all []shard.Backu
 	present := source{SystemID: in.state.Load().SystemID, Timeline: max(1, in.server.newestHistory())}
 	history, _ := os.ReadFile(in.server.path("pg_wal", historyName(present.Timeline))) // timeline 1 has none
 	present.History = string(history)
+	progress, _ := in.server.readProgress()
 	for _, b := range info.Backups {
 		all = append(all, shard.Backup{
 			Name:        b.Name,
@@ -57,7 +58,8 @@ func (a *Agent) ListBackups(ctx context.Context, id shard.ID) (all []shard.Backu
 			Started:     b.Started,
 			Finished:    b.Finished,
 			Bytes:       b.StoredBytes,
-			Outdated:    in.state.Load().hasData() && !present.descendsFrom(b),
+			Outdated: in.state.Load().hasData() && !present.descendsFrom(b) ||
+				progress.hasGapAfter(uint64(b.StartLSN)),
 		})
 	}
 	return all, err
@@ -119,7 +121,7 @@ func (in *instance) prepareRepository(ctx context.Context) (backup.Info, error) 
 		return info, fmt.Errorf("%s belongs to another database (system identifier %d, not %d): "+
 			"restore that database, or name another repository under backup", repository, info.SystemID, ours)
 	case !info.Missing:
-		return info, nil
+		return info, in.acceptRepository(ctx, info)
 	case in.primary.Load() == nil:
 		return info, fmt.Errorf("this node does not find %s: all nodes must share one repository", repository)
 	}
@@ -127,6 +129,90 @@ func (in *instance) prepareRepository(ctx context.Context) (backup.Info, error) 
 		return info, fmt.Errorf("cannot create the repository: %w", err)
 	}
 	in.log.Info("created the repository", "repository", repository.String())
-	in.server.wakeArchiver()
-	return info, nil
+	info.SystemID = ours
+	return info, in.acceptRepository(ctx, info)
+}
+
+// acceptRepository lets the server archive, now or after its promotion.
+func (in *instance) acceptRepository(ctx context.Context, info backup.Info) error {
+	ours := in.state.Load().SystemID
+	if in.archiving.load().accepted == ours {
+		return nil
+	}
+	if info.SystemID == 0 {
+		if err := in.checkArchiveOwner(ctx, info.Backups); err != nil {
+			return err
+		}
+	}
+	in.archiving.update(func(a *archiveState) { a.accepted = ours })
+	if in.primary.Load() == nil {
+		return nil
+	}
+	return in.reconfigure()
+}
+
+// checkArchiveOwner compares the system identifier in an archived segment, for a tool that reports none. It looks at
+// the first segment of the last backup, or else at the segment with which every database starts.
+func (in *instance) checkArchiveOwner(ctx context.Context, backups []backup.Backup) error {
+	b, err := in.server.readBranch(1)
+	if err != nil {
+		return err
+	}
+	lsn := b.segmentBytes
+	if n := len(backups); n > 0 {
+		b.timeline, lsn = shard.Epoch(backups[n-1].Timeline), uint64(backups[n-1].StartLSN)
+	}
+	if err := in.findArchived(ctx, in.repository(), b.segment(lsn)); err != nil && !isAbsent(err) {
+		return fmt.Errorf("%w: correct the commands under backup", err)
+	}
+	return nil
+}
+
+// scratchPattern names the temporary directories in instance.dir.
+const scratchPattern = "scratch-*"
+
+// removeScratch deletes the temporary directories of an agent that was killed.
+func (in *instance) removeScratch() {
+	dirs, _ := filepath.Glob(filepath.Join(in.dir, scratchPattern)) // the pattern is valid
+	for _, dir := range dirs {
+		_ = os.RemoveAll(dir) // it only takes space
+	}
+}
+
+// findArchived returns nil if the archive has an intact segment or a history file of that name.
+func (in *instance) findArchived(ctx context.Context, archive backup.Archive, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
+	defer cancel()
+	dir, err := os.MkdirTemp(in.dir, scratchPattern)
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	path, id := filepath.Join(dir, name), in.state.Load().SystemID
+	if err := archive.Fetch(ctx, name, path); err != nil || filepath.Ext(name) == ".history" || id == 0 {
+		return err
+	}
+	return checkSegment(path, id)
+}
+
+// isAbsent reports whether an error of findArchived is final: the archive has no intact file, or can never be asked.
+func isAbsent(err error) bool {
+	return errors.Is(err, backup.ErrNotFound) || errors.Is(err, errDamagedSegment) ||
+		errors.Is(err, errors.ErrUnsupported)
+}
+
+// pushUnlessArchived archives a file that the archive lacks. pgBackRest cannot fetch without a data directory, so a
+// copy that has none also pushes after an error. Such a copy has only complete segments, which never conflict.
+func (in *instance) pushUnlessArchived(ctx context.Context, archive backup.Archive, path string) error {
+	name := filepath.Base(path)
+	if err := in.findArchived(ctx, archive, name); err == nil || !isAbsent(err) && in.state.Load().Phase != absent {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
+	defer cancel()
+	if err := archive.Push(ctx, path); err != nil {
+		return fmt.Errorf("cannot archive %s: %w", name, err)
+	}
+	in.log.Info("archived a file of a former primary", "file", name)
+	return nil
 }

@@ -3,11 +3,13 @@
 package postgres_test
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"testing"
 )
 
@@ -16,8 +18,10 @@ func withRepository(m *machine) { m.config["backup"] = m.cluster.backupSection()
 
 // backupSection returns the section of an agent's file that selects the cluster's repository.
 func (c *cluster) backupSection() map[string]any {
-	if _, err := exec.LookPath("pgbackrest"); err != nil {
+	if version, err := run(exec.Command("pgbackrest", "version")); err != nil {
 		c.Skip("pgBackRest is not installed")
+	} else if version < "pgBackRest 2.55" && majorVersion(*binDir) > 15 {
+		c.Skip("this version of PostgreSQL may be unknown to", version)
 	}
 	return map[string]any{"pgbackrest": map[string]any{
 		"repo1-path": c.repository(), "repo1-retention-full": 9, "repo1-bundle": "y", "compress-type": "lz4",
@@ -56,8 +60,19 @@ func (m *machine) backUp() {
 // archiveAll waits until the archive has all that was written so far. m is the primary.
 func (m *machine) archiveAll() {
 	m.cluster.Helper()
-	segment := m.exec("select pg_walfile_name(pg_switch_wal())")
-	m.awaitValue("select coalesce(last_archived_wal, '') >= '"+segment+"' from pg_stat_archiver", "t")
+	lsn, err := strconv.ParseUint(m.exec("select pg_switch_wal() - '0/0'"), 10, 64)
+	m.cluster.must(err)
+	m.cluster.await("the archive", func() error {
+		var progress struct {
+			Next uint64
+			Gaps []any
+		}
+		text := m.read("pg/0/data/pg_replslot/cairn-archive.json")
+		if json.Unmarshal([]byte(text), &progress) != nil || progress.Next < lsn || len(progress.Gaps) > 0 {
+			return fmt.Errorf("got %s, want no gap before %d", text, lsn)
+		}
+		return nil
+	})
 }
 
 // startPlain restores the last backup with pgBackRest alone, and starts it on a machine that has no agent.

@@ -203,13 +203,10 @@ var (
 
 // exitError describes why the server is not running, according to the last line of its log that matches.
 func (s server) exitError(lines *regexp.Regexp) error {
-	f, err := os.Open(s.log)
+	tail, err := s.readLogTail()
 	if err != nil {
 		return errNotRunning
 	}
-	defer f.Close()
-	_, _ = f.Seek(-logTailBytes, io.SeekEnd) // a shorter log is read from its start
-	tail, _ := io.ReadAll(f)
 	reason, panicked := "", false
 	for _, m := range lines.FindAllSubmatch(tail, -1) {
 		switch line := string(m[1]) + string(m[2]); {
@@ -222,6 +219,16 @@ func (s server) exitError(lines *regexp.Regexp) error {
 		}
 	}
 	return fmt.Errorf("%w%s (see %s)", errNotRunning, reason, s.log)
+}
+
+func (s server) readLogTail() ([]byte, error) {
+	f, err := os.Open(s.log)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	_, _ = f.Seek(-logTailBytes, io.SeekEnd) // a shorter log is read from its start
+	return io.ReadAll(f)
 }
 
 // rotateLog copies and truncates the log, because the processes keep it open.

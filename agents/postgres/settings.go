@@ -263,10 +263,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
-	if repository := in.repository(); repository != nil {
-		p["archive_mode"], p["archive_command"], p["archive_library"] = "on", repository.ArchiveCommand(), ""
-		p["archive_timeout"] = cmp.Or(p["archive_timeout"], "60s")
-	}
+	in.setArchiveParameters(p, st)
 	if in.wantsDelay() {
 		p["hot_standby_feedback"] = "off" // see startDelay
 	}

@@ -29,6 +29,9 @@ type standby struct {
 	lastUpkeep time.Time
 	restarting bool // this standby holds the restart lock; see lockRestart
 
+	fetched     fetchProgress
+	lastSpooled string // the newest segment that this task has put in the spool
+
 	endObserved   bool // the status of a delayed copy has the end of its WAL
 	checker       fileChecker
 	afterFailover bool      // the copy was fenced for this epoch, which a hand-over does not do
@@ -183,8 +186,8 @@ func (s *standby) runServer(ctx context.Context, st *state) error {
 			return refusal{err}
 		}
 	}
-	if st.Rewinds > 0 && !s.lastStart.IsZero() && !s.server.running() {
-		s.log.Warn("the server has failed after a rewind", "error", s.server.exitError(startFailure))
+	if (st.Rewinds > 0 || st.FromBackup) && !s.lastStart.IsZero() && !s.server.running() {
+		s.log.Warn("the server has failed after a rewind or on a backup", "error", s.server.exitError(startFailure))
 		return errors.Join(inProgress("cloning"), s.update(func(s *state) { s.Phase = partial }))
 	}
 	return s.ensureRunning(ctx)
@@ -365,12 +368,14 @@ func (s *standby) diagnose(ctx context.Context) error {
 	switch at := end.Position; {
 	case err != nil && s.state.Load().Rewinds > 0 && s.cannotCompleteRewind(ctx):
 		return s.clone(ctx, "the leader does not have the WAL that completes the rewind")
+	case err != nil && s.state.Load().FromBackup:
+		return s.awaitConsistency(ctx, err)
 	case err != nil:
 		return err
 	case s.diverged(at):
 		return s.rewind(ctx, at)
 	case s.leaderLacks(ctx, at.Offset):
-		return s.clone(ctx, "the leader no longer has the WAL from "+formatLSN(at.Offset))
+		return s.catchUp(ctx, at.Offset)
 	case end.noSession != nil:
 		return fmt.Errorf("the agent cannot query the server: %w", end.noSession)
 	case time.Since(s.replayedAt) < stuckAfter:
@@ -423,9 +428,10 @@ func (s *standby) onStreaming(ctx context.Context) error {
 			return inProgress("catching up")
 		}
 		s.log.Info("the copy is complete")
-		s.clones = cloneAttempts{}
+		s.clones, s.fetched = cloneAttempts{}, fetchProgress{}
+		s.followArchive(ctx)
 		defer s.copy.Notify()
-		err = s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0 })
+		err = s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds, s.FromBackup = whole, shard.Position{}, 0, false })
 		return errors.Join(inProgress("connecting"), err, s.removeOldData())
 	}
 	s.clearWarning(topicProblem)
@@ -440,6 +446,7 @@ func (s *standby) onStreaming(ctx context.Context) error {
 	}
 	if time.Since(s.lastUpkeep) >= upkeepInterval {
 		s.lastUpkeep = time.Now()
+		s.followArchive(ctx)
 		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
 			s.log.Debug("upkeep of the standby failed", "error", err)
 		}

@@ -48,6 +48,9 @@ type state struct {
 	WasWhole bool
 	Rewinds  int // the number of rewinds since the copy was last cloned or whole
 
+	FromBackup   bool   `json:",omitempty"` // the copy was cloned from a backup, and has not been whole since
+	KeepWALBytes uint64 `json:",omitempty"` // the wal_keep_size that covers the unarchived WAL
+
 	// Superseded is set if the shard was recovered without a quorum, and this data has not led since. It may have
 	// acknowledged commits that the leader lacks, even on a timeline with the same number. So it is never rewound or
 	// deleted: the copy is cloned, and this data is kept beside the clone.

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -39,7 +37,6 @@ type inspector struct {
 	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
 
 	replayChecked bool // checkReplay has succeeded at least once
-	hasRepository bool
 	probedAt      time.Time
 	unreachable   bool // the last probe of the standbys has failed
 }
@@ -159,37 +156,6 @@ func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 		i.server.signal(syscall.SIGHUP)
 	}
 	return err
-}
-
-// checkArchive warns if WAL waits for the archiver. The statistics do not count all failures, such as a missing
-// program, so the age of the oldest waiting segment counts too.
-func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
-	if i.repository() != nil && i.primary.Load() != nil && !i.hasRepository {
-		_, err := i.prepareRepository(ctx)
-		i.hasRepository = err == nil
-	}
-	var archives, failing bool
-	if err := conn.QueryRow(ctx, `
-		select current_setting('archive_mode') = 'always' or
-		       current_setting('archive_mode') = 'on' and not pg_is_in_recovery(),
-		       coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false)
-		from pg_stat_archiver`).Scan(&archives, &failing); err != nil {
-		return err
-	}
-	var waiting time.Duration
-	if ready, _ := filepath.Glob(i.server.path("pg_wal", "archive_status", "*.ready")); archives && len(ready) > 0 {
-		if info, err := os.Stat(ready[0]); err == nil { // otherwise it was just archived
-			waiting = time.Since(info.ModTime())
-		}
-	}
-	if waiting > archiveOverdue || failing && waiting > 0 {
-		i.warn(topicArchive, "archive_command fails or is too slow, "+
-			"so a failover would leave a gap in the archive: see %s",
-			i.server.log)
-	} else {
-		i.clearWarning(topicArchive)
-	}
-	return nil
 }
 
 // probeStandbys lets a primary log in to its standbys, as it would have to after a failover. Only the second failure in

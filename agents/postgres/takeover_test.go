@@ -199,7 +199,8 @@ func TestLatentFaultsAreNamed(t *testing.T) {
 
 	p.write("archive-is-full", "")
 	p.exec("insert into t values ('a')", "select pg_switch_wal()")
-	fault(p, "archive_command", func() { c.must(os.Remove(p.path("archive-is-full"))) })
+	c.awaitProblem("archive_command fails")
+	c.must(os.Remove(p.path("archive-is-full")))
 
 	const create, position = "select pg_create_physical_replication_slot('barman', true)",
 		"select restart_lsn from pg_replication_slots where slot_name = 'barman'"

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"syscall"
 	"time"
 
@@ -85,8 +84,8 @@ func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, e
 	in.log.Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
 	if err == nil && in.server.running() && in.server.archiving() {
-		// Let the archiver finish, for at most stopTimeout: no other server would archive these segments. The server
-		// writes no WAL any more.
+		// Let the archiver finish, for at most stopTimeout. The successor then archives the rest. The server writes no
+		// WAL any more.
 		pid := in.server.readPIDFile().pid
 		time.AfterFunc(stopTimeout, func() {
 			if in.server.readPIDFile().pid == pid {
@@ -132,10 +131,4 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 		return at.Offset > parseLSN(control["Latest checkpoint location"]), err
 	})
 	return at, err
-}
-
-// archiving reports whether WAL segments wait for the archiver.
-func (s server) archiving() bool {
-	ready, _ := filepath.Glob(s.path("pg_wal", "archive_status", "*.ready")) // the pattern is valid
-	return len(ready) > 0
 }

@@ -1,0 +1,327 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// withLittleWAL configures the repository, and a server that would remove its WAL at each checkpoint.
+func withLittleWAL(m *machine) {
+	withRepository(m)
+	m.parameters["wal_keep_size"], m.parameters["max_slot_wal_keep_size"] = "0", "64MB"
+}
+
+// withCommands configures a repository of plain files.
+func withCommands(m *machine) {
+	commands := map[string]string{
+		"archive": "test ! -e DIR/%f && cp %p DIR/%f.tmp && mv DIR/%f.tmp DIR/%f",
+		"fetch":   "test -r DIR || exit 2; cp DIR/%f %p",
+		"restore": "cp -aT DIR/$CAIRN_BACKUP $PGDATA",
+		"list":    "find DIR -maxdepth 1 -name '*.json' -exec cat {} +",
+		"backup": `set -e; started=$(date -Is); name=base$(date +%s)
+			BIN/pg_basebackup -D DIR/$name -X none -c fast --no-sync
+			sed -n 's/"Timeline"/"timeline"/; s/Start-LSN/start_lsn/; s/End-LSN/stop_lsn/p' DIR/$name/backup_manifest |
+			sed "s/}/, \"name\": \"$name\", \"started\": \"$started\", \"finished\": \"$(date -Is)\"}/" \
+				> DIR/$name.json`,
+	}
+	for key, command := range commands {
+		commands[key] = strings.NewReplacer("DIR", m.cluster.repository(), "BIN", *binDir).Replace(command)
+	}
+	m.config["backup"] = map[string]any{"commands": commands}
+}
+
+// breakRepository makes the repository unreachable until the result is called.
+func (c *cluster) breakRepository() (repair func()) {
+	c.must(os.Chmod(c.repository(), 0))
+	return func() { c.must(os.Chmod(c.repository(), 0o777)) }
+}
+
+// writeSegments completes n segments with one row each, and returns their names.
+func (m *machine) writeSegments(n int) (names []string) {
+	m.cluster.Helper()
+	for range n {
+		names = append(names, m.exec("insert into t values ('s')", "select pg_walfile_name(pg_switch_wal())"))
+	}
+	return names
+}
+
+// wantRestorable checks that the repository alone yields a number of rows, and that the primary's archiver works.
+func (m *machine) wantRestorable(rows int) {
+	c := m.cluster
+	c.Helper()
+	m.archiveAll()
+	out, err := m.pgbackrest("verify", "--output=text", "--verbose")
+	c.must(errors.Join(err, contains(out, "status: ok")))
+	if got := c.startPlain(m).exec("select count(*) from t"); got != fmt.Sprint(rows) {
+		c.Errorf("the restored table has %s rows, want %d", got, rows)
+	}
+}
+
+// reclone deletes the data of a standby, and waits for its new copy.
+func (m *machine) reclone() {
+	c := m.cluster
+	c.Helper()
+	completions := func() int { return strings.Count(m.read("pg/agent.log"), "the copy is complete") }
+	before := completions()
+	m.kill()
+	c.must(os.RemoveAll(m.path("pg/0/data")))
+	m.start()
+	c.await("a new copy", func() error {
+		if completions() == before {
+			return errors.New("it is not complete")
+		}
+		return nil
+	})
+	c.healthy()
+}
+
+func TestStandbyArchivesForPrimaryThatNeverReturns(t *testing.T) {
+	c := startCluster(t, withLittleWAL)
+	old := c.primary()
+	old.backUp()
+	repair := c.breakRepository()
+	old.writeSegments(10)
+	c.awaitProblem("cannot read the repository", "Permission denied")
+	lsn := old.exec("checkpoint", "select pg_current_wal_flush_lsn()")
+	for _, m := range c.others(old) {
+		m.awaitValue("select pg_last_wal_replay_lsn() >= '"+lsn+"'", "t")
+		m.awaitValue("show wal_keep_size", "512MB")
+		m.exec("checkpoint")
+		m.write(confFile, "wrok_mem = 8MB\n") // the first promotion fails, so its timeline stays unused
+	}
+	old.kill()
+	c.awaitOutput("events --kind leader-changed", "failover from "+old.name)
+	for _, m := range c.others(old) {
+		m.write(confFile, "")
+		m.signal("postgres: ", syscall.SIGKILL)
+	}
+	p := c.successor(old)
+	c.must(contains(p.read("pg/0/data/pg_wal/00000002.history"), "unused timeline"))
+	p.exec("insert into t values ('new')", "checkpoint")
+	repair()
+	p.wantRestorable(11)
+	p.awaitValue("show wal_keep_size", "128MB")
+}
+
+// The standby is cloned while the repository is down, so only the former primary has the unarchived segments.
+func TestRewoundPrimaryFillsGapInArchive(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	c.machines[0].withoutAgent = true
+	for _, m := range c.machines {
+		withRepository(m)
+		m.start()
+	}
+	c.create("--replicas", "2", "--witnesses", "1")
+	old, next := c.awaitPair()
+	old.exec("create table t (v text)")
+	old.backUp()
+	repair := c.breakRepository()
+	next.kill()
+	c.must(os.RemoveAll(next.path("pg/0/data")))
+	segments := old.writeSegments(2)
+	next.start()
+	c.awaitPair()
+	next.signal("walreceiver", syscall.SIGSTOP)
+	old.signal("cairn-postgres\x00run", syscall.SIGSTOP) // it must not remove the standby from the in-sync set
+	old.exec("set synchronous_commit = local", "insert into t values ('tail')")
+	old.kill()
+	next.signal("walreceiver", syscall.SIGKILL)
+	c.successor(old).exec("insert into t values ('new')")
+	repair()
+	c.awaitProblem("the segments "+segments[0], "were not archived")
+
+	repair = c.breakRepository()
+	old.start()
+	c.awaitPair()
+	old.wantLog("msg=rewinding", 1)
+	repair()
+	next.wantRestorable(3)
+}
+
+func TestDroppedPrimaryStillArchives(t *testing.T) {
+	c := startCluster(t, withRepository)
+	p := c.primary()
+	p.backUp()
+	repair := c.breakRepository()
+	p.writeSegments(2)
+	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	awaitGone := func(pattern string) {
+		t.Helper()
+		c.await("the deletion of "+pattern, func() error {
+			if left, _ := filepath.Glob(filepath.Join(c.dir, "db*", pattern)); len(left) > 0 {
+				return fmt.Errorf("got %v", left)
+			}
+			return nil
+		})
+	}
+	awaitGone("pg/0/state.json")
+	repair()
+	awaitGone("pg/0/unarchived/*")
+	c.startPlain(p).awaitValue("select count(*) from t", "2")
+
+	// The repository now belongs to another database than that of a new group.
+	before, err := p.pgbackrest("repo-ls", "--recurse")
+	c.must(err)
+	c.create()
+	p = c.healthy()
+	p.exec("create table t (v text)")
+	p.writeSegments(1)
+	c.awaitProblem("belongs to another database")
+	c.wantRefusal("shard backup pg/0 --wait", "belongs to another database")
+	if after, err := p.pgbackrest("repo-ls", "--recurse"); after != before {
+		t.Errorf("the repository has changed (error %v): got\n%s\nwant\n%s", err, after, before)
+	}
+}
+
+// The command is the one from PostgreSQL's manual, which refuses a file that the archive has.
+func TestPlainArchiveCommandSurvivesConflicts(t *testing.T) {
+	c := startCluster(t, func(m *machine) {
+		m.parameters["archive_mode"] = "on"
+		m.parameters["archive_command"] = fmt.Sprintf("test ! -f %s/%%f && cp %%p %[1]s/%%f", m.cluster.repository())
+	})
+	old := c.primary()
+	old.archiveAll()
+	repair := c.breakRepository()
+	segments := old.writeSegments(2)
+	last := old.exec("insert into t values ('a')", "select pg_walfile_name(pg_current_wal_lsn())")
+	old.kill()
+	p := c.successor(old)
+	p.signal("archiver", syscall.SIGSTOP)
+	repair()
+	// The former primary has archived one more segment, and a failed promotion its own version of the last one.
+	old.byHand("cp", old.path("pg/0/data/pg_wal/"+segments[0]), c.repository())
+	old.byHand("touch", filepath.Join(c.repository(), last+".partial"))
+	p.signal("archiver", syscall.SIGCONT)
+	p.archiveAll()
+	for _, name := range segments {
+		old.byHand("cmp", old.path("pg/0/data/pg_wal/"+name), filepath.Join(c.repository(), name))
+	}
+}
+
+func TestStandbysUseRepository(t *testing.T) {
+	c := startCluster(t, withLittleWAL)
+	first := c.primary()
+	first.backUp()
+	p, standby := c.others(first)[0], c.others(first)[1]
+	standby.kill()
+	first.writeSegments(1)
+	c.await("the hand-over", func() error {
+		_, err := c.try("shard", "transfer", "pg/0", "--to", p.name)
+		return errors.Join(err, p.check("/primary"))
+	})
+	p.writeSegments(10)
+	p.archiveAll()
+	p.awaitValue("show wal_keep_size", "128MB")
+	p.exec("checkpoint")
+
+	standby.start()
+	c.healthy()
+	standby.wantLog("catching up from the archive", 1)
+	standby.wantLog("cloning the leader", 1) // when the group was created
+
+	p.write(hbaFile, p.read(hbaFile)+"host all guest all reject\n")
+	standby.reclone()
+	standby.awaitValue("select count(*) from t", "11")
+	standby.wantLog("restoring a backup", 1)
+	standby.wantLog("cloning the leader", 2)
+	standby.wantLog("pgbackrest restore: ", 0)
+	c.must(contains(standby.read(hbaFile), "guest"))
+
+	bundles, _ := filepath.Glob(c.repository() + "/backup/pg-0/*F/bundle/1")
+	c.must(os.Truncate(bundles[0], 100))
+	first.reclone()
+	first.wantLog("pgbackrest restore: ", 1)
+	c.transfer(standby)
+}
+
+func TestCloneFromBackupWithTablespace(t *testing.T) {
+	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
+		t.Skip("needs the right to mount:", err)
+	}
+	c := startCluster(t, func(m *machine) {
+		withRepository(m)
+		m.mount = filepath.Join(m.cluster.dir, "mnt")
+		m.cluster.must(os.MkdirAll(m.mount, 0o755))
+		m.byHand("mkdir", m.ownDir("volume")+"/fast")
+	})
+	p := c.primary()
+	standby := c.others(p)[0]
+	p.awaitValue("create tablespace fast location '"+p.mount+"/fast'", "")
+	p.exec("alter table t set tablespace fast", "insert into t values ('a')")
+	c.cairn("shard", "backup", "pg/0", "--wait")
+	standby.reclone()
+	c.must(contains(standby.read("pg/0/data/backup_label.old"), "pgBackRest"))
+	p.exec("insert into t values ('b')")
+	c.awaitRows("a,b")
+}
+
+func TestBackupThroughCommands(t *testing.T) {
+	c := startCluster(t, withCommands)
+	p := c.primary()
+	c.cairn("shard", "backup", "pg/0", "--wait")
+	p.exec("insert into t values ('a')")
+	labels, _ := filepath.Glob(c.repository() + "/base*/backup_label")
+	label, err := os.ReadFile(labels[0])
+	c.must(err)
+	standby := c.others(p)[0]
+	standby.reclone()
+	c.must(contains(standby.read("pg/0/data/backup_label.old"), string(label)))
+
+	// This backup can be restored, but its server does not start.
+	c.must(os.WriteFile(labels[0], []byte("damaged"), 0o600))
+	standby.reclone()
+	standby.wantLog("restoring a backup", 2)
+	c.awaitRows("a")
+
+	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.create()
+	c.awaitProblem("belongs to another database")
+	c.healthy().awaitValue("show archive_command", "")
+}
+
+func TestDatabaseOutlastsFullAndHangingRepository(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=32m", "tmpfs", c.repository())); err != nil {
+		t.Skip("needs the right to mount:", err)
+	}
+	t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", c.repository()).Run()) })
+	for _, m := range c.machines {
+		withRepository(m)
+		m.start()
+	}
+	c.create()
+	old := c.healthy()
+	old.exec("create table t (v text)")
+	old.backUp()
+
+	filler := filepath.Join(c.repository(), "filler")
+	if err := os.WriteFile(filler, make([]byte, 32<<20), 0o600); !errors.Is(err, syscall.ENOSPC) {
+		t.Fatalf("got %v, want a full disk", err)
+	}
+	old.writeSegments(1)
+	c.awaitProblem("archive_command fails", "No space left")
+
+	// Each command blocks when it opens this pipe.
+	info := filepath.Join(c.repository(), "archive/pg-0/archive.info")
+	c.must(os.Rename(info, info+".saved"))
+	old.byHand("mkfifo", info)
+	p := c.others(old)[0]
+	c.transfer(p)
+	p.writeSegments(1)
+
+	c.must(errors.Join(os.Remove(filler), os.Rename(info+".saved", info)))
+	for _, m := range c.machines {
+		m.signal("pgbackrest\x00", syscall.SIGKILL)
+	}
+	p.wantRestorable(2)
+}

@@ -1,0 +1,76 @@
+package backup
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+)
+
+func TestValidateNamesTheMistake(t *testing.T) {
+	for text, want := range map[string]string{
+		`{pgbackrest: {repo1-path: /r, repo1-retention-full: 2}}`:    "<nil>",
+		`{pgbackrest: {config: /etc/pgbackrest.conf, stanza: main}}`: "<nil>",
+		`{commands: {archive: a %p, fetch: f %p}}`:                   "<nil>",
+		`{}`:                             "either pgbackrest or commands",
+		`{wal-g: {}}`:                    "key wal-g is unknown",
+		`{pgbackrest: {repo1-path: r}}`:  "absolute path",
+		`{pgbackrest: {process-max: 2}}`: "repo1-path is required",
+		`{pgbackrest: {repo1-path: /r, pg1-path: /d}}`:      "set by the agent",
+		`{pgbackrest: {config: /c, repo1-path: /r}}`:        "move repo1-path to /c",
+		`{commands: {archive: a %p}}`:                       "archive and fetch",
+		`{commands: {archive: a %p, fetch: f %p, list: l}}`: "all of backup, list and restore",
+	} {
+		var c Config
+		if err := errors.Join(yaml.Unmarshal([]byte(text), &c),
+			c.Validate()); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got %v, want %q", text, err, want)
+		}
+	}
+}
+
+func TestErrorIsNotTheEndOfTheArchive(t *testing.T) {
+	for code, want := range map[int]int{1: 1, 74: 1, 2: 255, 103: 255} {
+		tool := commandTool{commands: Commands{Fetch: fmt.Sprint("exit ", code)}, server: Server{Group: "it's"}}
+		if got := exitCode(exec.Command("sh", "-c", tool.RestoreCommand()).Run()); got != want {
+			t.Errorf("exit code %d: restore_command exits with %d, want %d", code, got, want)
+		}
+		err := tool.Fetch(t.Context(), "name", filepath.Join(t.TempDir(), "name"))
+		if got := errors.Is(err, ErrNotFound); got != (want == 1) {
+			t.Errorf("exit code %d: got %v, want ErrNotFound: %t", code, err, !got)
+		}
+	}
+}
+
+func TestListCommandMustDescribeEachBackup(t *testing.T) {
+	const times = `"started": "2026-01-01T00:00:00Z", "finished": "2026-01-01T00:01:00Z"`
+	list := func(output string) (Info, error) {
+		return commandTool{commands: Commands{List: shellWords("echo", output)}}.Info(t.Context())
+	}
+	info, err := list(`{"name": "a", "timeline": 1, "start_lsn": 40, "stop_lsn": "1/A", "system_id": "7", ` +
+		times + `}`)
+	if err != nil || info.SystemID != 7 || info.Backups[0].StartLSN != 40 || info.Backups[0].StopLSN != 1<<32+10 {
+		t.Errorf("got %+v and the error %v", info, err)
+	}
+	for _, output := range []string{"no backups", `{"name": "a", ` + times + `}`} {
+		if info, err := list(output); err == nil {
+			t.Errorf("%s: got %+v, want an error", output, info)
+		}
+	}
+}
+
+func TestRestoreCommandCannotOverwriteTablespaces(t *testing.T) {
+	data := t.TempDir()
+	if err := os.MkdirAll(filepath.Join(data, "pg_tblspc", "16384"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	tool := commandTool{commands: Commands{Restore: "touch $PGDATA/backup_label"}, server: Server{DataDir: data}}
+	if err := tool.Restore(t.Context(), "a", t.TempDir(), nil); !strings.Contains(fmt.Sprint(err), "tablespaces") {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}
