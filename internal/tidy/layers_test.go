@@ -250,8 +250,10 @@ func rulePackages(t *tree) (found []finding) {
 				})
 			}
 		}
-		// The conformance suite of an interface is one level below it: kv/engine/enginetest.
-		if depth := strings.Count(dir, "/") + 1; depth > 2 && !(depth == 3 && strings.HasSuffix(dir, "test")) {
+		// The conformance suite of an interface is one level below it: kv/engine/enginetest. The directory agents
+		// only groups the agents, so it does not count.
+		depth := strings.Count(strings.TrimPrefix(dir, "agents/"), "/") + 1
+		if depth > 2 && !(depth == 3 && strings.HasSuffix(dir, "test")) {
 			found = append(found, finding{
 				dir,
 				"package directories are at most two levels deep: move the package up, or merge it",
