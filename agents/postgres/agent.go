@@ -50,6 +50,7 @@
 //	document.go   settings from Cairn, and reading them back
 //	adopt.go      take over a running server, and hand it back
 //	config.go     the agent's configuration file
+//	routing.go    virtual IP addresses (package vip), and the role hook (package hook)
 //	http.go       health checks and metrics
 //	module/       the part of fencing that runs inside the server
 package postgres
@@ -73,6 +74,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/vip"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -118,6 +120,11 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	}
 	if err := errors.Join(a.inspectMachine(ctx), a.readDocument()); err != nil {
 		return nil, err
+	}
+	if len(a.cfg.VirtualIPs) > 0 { // not part of Check, which the node runs without the agent's capabilities
+		if err := vip.CheckCapability(); err != nil {
+			return nil, fmt.Errorf("virtual_ips: %w", err)
+		}
 	}
 	a.settings.Store(a.local.with(a.document))
 	if cfg.Backup != nil {
@@ -194,7 +201,10 @@ func (a *Agent) Close(ctx context.Context) error {
 	var wg sync.WaitGroup
 	for i, in := range all {
 		in.interruptPromotion(afterAllEpochs)
-		wg.Go(func() { errs[i] = in.runExclusive(ctx, func() error { return in.close(ctx) }) })
+		wg.Go(func() {
+			errs[i] = in.runExclusive(ctx, func() error { return in.close(ctx) })
+			in.router.close()
+		})
 	}
 	wg.Wait()
 	return errors.Join(errs...)
@@ -237,7 +247,15 @@ func (a *Agent) Confirm(ctx context.Context, c shard.Copy) error {
 
 // PrepareYield implements shard.Supervisor.
 func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
-	return a.callPrimary(ctx, id, e, func(p *primary) error { return p.prepareYield(ctx, to) })
+	var router *router
+	err := a.callPrimary(ctx, id, e, func(p *primary) error {
+		router = p.instance.router
+		return p.prepareYield(ctx, to)
+	})
+	if err == nil {
+		router.announceSwitchover(ctx) // outside callPrimary, so that Fence does not wait for the hook
+	}
+	return err
 }
 
 // Yield implements shard.Storage. It shuts the server down, so the hand-over cannot be cancelled: if Yield fails, the
@@ -327,6 +345,7 @@ func (a *Agent) instance(id shard.ID) (*instance, error) {
 		if err != nil {
 			return nil, err
 		}
+		in.router = in.startRouter()
 		a.instances[id] = in
 	}
 	return a.instances[id], nil

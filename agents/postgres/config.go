@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -38,6 +39,12 @@ type Config struct {
 	// RequireTLS they must use TLS.
 	Peers      string `yaml:"peers"`
 	RequireTLS bool   `yaml:"require_tls"`
+
+	// VirtualIPs lists, by shard, the addresses that this machine holds while it has the shard's primary.
+	VirtualIPs map[shard.ID][]netip.Addr `yaml:"virtual_ips"`
+	// OnRoleChange is a shell command that runs for each change of a copy's role, for at most OnRoleChangeTimeout.
+	OnRoleChange        string        `yaml:"on_role_change"`
+	OnRoleChangeTimeout time.Duration `yaml:"on_role_change_timeout"`
 
 	// UnresponsiveAfter is how long a primary may fail to answer before it is replaced.
 	UnresponsiveAfter time.Duration `yaml:"unresponsive_after"`
@@ -117,6 +124,7 @@ func (c *Config) EnsureDefaults() {
 	c.Group = cmp.Or(c.Group, "pg")
 	c.User = cmp.Or(c.User, "postgres")
 	c.HTTP = cmp.Or(c.HTTP, net.JoinHostPort(host, "8008"))
+	c.OnRoleChangeTimeout = cmp.Or(c.OnRoleChangeTimeout, defaultHookTimeout)
 	c.Peers = cmp.Or(c.Peers, "all")
 	c.UnresponsiveAfter = cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
 	if installed := BinDirs(); c.BinDir == "" && len(installed) > 0 {
@@ -126,7 +134,7 @@ func (c *Config) EnsureDefaults() {
 
 // Validate returns all problems of the configuration.
 func (c *Config) Validate() error {
-	errs := []error{c.Settings.validate()}
+	errs := []error{c.Settings.validate(), c.validateRouting()}
 	require := func(ok bool, format string, args ...any) {
 		if !ok {
 			errs = append(errs, fmt.Errorf(format, args...))

@@ -33,6 +33,7 @@ type instance struct {
 	adopts bool // the data directory existed before the group, and is listed in Config.Adopt
 	server server
 	log    *slog.Logger
+	router *router // nil without virtual IP addresses and a hook
 
 	calls *semaphore.Weighted // serializes the calls from Cairn
 	task  *task               // guarded by calls
@@ -104,6 +105,9 @@ type topic int
 const (
 	topicProblem topic = iota // why the copy neither leads nor streams
 	topicObstacle
+	topicVirtualIP
+	topicVirtualIPSetup
+	topicHook
 	topicDisk
 	topicModule
 	topicRestart

@@ -84,6 +84,19 @@ const (
 	delayedRetryInterval = 5 * time.Second
 	// maxReplayDelay is the longest recovery_min_apply_delay that PostgreSQL accepts, in whole days.
 	maxReplayDelay = 24 * 24 * time.Hour
+	// routerInterval is how often the agent compares virtual IP addresses and the hook's role with the copy's state. It
+	// adds to a failover.
+	routerInterval = 20 * time.Millisecond
+	// minLeaseWait is how long the module waits for a late lease even if failover_after is zero.
+	minLeaseWait = 250 * time.Millisecond
+	// peerLookupTimeout keeps a slow resolver from delaying the renewal of virtual IP addresses.
+	peerLookupTimeout = 100 * time.Millisecond
+	// defaultHookTimeout is long enough for a call of a cloud provider's API.
+	defaultHookTimeout = 30 * time.Second
+	// switchoverHookWait is how long a hand-over waits for the hook. An agent that exits has 10 s for the hand-over.
+	switchoverHookWait = 5 * time.Second
+	// switchoverAbandonedAfter adds the 5 s within which Cairn calls Yield. Cairn does not report that it has given up.
+	switchoverAbandonedAfter = switchoverHookWait + 5*time.Second
 	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the
 	// first found nothing to do.
 	maxRewinds = 2

@@ -261,6 +261,9 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		// An empty value means that the adopted server's own configuration files set the parameter.
 		maps.DeleteFunc(p, func(_, value string) bool { return value == "" })
 	}
+	if len(in.virtualIPs()) > 0 {
+		p["listen_addresses"] = "*" // see listensOnAll
+	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
 	in.setArchiveParameters(p, st)

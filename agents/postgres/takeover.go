@@ -24,6 +24,7 @@ import (
 // riskTopics are the warnings that set shard.Status.AtRisk.
 var riskTopics = []topic{
 	topicDisk, topicSettings, topicUnreadable, topicPassword, topicArchive, topicPeers, topicDifferences, topicStopped,
+	topicVirtualIP, topicVirtualIPSetup, topicHook,
 }
 
 // inspector runs the checks beside the task of a copy. It has its own session, so a blocked check does not delay the
@@ -96,7 +97,7 @@ func (i *inspector) checks() []obstacleCheck {
 	if i.isObserver() { // it never takes over
 		return nil
 	}
-	return []obstacleCheck{i.checkFiles, i.checkRole, i.checkReplay, i.checkAddress, i.checkVolumes}
+	return []obstacleCheck{i.checkFiles, i.checkRole, i.checkReplay, i.checkAddress, i.checkVirtualIPs, i.checkVolumes}
 }
 
 func (in *instance) setObstacle(obstacle string) {

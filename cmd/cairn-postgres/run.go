@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/agents/postgres/vip"
 	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/shard/agent"
@@ -118,11 +119,18 @@ func becomeUser(cfg postgres.Config) error {
 		for _, id := range names {
 			groups = append(groups, number(id))
 		}
+		setUID := syscall.Setuid
+		if len(cfg.VirtualIPs) > 0 {
+			setUID = vip.SetUID
+		}
 		uid, gid := number(u.Uid), number(u.Gid)
 		if err := errors.Join(os.Chown(cfg.Directory, uid, gid), syscall.Setgroups(groups), syscall.Setgid(gid),
-			syscall.Setuid(uid), os.Setenv("HOME", u.HomeDir)); err != nil {
+			setUID(uid), os.Setenv("HOME", u.HomeDir)); err != nil {
 			return fmt.Errorf("switch to user %s: %w", cfg.User, err)
 		}
+	}
+	if err := vip.WithholdCapability(); err != nil {
+		return fmt.Errorf("keep CAP_NET_ADMIN from the servers: %w", err)
 	}
 	syscall.Umask(0o077)
 	return os.Chdir(cfg.Directory)

@@ -35,6 +35,9 @@ contents:
   - src: deploy/systemd/link-version
     dst: /usr/lib/cairn-postgres/link-version
     file_info: {mode: 0755}
+  - src: deploy/systemd/virtual-ip.conf
+    dst: /usr/share/cairn/virtual-ip.conf
+    file_info: {mode: 0644}
   - src: deploy/node.yaml
     dst: /etc/cairn/node.yaml
     type: config|noreplace

@@ -102,6 +102,8 @@ func TestUnderSystemd(t *testing.T) {
 	m.checkModule("cairn")
 	m.run("pgrep -u postgres -x sleep")
 
+	m.checkVirtualIP()
+
 	// The agent and its module change their version with the node, and not with the package.
 	node := m.awaitNode(current)
 	next := m.install(debManager, "next")
@@ -124,6 +126,19 @@ func TestUnderSystemd(t *testing.T) {
 }
 
 const findAgent = "pgrep -f '^[^ ]*/cairn-postgres run'"
+
+// checkVirtualIP checks that the drop-in lets the confined agent hold an address, and gives PostgreSQL nothing.
+func (m *machine) checkVirtualIP() {
+	m.run(`ip link add name lan up type bridge
+		ip address add 192.0.2.1/24 dev lan
+		echo 'virtual_ips: {0: [192.0.2.100]}' >>/etc/cairn/postgres.yaml
+		install -D -m 644 -t /etc/systemd/system/cairn-postgres.service.d /usr/share/cairn/virtual-ip.conf
+		systemctl daemon-reload
+		systemctl restart cairn-postgres`)
+	m.retry("pg_isready --host 192.0.2.100")
+	status := m.shell(psqlCommand + `"select pg_read_file('/proc/self/status')"`)
+	must(m.t, checkOutput(status, "CapPrm:\t0000000000000000"))
+}
 
 // restartNodeAlone restarts the node's unit, and checks that the agent keeps running.
 func (m *machine) restartNodeAlone() {

@@ -1,0 +1,399 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+var addressRounds = flag.Int("address-rounds", 0,
+	"repeat each fault of TestVirtualIPUnderFaults this often with the default leases, and enforce its time limits")
+
+// addressFault makes a primary lose its role, and returns the repair.
+type addressFault struct {
+	name   string
+	inject func(*lan, *machine) (repair func())
+}
+
+var addressFaults = []addressFault{
+	{"switchover", func(l *lan, m *machine) func() {
+		l.transfer(l.others(m)[0])
+		return func() {}
+	}},
+	{"kill-all", func(_ *lan, m *machine) func() { m.kill(); return m.start }},
+	{"kill-node-and-agent", func(_ *lan, m *machine) func() { // the server stays reachable
+		m.stopCairn(syscall.SIGKILL)
+		m.signal(agentCommand, syscall.SIGKILL)
+		return m.start
+	}},
+	{"pause-agent", func(_ *lan, m *machine) func() { return m.suspendAgent() }},
+	{"pause-node", func(_ *lan, m *machine) func() { return m.suspendNode() }},
+	{"cut-cable", func(l *lan, m *machine) func() {
+		l.ip("link set %s nomaster", l.port(m))
+		return func() { l.ip("link set %s master %s", l.port(m), l.bridge) }
+	}},
+	{"cut-from-peers", func(l *lan, m *machine) func() { // clients still reach the machine
+		route := func(verb string) {
+			for _, peer := range l.others(m) {
+				l.ip("-n %s route %s blackhole %s", l.port(m), verb, peer.ip)
+			}
+		}
+		route("add")
+		return func() { route("delete") }
+	}},
+}
+
+const agentCommand = "cairn-postgres\x00run"
+
+func (m *machine) suspendAgent() (resume func()) {
+	if n := m.signal(agentCommand, syscall.SIGSTOP); n == 0 {
+		m.cluster.Fatalf("%s has no agent", m.name)
+	}
+	return func() { m.signal(agentCommand, syscall.SIGCONT) }
+}
+
+func (m *machine) suspendNode() (resume func()) {
+	m.cluster.must(m.cairn.Process.Signal(syscall.SIGSTOP))
+	return func() { m.cluster.must(m.cairn.Process.Signal(syscall.SIGCONT)) }
+}
+
+// promotedAt returns when the server has last become a primary, according to its log.
+func (m *machine) promotedAt() time.Time {
+	lines := regexp.MustCompile(`(?m)^(\S+ \S+) .*ready to accept connections`).
+		FindAllStringSubmatch(m.read("pg/0/server.log"), -1)
+	at, err := time.ParseInLocation(time.DateTime, lines[len(lines)-1][1], time.Local)
+	m.cluster.must(err)
+	return at
+}
+
+// startAll returns the primary of a new group with the table t.
+func (l *lan) startAll(createFlags ...string) *machine {
+	for _, m := range l.machines {
+		m.start()
+	}
+	l.create(createFlags...)
+	l.primary().exec("create table t (v text)")
+	return l.primary()
+}
+
+func TestVirtualIPUnderFaults(t *testing.T) {
+	t.Parallel()
+	l := newCluster(t, 3).newLAN()
+	if *addressRounds > 0 {
+		for _, m := range l.machines {
+			m.flags = append(m.flags, "--support-interval=80ms", "--support-duration=240ms")
+		}
+	}
+	l.startAll()
+	for range max(1, *addressRounds) {
+		for _, fault := range addressFaults {
+			l.measureFault(fault)
+		}
+	}
+}
+
+func (l *lan) measureFault(fault addressFault) {
+	const (
+		clientTimeout = 400 * time.Millisecond
+		maxOverlap    = 1250 * time.Millisecond // the lifetime, and the slack of the kernel's timer
+		maxOutage     = time.Second
+	)
+	former := l.healthy()
+	var clients []*addressClient
+	var overlaps []func() time.Duration
+	for _, address := range []string{l.ipv4, l.ipv6} {
+		client := l.startAddressClient(address, "6432", clientTimeout)
+		client.awaitWrite(former, time.Now())
+		clients, overlaps = append(clients, client), append(overlaps, l.measureOverlap(address))
+	}
+	start := time.Now()
+	repair := fault.inject(l, former)
+	next := l.successor(former)
+	promoted := next.promotedAt()
+	l.awaitOnlyHolder(next)
+	for _, client := range clients {
+		client.awaitWrite(next, start)
+	}
+	repair()
+	primary := l.healthy()
+	for i, client := range clients {
+		client.awaitWrite(primary, time.Now())
+		client.finish(primary)
+		for _, w := range client.writes {
+			ledAgain := former.promotedAt().After(promoted) && w.acked.After(former.promotedAt())
+			if w.machine == former.name && w.sent.After(promoted) && !ledAgain {
+				l.Errorf("%s: the former primary has accepted the write %+v", fault.name, w)
+			}
+		}
+		overlap, outage := overlaps[i](), client.awaitWrite(next, start).Sub(promoted)
+		l.Logf("%-19s %-25s promotion %5d ms, then first write %4d ms, overlap %4d ms", fault.name, client.address,
+			promoted.Sub(start).Milliseconds(), outage.Milliseconds(), overlap.Milliseconds())
+		if *addressRounds > 0 && (overlap > maxOverlap || outage > maxOutage) {
+			l.Errorf("want the first write within %s, and an overlap of at most %s", maxOutage, maxOverlap)
+		}
+	}
+}
+
+func TestVirtualIPOutlastsShortLapse(t *testing.T) {
+	t.Parallel()
+	l := newCluster(t, 3).newLAN()
+	l.startAll()
+	l.cairn("policy", "set", "--keyspace", "pg", "failover_after=30s")
+	p := l.healthy()
+	for _, suspend := range []func() func(){p.suspendNode, p.suspendAgent} {
+		l.awaitOnlyHolder(p)
+		clients := []*addressClient{
+			l.startAddressClient(p.ip, "6432", patience), // for comparison
+			l.startAddressClient(l.ipv4, "6432", patience),
+			l.startAddressClient(l.ipv6, "6432", patience),
+		}
+		for _, client := range clients {
+			client.awaitWrite(p, time.Now())
+		}
+		resume := suspend()
+		<-time.After(3 * time.Second) // longer than the lease and the address's lifetime together
+		resume()
+		for _, client := range clients {
+			client.finishWithoutErrors(p)
+		}
+	}
+	p.wantLog("released the virtual IP address", 0)
+}
+
+func TestVirtualIPProblemsAreReported(t *testing.T) {
+	t.Parallel()
+	l := newCluster(t, 3).newLAN()
+	l.ip("address add %s/32 dev %s", l.ipv4, l.bridge)
+	l.startAll()
+	p := l.healthy()
+	l.awaitOutput("shard show pg/0", l.ipv4+" is unusable", "02:00:00:00:00:01")
+	l.startAddressClient(l.ipv6, "6432", patience).finishWithoutErrors(p)
+	p.wantLog(`took the virtual IP address" shard=0 address=`+l.ipv4, 0)
+	l.ip("address delete %s/32 dev %s", l.ipv4, l.bridge)
+	l.awaitOnlyHolder(p)
+
+	standby := l.others(p)[0]
+	l.ip("netns exec %s sysctl -w net.ipv6.conf.eth0.ndisc_notify=0", l.port(standby))
+	l.awaitOutput("shard show pg/0", "cannot take over", "ndisc_notify=1")
+}
+
+func TestOnlyAgentHasCapability(t *testing.T) {
+	t.Parallel()
+	for name, launch := range map[string]string{
+		"root": "",
+		"systemd": asServerUser +
+			" --inh-caps +net_admin --ambient-caps +net_admin --bounding-set -all,+net_admin --nnp",
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newCluster(t, 1).newLAN()
+			m := l.machines[0]
+			m.config["on_role_change"] = "cat /proc/self/status >hook-$CAIRN_ROLE"
+			m.writeConfig()
+			m.ownDir("pg")
+			agent := func(launch string) *exec.Cmd {
+				return exec.Command("nsenter", strings.Fields(fmt.Sprintf("--net=%s %s %s/cairn-postgres run %s",
+					m.network, launch, tools, m.path("postgres.yaml")))...)
+			}
+			_, err := run(agent(asServerUser))
+			l.must(contains(fmt.Sprint(err), "needs the capability CAP_NET_ADMIN"))
+			cmd := agent(launch)
+			l.startService(cmd)
+			l.await("the agent", func() error { return m.check("/liveness") })
+			l.startAll("--replicas", "1")
+			l.awaitOnlyHolder(m)
+
+			const none, netAdmin = "\t0000000000000000", "\t0000000000001000"
+			threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", cmd.Process.Pid))
+			l.must(err)
+			for _, path := range threads {
+				status, err := os.ReadFile(path)
+				l.must(errors.Join(err, contains(string(status), "CapPrm:"+netAdmin, "CapInh:"+none, "CapAmb:"+none)))
+			}
+			l.must(contains(m.exec("select pg_read_file('/proc/self/status')"), "CapPrm:"+none, "CapInh:"+none))
+			l.await("the hook", func() error { return contains(m.read("pg/hook-primary"), "CapPrm:"+none) })
+		})
+	}
+}
+
+const asServerUser = "setpriv --reuid postgres --regid postgres --init-groups"
+
+// startService runs a program until the end of the test.
+func (c *cluster) startService(cmd *exec.Cmd) {
+	var log strings.Builder
+	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &log, &log, time.Second
+	c.must(cmd.Start())
+	c.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		if _ = cmd.Wait(); c.Failed() {
+			c.Logf("%s:\n%s", cmd, tail(log.String(), 40))
+		}
+	})
+}
+
+func TestHookAndAddressWithWitnessAndObserver(t *testing.T) {
+	t.Parallel()
+	l := newCluster(t, 4).newLAN()
+	for _, m := range l.machines {
+		m.config["on_role_change"] = `printf '%s ' "$CAIRN_PREVIOUS_ROLE>$CAIRN_ROLE" >>roles`
+	}
+	first := l.startAll("--replicas", "2", "--witnesses", "1", "--observers", "1")
+	awaitRoles := func(want string) (found *machine) {
+		l.await("the roles "+want, func() error {
+			var got []string
+			for _, found = range l.machines {
+				if got = append(got, found.read("pg/roles")); got[len(got)-1] == want {
+					return nil
+				}
+			}
+			return fmt.Errorf("got %q", got)
+		})
+		return found
+	}
+	second := awaitRoles(">none none>standby ")
+	awaitRoles(">none none>observer ")
+	l.awaitOnlyHolder(first)
+	l.await("the hand-over", func() error {
+		_, err := l.try("shard", "transfer", "pg/0", "--to", second.name)
+		return err
+	})
+	awaitRoles(">none none>primary primary>switchover switchover>none none>standby ")
+	awaitRoles(">none none>standby standby>primary ")
+	l.awaitOnlyHolder(second)
+}
+
+func TestHungHookDelaysNoFailover(t *testing.T) {
+	c := startCluster(t, func(m *machine) {
+		m.config["on_role_change"], m.config["on_role_change_timeout"] = "exec sleep 3600", "1h"
+		if m.name == "db3" {
+			m.config["on_role_change_timeout"] = "1s"
+		}
+	})
+	c.awaitOutput("shard show pg/0", "on_role_change has failed: it was killed after 1s")
+	c.transfer(c.machines[0])
+	former := c.machines[1]
+	c.transfer(former)
+	resume := former.suspendNode()
+	c.successor(former).exec("insert into t values ('1')")
+	resume()
+	c.awaitRows("1")
+}
+
+func TestHookLearnsOfAbandonedSwitchover(t *testing.T) {
+	runScript(t, 2, func(s *script) {
+		first, second := s.machines[0], s.machines[1]
+		first.config["on_role_change"] = fmt.Sprintf(
+			`printf '%%s ' $CAIRN_ROLE >>%s; [ $CAIRN_ROLE != switchover ] || exec sleep 3600`, first.path("roles"))
+		first.config["on_role_change_timeout"] = "1h"
+		s.open()
+		s.confirmStandbys(second)
+		prepare := func(ctx context.Context) error {
+			return s.agents[first].PrepareYield(ctx, 0, s.epoch, s.member(second))
+		}
+		awaitRoles := func(want string) {
+			s.await("the hook", func() error { return contains(first.read("roles"), want) })
+		}
+		s.must(prepare(s.Context()))
+		awaitRoles("none primary switchover primary")
+		waiting := s.start(prepare)
+		awaitRoles("switchover primary switchover")
+		s.fence(first)
+		awaitRoles("switchover primary switchover none")
+		s.must(<-waiting.result)
+	})
+}
+
+// exampleFile writes the first block of a page in a language to a file. It replaces example values, given in pairs.
+func (c *cluster) exampleFile(page, language string, replacements ...string) (path string) {
+	text, err := os.ReadFile(filepath.Join("../../docs/how-to/postgres", page))
+	c.must(err)
+	block := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(text))[1]
+	path = filepath.Join(c.dir, "example."+language)
+	c.must(os.WriteFile(path, []byte(strings.NewReplacer(replacements...).Replace(block)), 0o755))
+	return path
+}
+
+func needProgram(t *testing.T, name string) {
+	if _, err := exec.LookPath(name); err != nil {
+		t.Skip(err)
+	}
+}
+
+func TestHAProxyPage(t *testing.T) {
+	needProgram(t, "haproxy")
+	c := startCluster(t, nil)
+	proxy := &machine{cluster: c, name: "haproxy", ip: c.subnet + "100", port: 5001}
+	replacements := []string{"bind :", "bind " + proxy.ip + ":"}
+	for _, m := range c.machines {
+		replacements = append(replacements, m.name+":5432", m.ip+":6432")
+	}
+	c.startService(exec.Command("haproxy", "-db", "-f", c.exampleFile("load-balancer.md", "text", replacements...)))
+	client := c.startAddressClient(proxy.ip, "5000", time.Hour) // only HAProxy can end its wait for a frozen machine
+	client.awaitWrite(c.primary(), time.Now())
+	second := c.others(c.primary())[0]
+	c.transfer(second)
+	client.awaitWrite(second, time.Now())
+	second.suspendNode()
+	second.signal("", syscall.SIGSTOP)
+	third := c.successor(second)
+	client.awaitWrite(third, time.Now())
+	client.finish(third)
+	proxy.awaitValue("select pg_is_in_recovery()", "t")
+}
+
+func TestPgBouncerPageHidesSwitchovers(t *testing.T) {
+	needProgram(t, "pgbouncer")
+	t.Parallel()
+	l := newCluster(t, 3).newLAN()
+	pooler := strings.TrimSuffix(l.ipv4, "100") + "254"
+	replacements := []string{
+		"10.0.0.100 port=5432", l.ipv4 + " port=6432", "pool1", pooler, "shop", "postgres",
+		"/etc/pgbouncer", l.dir, "/etc/cairn/", "../",
+	}
+	l.must(os.WriteFile(filepath.Join(l.dir, "userlist.txt"),
+		[]byte("\"hook\" \"secret\"\n\"postgres\" \"secret\"\n"), 0o644))
+	l.startService(exec.Command("pgbouncer", "-u", "postgres", l.exampleFile("pgbouncer.md", "ini",
+		append(replacements, "[pgbouncer]", "[pgbouncer]\nunix_socket_dir =")...)))
+	for _, m := range l.machines {
+		m.config["on_role_change"] = l.exampleFile("pgbouncer.md", "bash", replacements...)
+		m.write("pgbouncer.password", "secret\n")
+	}
+	l.startAll()
+	p := l.healthy()
+	pgbench := func(args string) *exec.Cmd {
+		return exec.CommandContext(t.Context(), filepath.Join(*binDir, "pgbench"),
+			append(strings.Fields(args), "postgres://postgres:secret@"+pooler+":6432/postgres")...)
+	}
+	_, err := run(pgbench("--initialize"))
+	l.must(err)
+	stop := l.repeat(0, func() { // transactions of several statements, and new logins
+		if _, err := run(pgbench("--no-vacuum --client=4 --rate=50 --time=1")); err != nil {
+			t.Error(err)
+		}
+	})
+	switchOver := func(cause func()) {
+		client := l.startAddressClient(pooler, "6432", patience)
+		client.awaitWrite(p, time.Now())
+		cause()
+		p = l.successor(p)
+		client.finishWithoutErrors(p)
+	}
+	for range 3 {
+		switchOver(func() { l.transfer(l.others(p)[0]) })
+	}
+	switchOver(func() { p.stopCairn(syscall.SIGTERM) })
+	stop()
+	for _, m := range l.machines {
+		m.wantLog("on_role_change has failed", 0)
+	}
+}
