@@ -37,6 +37,7 @@ http:
     - {selector: cairn.cluster.v1.Cluster.ChangeShard, post: "/api/v1/shard-groups/{group}/shards/{shard}/change", body: "*"}
 
     - {selector: cairn.cluster.v1.Cluster.ListOperations, get: /api/v1/operations}
+    - {selector: cairn.cluster.v1.Cluster.ReplaceShardData, post: "/api/v1/shard-groups/{group}/shards/{shard}/replace", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.StartOperation, post: /api/v1/operations, body: "*"}
     - {selector: cairn.cluster.v1.Cluster.ChangeOperation, post: "/api/v1/operations/{op_id}/change", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.WatchOperation, get: "/api/v1/operations/{op_id}/watch"}

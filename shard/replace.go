@@ -19,8 +19,8 @@ type Replacer interface {
 	// returns, the present data must be ready for Fence and Follow. The deletion may continue in the background. Cairn
 	// calls Discard before those methods, also on a node that was down, and repeats it until it succeeds.
 	Discard(ctx context.Context, id ID, replacement uint64) error
-	// Switch moves the copy to a lineage. Once a shard's data has been replaced, Cairn calls it before every Fence and
-	// Follow, with the epoch of that call. It does nothing if the copy has l.ID already. Otherwise it fails if the copy
+	// Switch moves the copy to a lineage. Once a shard's data has been replaced, Cairn calls it before every Fence,
+	// Follow and Replace. It does nothing, without delay, if the copy has l.ID already. Otherwise it fails if the copy
 	// has accepted an epoch above e, or else does the following, so that a repeated call completes it after a crash:
 	//
 	//  1. It stops the copy, accepts e, and sets the present data aside, if there is any (see Status.SetAside).
@@ -33,7 +33,6 @@ type Replacer interface {
 // Lineage is the data of a shard from one replacement to the next. Positions of different lineages are not comparable.
 type Lineage struct {
 	ID       uint64 // Replacement.ID of the replacement that began it
-	Format   string // the latest Progress.Format that was not empty
 	Prepared bool   // the local copy has completed StepComplete in time
 }
 
@@ -43,8 +42,8 @@ type ReplacementKind string
 // Kinds of replacements.
 const (
 	// Restore takes the data from a backup. The source is any voting copy, and the shard need not have a leader. After
-	// StepCheck, only a failure of the source ends the restore. Its options are "to-time" (RFC 3339), "to-lsn" or
-	// "latest" ("true").
+	// StepCheck, other copies that fail are left out, if enough remain. Its options are "to-time" (RFC 3339), "to-lsn"
+	// or "latest" ("true").
 	Restore ReplacementKind = "restore"
 	// Upgrade converts the present data, and must keep every acknowledged write. The source is the leader. A failure of
 	// any voting copy ends the upgrade. Its option is "bin-dir".
@@ -84,7 +83,6 @@ type Replacement struct {
 	Members []Member
 	Epoch   Epoch  // of the shard's latest leader, or 0
 	History uint64 // of that leader; final from StepStop until the switch
-	Format  string // of the shard's present lineage
 	Result  string // the source's latest Progress.Result that was not empty
 }
 
@@ -107,9 +105,6 @@ type Progress struct {
 	// Result is what the source passes on to the other copies and to later steps, in at most 4 KiB. If it changes after
 	// the step was done, the replacement fails.
 	Result string
-	// Format is what a copy must know to run the new data, such as a version, in at most 4 KiB. Only the source sets
-	// it.
-	Format string
 	// History is the highest Copy.History that the new data or its archive has used. The next leader gets a higher one.
 	History uint64
 }

@@ -2190,6 +2190,366 @@ func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
 	return nil
 }
 
+type ReplaceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Kind          string                 `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
+	Options       map[string]string      `protobuf:"bytes,4,rep,name=options,proto3" json:"options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Step          metapb.ReplacementStep `protobuf:"varint,5,opt,name=step,proto3,enum=cairn.meta.v1.ReplacementStep" json:"step,omitempty"`
+	Replica       uint64                 `protobuf:"varint,6,opt,name=replica,proto3" json:"replica,omitempty"`
+	Source        *Member                `protobuf:"bytes,7,opt,name=source,proto3" json:"source,omitempty"`
+	Members       []*Member              `protobuf:"bytes,8,rep,name=members,proto3" json:"members,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,9,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	History       uint64                 `protobuf:"varint,10,opt,name=history,proto3" json:"history,omitempty"`
+	Result        string                 `protobuf:"bytes,11,opt,name=result,proto3" json:"result,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplaceRequest) Reset() {
+	*x = ReplaceRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplaceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplaceRequest) ProtoMessage() {}
+
+func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
+func (*ReplaceRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *ReplaceRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ReplaceRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ReplaceRequest) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *ReplaceRequest) GetOptions() map[string]string {
+	if x != nil {
+		return x.Options
+	}
+	return nil
+}
+
+func (x *ReplaceRequest) GetStep() metapb.ReplacementStep {
+	if x != nil {
+		return x.Step
+	}
+	return metapb.ReplacementStep(0)
+}
+
+func (x *ReplaceRequest) GetReplica() uint64 {
+	if x != nil {
+		return x.Replica
+	}
+	return 0
+}
+
+func (x *ReplaceRequest) GetSource() *Member {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+func (x *ReplaceRequest) GetMembers() []*Member {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *ReplaceRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ReplaceRequest) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
+func (x *ReplaceRequest) GetResult() string {
+	if x != nil {
+		return x.Result
+	}
+	return ""
+}
+
+type ReplaceResponse struct {
+	state         protoimpl.MessageState      `protogen:"open.v1"`
+	Progress      *metapb.ReplacementProgress `protobuf:"bytes,1,opt,name=progress,proto3" json:"progress,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplaceResponse) Reset() {
+	*x = ReplaceResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplaceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplaceResponse) ProtoMessage() {}
+
+func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
+func (*ReplaceResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+type DiscardRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Replacement   uint64                 `protobuf:"varint,2,opt,name=replacement,proto3" json:"replacement,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscardRequest) Reset() {
+	*x = DiscardRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscardRequest) ProtoMessage() {}
+
+func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscardRequest.ProtoReflect.Descriptor instead.
+func (*DiscardRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *DiscardRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *DiscardRequest) GetReplacement() uint64 {
+	if x != nil {
+		return x.Replacement
+	}
+	return 0
+}
+
+type DiscardResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscardResponse) Reset() {
+	*x = DiscardResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscardResponse) ProtoMessage() {}
+
+func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscardResponse.ProtoReflect.Descriptor instead.
+func (*DiscardResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
+}
+
+type SwitchRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Lineage       uint64                 `protobuf:"varint,3,opt,name=lineage,proto3" json:"lineage,omitempty"`
+	Prepared      bool                   `protobuf:"varint,4,opt,name=prepared,proto3" json:"prepared,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SwitchRequest) Reset() {
+	*x = SwitchRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SwitchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SwitchRequest) ProtoMessage() {}
+
+func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SwitchRequest.ProtoReflect.Descriptor instead.
+func (*SwitchRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *SwitchRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SwitchRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *SwitchRequest) GetLineage() uint64 {
+	if x != nil {
+		return x.Lineage
+	}
+	return 0
+}
+
+func (x *SwitchRequest) GetPrepared() bool {
+	if x != nil {
+		return x.Prepared
+	}
+	return false
+}
+
+type SwitchResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SwitchResponse) Reset() {
+	*x = SwitchResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SwitchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SwitchResponse) ProtoMessage() {}
+
+func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SwitchResponse.ProtoReflect.Descriptor instead.
+func (*SwitchResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
+}
+
 type Config struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -2201,7 +2561,7 @@ type Config struct {
 
 func (x *Config) Reset() {
 	*x = Config{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2213,7 +2573,7 @@ func (x *Config) String() string {
 func (*Config) ProtoMessage() {}
 
 func (x *Config) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2226,7 +2586,7 @@ func (x *Config) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Config.ProtoReflect.Descriptor instead.
 func (*Config) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Config) GetVersion() uint64 {
@@ -2259,7 +2619,7 @@ type ConfigureRequest struct {
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2271,7 +2631,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2284,7 +2644,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ConfigureRequest) GetConfig() *Config {
@@ -2302,7 +2662,7 @@ type ConfigureResponse struct {
 
 func (x *ConfigureResponse) Reset() {
 	*x = ConfigureResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2314,7 +2674,7 @@ func (x *ConfigureResponse) String() string {
 func (*ConfigureResponse) ProtoMessage() {}
 
 func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2327,7 +2687,7 @@ func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
 func (*ConfigureResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
 }
 
 type VerifyRequest struct {
@@ -2339,7 +2699,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2711,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2724,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *VerifyRequest) GetConfig() *Config {
@@ -2389,7 +2749,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2401,7 +2761,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2414,7 +2774,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *VerifyResponse) GetDifferences() map[string]string {
@@ -2470,7 +2830,7 @@ var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x15api/metapb/meta.proto\"\x90\x01\n" +
+	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\x90\x01\n" +
 	"\rAttachRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -2612,7 +2972,35 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x12ListBackupsRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"K\n" +
 	"\x13ListBackupsResponse\x124\n" +
-	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"Z\n" +
+	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"\xc5\x03\n" +
+	"\x0eReplaceRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x12\n" +
+	"\x04kind\x18\x03 \x01(\tR\x04kind\x12E\n" +
+	"\aoptions\x18\x04 \x03(\v2+.cairn.agent.v1.ReplaceRequest.OptionsEntryR\aoptions\x122\n" +
+	"\x04step\x18\x05 \x01(\x0e2\x1e.cairn.meta.v1.ReplacementStepR\x04step\x12\x18\n" +
+	"\areplica\x18\x06 \x01(\x04R\areplica\x12.\n" +
+	"\x06source\x18\a \x01(\v2\x16.cairn.agent.v1.MemberR\x06source\x120\n" +
+	"\amembers\x18\b \x03(\v2\x16.cairn.agent.v1.MemberR\amembers\x12\x14\n" +
+	"\x05epoch\x18\t \x01(\x04R\x05epoch\x12\x18\n" +
+	"\ahistory\x18\n" +
+	" \x01(\x04R\ahistory\x12\x16\n" +
+	"\x06result\x18\v \x01(\tR\x06result\x1a:\n" +
+	"\fOptionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"Q\n" +
+	"\x0fReplaceResponse\x12>\n" +
+	"\bprogress\x18\x01 \x01(\v2\".cairn.meta.v1.ReplacementProgressR\bprogress\"H\n" +
+	"\x0eDiscardRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12 \n" +
+	"\vreplacement\x18\x02 \x01(\x04R\vreplacement\"\x11\n" +
+	"\x0fDiscardResponse\"q\n" +
+	"\rSwitchRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x18\n" +
+	"\alineage\x18\x03 \x01(\x04R\alineage\x12\x1a\n" +
+	"\bprepared\x18\x04 \x01(\bR\bprepared\"\x10\n" +
+	"\x0eSwitchResponse\"Z\n" +
 	"\x06Config\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x1a\n" +
 	"\bsettings\x18\x02 \x01(\fR\bsettings\x12\x1a\n" +
@@ -2632,8 +3020,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\arefusal\x18\a \x01(\tR\arefusal\x1a>\n" +
 	"\x10DifferencesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xdb\n" +
-	"\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xbc\f\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -2650,7 +3037,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\fPrepareYield\x12#.cairn.agent.v1.PrepareYieldRequest\x1a$.cairn.agent.v1.PrepareYieldResponse\x12P\n" +
 	"\tSetPaused\x12 .cairn.agent.v1.SetPausedRequest\x1a!.cairn.agent.v1.SetPausedResponse\x12G\n" +
 	"\x06BackUp\x12\x1d.cairn.agent.v1.BackUpRequest\x1a\x1e.cairn.agent.v1.BackUpResponse\x12V\n" +
-	"\vListBackups\x12\".cairn.agent.v1.ListBackupsRequest\x1a#.cairn.agent.v1.ListBackupsResponse\x12P\n" +
+	"\vListBackups\x12\".cairn.agent.v1.ListBackupsRequest\x1a#.cairn.agent.v1.ListBackupsResponse\x12J\n" +
+	"\aReplace\x12\x1e.cairn.agent.v1.ReplaceRequest\x1a\x1f.cairn.agent.v1.ReplaceResponse\x12J\n" +
+	"\aDiscard\x12\x1e.cairn.agent.v1.DiscardRequest\x1a\x1f.cairn.agent.v1.DiscardResponse\x12G\n" +
+	"\x06Switch\x12\x1d.cairn.agent.v1.SwitchRequest\x1a\x1e.cairn.agent.v1.SwitchResponse\x12P\n" +
 	"\tConfigure\x12 .cairn.agent.v1.ConfigureRequest\x1a!.cairn.agent.v1.ConfigureResponse\x12G\n" +
 	"\x06Verify\x12\x1d.cairn.agent.v1.VerifyRequest\x1a\x1e.cairn.agent.v1.VerifyResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
@@ -2666,120 +3056,140 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_api_agentpb_agent_proto_goTypes = []any{
-	(*AttachRequest)(nil),        // 0: cairn.agent.v1.AttachRequest
-	(*AttachResponse)(nil),       // 1: cairn.agent.v1.AttachResponse
-	(*LendRequest)(nil),          // 2: cairn.agent.v1.LendRequest
-	(*Right)(nil),                // 3: cairn.agent.v1.Right
-	(*LendResponse)(nil),         // 4: cairn.agent.v1.LendResponse
-	(*Load)(nil),                 // 5: cairn.agent.v1.Load
-	(*Member)(nil),               // 6: cairn.agent.v1.Member
-	(*Copy)(nil),                 // 7: cairn.agent.v1.Copy
-	(*Held)(nil),                 // 8: cairn.agent.v1.Held
-	(*FenceRequest)(nil),         // 9: cairn.agent.v1.FenceRequest
-	(*FenceResponse)(nil),        // 10: cairn.agent.v1.FenceResponse
-	(*FollowRequest)(nil),        // 11: cairn.agent.v1.FollowRequest
-	(*FollowResponse)(nil),       // 12: cairn.agent.v1.FollowResponse
-	(*LeadRequest)(nil),          // 13: cairn.agent.v1.LeadRequest
-	(*LeadResponse)(nil),         // 14: cairn.agent.v1.LeadResponse
-	(*ConfirmRequest)(nil),       // 15: cairn.agent.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),      // 16: cairn.agent.v1.ConfirmResponse
-	(*YieldRequest)(nil),         // 17: cairn.agent.v1.YieldRequest
-	(*YieldResponse)(nil),        // 18: cairn.agent.v1.YieldResponse
-	(*DropRequest)(nil),          // 19: cairn.agent.v1.DropRequest
-	(*DropResponse)(nil),         // 20: cairn.agent.v1.DropResponse
-	(*StatusRequest)(nil),        // 21: cairn.agent.v1.StatusRequest
-	(*StatusResponse)(nil),       // 22: cairn.agent.v1.StatusResponse
-	(*CopyStatus)(nil),           // 23: cairn.agent.v1.CopyStatus
-	(*Follower)(nil),             // 24: cairn.agent.v1.Follower
-	(*WatchRequest)(nil),         // 25: cairn.agent.v1.WatchRequest
-	(*WatchResponse)(nil),        // 26: cairn.agent.v1.WatchResponse
-	(*LatencyRequest)(nil),       // 27: cairn.agent.v1.LatencyRequest
-	(*LatencyResponse)(nil),      // 28: cairn.agent.v1.LatencyResponse
-	(*LimitCopyingRequest)(nil),  // 29: cairn.agent.v1.LimitCopyingRequest
-	(*LimitCopyingResponse)(nil), // 30: cairn.agent.v1.LimitCopyingResponse
-	(*PrepareYieldRequest)(nil),  // 31: cairn.agent.v1.PrepareYieldRequest
-	(*PrepareYieldResponse)(nil), // 32: cairn.agent.v1.PrepareYieldResponse
-	(*SetPausedRequest)(nil),     // 33: cairn.agent.v1.SetPausedRequest
-	(*SetPausedResponse)(nil),    // 34: cairn.agent.v1.SetPausedResponse
-	(*BackUpRequest)(nil),        // 35: cairn.agent.v1.BackUpRequest
-	(*BackUpResponse)(nil),       // 36: cairn.agent.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),   // 37: cairn.agent.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),  // 38: cairn.agent.v1.ListBackupsResponse
-	(*Config)(nil),               // 39: cairn.agent.v1.Config
-	(*ConfigureRequest)(nil),     // 40: cairn.agent.v1.ConfigureRequest
-	(*ConfigureResponse)(nil),    // 41: cairn.agent.v1.ConfigureResponse
-	(*VerifyRequest)(nil),        // 42: cairn.agent.v1.VerifyRequest
-	(*VerifyResponse)(nil),       // 43: cairn.agent.v1.VerifyResponse
-	nil,                          // 44: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	(*metapb.ShardPosition)(nil), // 45: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),  // 46: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),   // 47: cairn.meta.v1.ShardBackup
+	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
+	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
+	(*LendRequest)(nil),                // 2: cairn.agent.v1.LendRequest
+	(*Right)(nil),                      // 3: cairn.agent.v1.Right
+	(*LendResponse)(nil),               // 4: cairn.agent.v1.LendResponse
+	(*Load)(nil),                       // 5: cairn.agent.v1.Load
+	(*Member)(nil),                     // 6: cairn.agent.v1.Member
+	(*Copy)(nil),                       // 7: cairn.agent.v1.Copy
+	(*Held)(nil),                       // 8: cairn.agent.v1.Held
+	(*FenceRequest)(nil),               // 9: cairn.agent.v1.FenceRequest
+	(*FenceResponse)(nil),              // 10: cairn.agent.v1.FenceResponse
+	(*FollowRequest)(nil),              // 11: cairn.agent.v1.FollowRequest
+	(*FollowResponse)(nil),             // 12: cairn.agent.v1.FollowResponse
+	(*LeadRequest)(nil),                // 13: cairn.agent.v1.LeadRequest
+	(*LeadResponse)(nil),               // 14: cairn.agent.v1.LeadResponse
+	(*ConfirmRequest)(nil),             // 15: cairn.agent.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),            // 16: cairn.agent.v1.ConfirmResponse
+	(*YieldRequest)(nil),               // 17: cairn.agent.v1.YieldRequest
+	(*YieldResponse)(nil),              // 18: cairn.agent.v1.YieldResponse
+	(*DropRequest)(nil),                // 19: cairn.agent.v1.DropRequest
+	(*DropResponse)(nil),               // 20: cairn.agent.v1.DropResponse
+	(*StatusRequest)(nil),              // 21: cairn.agent.v1.StatusRequest
+	(*StatusResponse)(nil),             // 22: cairn.agent.v1.StatusResponse
+	(*CopyStatus)(nil),                 // 23: cairn.agent.v1.CopyStatus
+	(*Follower)(nil),                   // 24: cairn.agent.v1.Follower
+	(*WatchRequest)(nil),               // 25: cairn.agent.v1.WatchRequest
+	(*WatchResponse)(nil),              // 26: cairn.agent.v1.WatchResponse
+	(*LatencyRequest)(nil),             // 27: cairn.agent.v1.LatencyRequest
+	(*LatencyResponse)(nil),            // 28: cairn.agent.v1.LatencyResponse
+	(*LimitCopyingRequest)(nil),        // 29: cairn.agent.v1.LimitCopyingRequest
+	(*LimitCopyingResponse)(nil),       // 30: cairn.agent.v1.LimitCopyingResponse
+	(*PrepareYieldRequest)(nil),        // 31: cairn.agent.v1.PrepareYieldRequest
+	(*PrepareYieldResponse)(nil),       // 32: cairn.agent.v1.PrepareYieldResponse
+	(*SetPausedRequest)(nil),           // 33: cairn.agent.v1.SetPausedRequest
+	(*SetPausedResponse)(nil),          // 34: cairn.agent.v1.SetPausedResponse
+	(*BackUpRequest)(nil),              // 35: cairn.agent.v1.BackUpRequest
+	(*BackUpResponse)(nil),             // 36: cairn.agent.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),         // 37: cairn.agent.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),        // 38: cairn.agent.v1.ListBackupsResponse
+	(*ReplaceRequest)(nil),             // 39: cairn.agent.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),            // 40: cairn.agent.v1.ReplaceResponse
+	(*DiscardRequest)(nil),             // 41: cairn.agent.v1.DiscardRequest
+	(*DiscardResponse)(nil),            // 42: cairn.agent.v1.DiscardResponse
+	(*SwitchRequest)(nil),              // 43: cairn.agent.v1.SwitchRequest
+	(*SwitchResponse)(nil),             // 44: cairn.agent.v1.SwitchResponse
+	(*Config)(nil),                     // 45: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),           // 46: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),          // 47: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),              // 48: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),             // 49: cairn.agent.v1.VerifyResponse
+	nil,                                // 50: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 51: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	(*metapb.ShardPosition)(nil),       // 52: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 53: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),         // 54: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 55: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 56: cairn.meta.v1.ReplacementProgress
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	45, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	45, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	52, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	52, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 6: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	7,  // 7: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 8: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 9: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	6,  // 10: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	45, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	52, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	23, // 12: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	8,  // 13: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	24, // 14: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	46, // 15: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	53, // 15: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	6,  // 16: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	47, // 17: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	39, // 18: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	39, // 19: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	44, // 20: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	0,  // 21: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 22: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 23: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 24: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 25: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 26: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 27: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 28: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 29: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 30: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 31: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 32: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 33: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 34: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	35, // 35: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	37, // 36: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	40, // 37: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	42, // 38: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	1,  // 39: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 40: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 41: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 42: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 43: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 44: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 45: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 46: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 47: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 48: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 49: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 50: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 51: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 52: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	36, // 53: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	38, // 54: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	41, // 55: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	43, // 56: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	39, // [39:57] is the sub-list for method output_type
-	21, // [21:39] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	54, // 17: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	50, // 18: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	55, // 19: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	6,  // 20: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
+	6,  // 21: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
+	56, // 22: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	45, // 23: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	45, // 24: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	51, // 25: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	0,  // 26: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 27: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 28: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 29: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 30: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 31: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 32: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 33: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 34: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 35: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 36: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 37: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 38: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 39: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	35, // 40: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	37, // 41: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	39, // 42: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	41, // 43: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	43, // 44: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	46, // 45: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	48, // 46: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	1,  // 47: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 48: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 49: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 50: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 51: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 52: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 53: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 54: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 55: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 56: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 57: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 58: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 59: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 60: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	36, // 61: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	38, // 62: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	40, // 63: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	42, // 64: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	44, // 65: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	47, // 66: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	49, // 67: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	47, // [47:68] is the sub-list for method output_type
+	26, // [26:47] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -2793,7 +3203,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   45,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -37,6 +37,9 @@ const (
 	Agent_SetPaused_FullMethodName    = "/cairn.agent.v1.Agent/SetPaused"
 	Agent_BackUp_FullMethodName       = "/cairn.agent.v1.Agent/BackUp"
 	Agent_ListBackups_FullMethodName  = "/cairn.agent.v1.Agent/ListBackups"
+	Agent_Replace_FullMethodName      = "/cairn.agent.v1.Agent/Replace"
+	Agent_Discard_FullMethodName      = "/cairn.agent.v1.Agent/Discard"
+	Agent_Switch_FullMethodName       = "/cairn.agent.v1.Agent/Switch"
 	Agent_Configure_FullMethodName    = "/cairn.agent.v1.Agent/Configure"
 	Agent_Verify_FullMethodName       = "/cairn.agent.v1.Agent/Verify"
 )
@@ -70,6 +73,10 @@ type AgentClient interface {
 	// BackUp and ListBackups are the feature "backup" (shard.Archiver).
 	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
 	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
+	// Replace, Discard and Switch are the feature "replace" (shard.Replacer).
+	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
+	Discard(ctx context.Context, in *DiscardRequest, opts ...grpc.CallOption) (*DiscardResponse, error)
+	Switch(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*SwitchResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error)
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
@@ -252,6 +259,36 @@ func (c *agentClient) ListBackups(ctx context.Context, in *ListBackupsRequest, o
 	return out, nil
 }
 
+func (c *agentClient) Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReplaceResponse)
+	err := c.cc.Invoke(ctx, Agent_Replace_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Discard(ctx context.Context, in *DiscardRequest, opts ...grpc.CallOption) (*DiscardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscardResponse)
+	err := c.cc.Invoke(ctx, Agent_Discard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Switch(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*SwitchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SwitchResponse)
+	err := c.cc.Invoke(ctx, Agent_Switch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *agentClient) Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConfigureResponse)
@@ -301,6 +338,10 @@ type AgentServer interface {
 	// BackUp and ListBackups are the feature "backup" (shard.Archiver).
 	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)
 	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
+	// Replace, Discard and Switch are the feature "replace" (shard.Replacer).
+	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)
+	Discard(context.Context, *DiscardRequest) (*DiscardResponse, error)
+	Switch(context.Context, *SwitchRequest) (*SwitchResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error)
 	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
@@ -361,6 +402,15 @@ func (UnimplementedAgentServer) BackUp(context.Context, *BackUpRequest) (*BackUp
 }
 func (UnimplementedAgentServer) ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListBackups not implemented")
+}
+func (UnimplementedAgentServer) Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Replace not implemented")
+}
+func (UnimplementedAgentServer) Discard(context.Context, *DiscardRequest) (*DiscardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Discard not implemented")
+}
+func (UnimplementedAgentServer) Switch(context.Context, *SwitchRequest) (*SwitchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Switch not implemented")
 }
 func (UnimplementedAgentServer) Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configure not implemented")
@@ -670,6 +720,60 @@ func _Agent_ListBackups_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_Replace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReplaceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Replace(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Replace_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Replace(ctx, req.(*ReplaceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Discard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Discard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Discard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Discard(ctx, req.(*DiscardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Switch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SwitchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Switch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Switch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Switch(ctx, req.(*SwitchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Agent_Configure_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ConfigureRequest)
 	if err := dec(in); err != nil {
@@ -772,6 +876,18 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListBackups",
 			Handler:    _Agent_ListBackups_Handler,
+		},
+		{
+			MethodName: "Replace",
+			Handler:    _Agent_Replace_Handler,
+		},
+		{
+			MethodName: "Discard",
+			Handler:    _Agent_Discard_Handler,
+		},
+		{
+			MethodName: "Switch",
+			Handler:    _Agent_Switch_Handler,
 		},
 		{
 			MethodName: "Configure",

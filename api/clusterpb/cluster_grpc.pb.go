@@ -40,6 +40,7 @@ const (
 	Cluster_ListNodes_FullMethodName         = "/cairn.cluster.v1.Cluster/ListNodes"
 	Cluster_ChangeNode_FullMethodName        = "/cairn.cluster.v1.Cluster/ChangeNode"
 	Cluster_StartOperation_FullMethodName    = "/cairn.cluster.v1.Cluster/StartOperation"
+	Cluster_ReplaceShardData_FullMethodName  = "/cairn.cluster.v1.Cluster/ReplaceShardData"
 	Cluster_ListOperations_FullMethodName    = "/cairn.cluster.v1.Cluster/ListOperations"
 	Cluster_ChangeOperation_FullMethodName   = "/cairn.cluster.v1.Cluster/ChangeOperation"
 	Cluster_WatchOperation_FullMethodName    = "/cairn.cluster.v1.Cluster/WatchOperation"
@@ -106,6 +107,8 @@ type ClusterClient interface {
 	ChangeNode(ctx context.Context, in *ChangeNodeRequest, opts ...grpc.CallOption) (*ChangeNodeResponse, error)
 	// StartOperation drains or decommissions nodes, relocates a range, or starts a rollout. If the operation could not complete, it returns an error with alternatives.
 	StartOperation(ctx context.Context, in *StartOperationRequest, opts ...grpc.CallOption) (*StartOperationResponse, error)
+	// ReplaceShardData starts an operation that restores or upgrades a shard. It first lets the copies check the request, which may take minutes.
+	ReplaceShardData(ctx context.Context, in *ReplaceShardDataRequest, opts ...grpc.CallOption) (*ReplaceShardDataResponse, error)
 	ListOperations(ctx context.Context, in *ListOperationsRequest, opts ...grpc.CallOption) (*ListOperationsResponse, error)
 	// ChangeOperation cancels, pauses or resumes an operation.
 	ChangeOperation(ctx context.Context, in *ChangeOperationRequest, opts ...grpc.CallOption) (*ChangeOperationResponse, error)
@@ -351,6 +354,16 @@ func (c *clusterClient) StartOperation(ctx context.Context, in *StartOperationRe
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StartOperationResponse)
 	err := c.cc.Invoke(ctx, Cluster_StartOperation_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) ReplaceShardData(ctx context.Context, in *ReplaceShardDataRequest, opts ...grpc.CallOption) (*ReplaceShardDataResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReplaceShardDataResponse)
+	err := c.cc.Invoke(ctx, Cluster_ReplaceShardData_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -646,6 +659,8 @@ type ClusterServer interface {
 	ChangeNode(context.Context, *ChangeNodeRequest) (*ChangeNodeResponse, error)
 	// StartOperation drains or decommissions nodes, relocates a range, or starts a rollout. If the operation could not complete, it returns an error with alternatives.
 	StartOperation(context.Context, *StartOperationRequest) (*StartOperationResponse, error)
+	// ReplaceShardData starts an operation that restores or upgrades a shard. It first lets the copies check the request, which may take minutes.
+	ReplaceShardData(context.Context, *ReplaceShardDataRequest) (*ReplaceShardDataResponse, error)
 	ListOperations(context.Context, *ListOperationsRequest) (*ListOperationsResponse, error)
 	// ChangeOperation cancels, pauses or resumes an operation.
 	ChangeOperation(context.Context, *ChangeOperationRequest) (*ChangeOperationResponse, error)
@@ -754,6 +769,9 @@ func (UnimplementedClusterServer) ChangeNode(context.Context, *ChangeNodeRequest
 }
 func (UnimplementedClusterServer) StartOperation(context.Context, *StartOperationRequest) (*StartOperationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method StartOperation not implemented")
+}
+func (UnimplementedClusterServer) ReplaceShardData(context.Context, *ReplaceShardDataRequest) (*ReplaceShardDataResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReplaceShardData not implemented")
 }
 func (UnimplementedClusterServer) ListOperations(context.Context, *ListOperationsRequest) (*ListOperationsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListOperations not implemented")
@@ -1173,6 +1191,24 @@ func _Cluster_StartOperation_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServer).StartOperation(ctx, req.(*StartOperationRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_ReplaceShardData_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReplaceShardDataRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ReplaceShardData(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ReplaceShardData_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ReplaceShardData(ctx, req.(*ReplaceShardDataRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1630,6 +1666,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "StartOperation",
 			Handler:    _Cluster_StartOperation_Handler,
+		},
+		{
+			MethodName: "ReplaceShardData",
+			Handler:    _Cluster_ReplaceShardData_Handler,
 		},
 		{
 			MethodName: "ListOperations",

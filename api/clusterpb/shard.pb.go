@@ -1159,6 +1159,134 @@ func (x *ShardCopying) GetBytesSent() uint64 {
 	return 0
 }
 
+type ReplaceShardDataRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Kind          string                 `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`                                                                                 // "restore" or "upgrade"
+	Options       map[string]string      `protobuf:"bytes,4,rep,name=options,proto3" json:"options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // for the storage: "to-time", "to-lsn" or "latest" for a restore, "bin-dir" for an upgrade
+	DryRun        bool                   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplaceShardDataRequest) Reset() {
+	*x = ReplaceShardDataRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplaceShardDataRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplaceShardDataRequest) ProtoMessage() {}
+
+func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplaceShardDataRequest.ProtoReflect.Descriptor instead.
+func (*ReplaceShardDataRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ReplaceShardDataRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ReplaceShardDataRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ReplaceShardDataRequest) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *ReplaceShardDataRequest) GetOptions() map[string]string {
+	if x != nil {
+		return x.Options
+	}
+	return nil
+}
+
+func (x *ReplaceShardDataRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type ReplaceShardDataResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Operation     *metapb.Operation      `protobuf:"bytes,1,opt,name=operation,proto3" json:"operation,omitempty"`
+	Steps         []string               `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"` // description of the planned steps, for display
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplaceShardDataResponse) Reset() {
+	*x = ReplaceShardDataResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplaceShardDataResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplaceShardDataResponse) ProtoMessage() {}
+
+func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplaceShardDataResponse.ProtoReflect.Descriptor instead.
+func (*ReplaceShardDataResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ReplaceShardDataResponse) GetOperation() *metapb.Operation {
+	if x != nil {
+		return x.Operation
+	}
+	return nil
+}
+
+func (x *ReplaceShardDataResponse) GetSteps() []string {
+	if x != nil {
+		return x.Steps
+	}
+	return nil
+}
+
 // OwnRequest confirms that the service obeys the previous response. All maps are by shard.
 type OwnRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1174,7 +1302,7 @@ type OwnRequest struct {
 
 func (x *OwnRequest) Reset() {
 	*x = OwnRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1186,7 +1314,7 @@ func (x *OwnRequest) String() string {
 func (*OwnRequest) ProtoMessage() {}
 
 func (x *OwnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1199,7 +1327,7 @@ func (x *OwnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRequest.ProtoReflect.Descriptor instead.
 func (*OwnRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *OwnRequest) GetGroup() string {
@@ -1257,7 +1385,7 @@ type OwnResponse struct {
 
 func (x *OwnResponse) Reset() {
 	*x = OwnResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1269,7 +1397,7 @@ func (x *OwnResponse) String() string {
 func (*OwnResponse) ProtoMessage() {}
 
 func (x *OwnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1282,7 +1410,7 @@ func (x *OwnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnResponse.ProtoReflect.Descriptor instead.
 func (*OwnResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *OwnResponse) GetCursor() uint64 {
@@ -1324,7 +1452,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1464,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1477,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
@@ -1385,7 +1513,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1397,7 +1525,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1410,7 +1538,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
@@ -1543,7 +1671,19 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x12\x1d\n" +
 	"\n" +
-	"bytes_sent\x18\x02 \x01(\x04R\tbytesSent\"\xd1\x03\n" +
+	"bytes_sent\x18\x02 \x01(\x04R\tbytesSent\"\x80\x02\n" +
+	"\x17ReplaceShardDataRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x12\n" +
+	"\x04kind\x18\x03 \x01(\tR\x04kind\x12P\n" +
+	"\aoptions\x18\x04 \x03(\v26.cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntryR\aoptions\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x1a:\n" +
+	"\fOptionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"h\n" +
+	"\x18ReplaceShardDataResponse\x126\n" +
+	"\toperation\x18\x01 \x01(\v2\x18.cairn.meta.v1.OperationR\toperation\x12\x14\n" +
+	"\x05steps\x18\x02 \x03(\tR\x05steps\"\xd1\x03\n" +
 	"\n" +
 	"OwnRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x16\n" +
@@ -1609,74 +1749,80 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_api_clusterpb_shard_proto_goTypes = []any{
-	(BackupProblemKind)(0),         // 0: cairn.cluster.v1.BackupProblemKind
-	(*ListShardsRequest)(nil),      // 1: cairn.cluster.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),     // 2: cairn.cluster.v1.ListShardsResponse
-	(*ShardGroupStatus)(nil),       // 3: cairn.cluster.v1.ShardGroupStatus
-	(*AgentStatus)(nil),            // 4: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),            // 5: cairn.cluster.v1.ShardStatus
-	(*CopyStatus)(nil),             // 6: cairn.cluster.v1.CopyStatus
-	(*FollowerStatus)(nil),         // 7: cairn.cluster.v1.FollowerStatus
-	(*BackupStatus)(nil),           // 8: cairn.cluster.v1.BackupStatus
-	(*BackupProblem)(nil),          // 9: cairn.cluster.v1.BackupProblem
-	(*BackUpShardRequest)(nil),     // 10: cairn.cluster.v1.BackUpShardRequest
-	(*BackUpShardResponse)(nil),    // 11: cairn.cluster.v1.BackUpShardResponse
-	(*ListBackupsRequest)(nil),     // 12: cairn.cluster.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),    // 13: cairn.cluster.v1.ListBackupsResponse
-	(*ShardCopying)(nil),           // 14: cairn.cluster.v1.ShardCopying
-	(*OwnRequest)(nil),             // 15: cairn.cluster.v1.OwnRequest
-	(*OwnResponse)(nil),            // 16: cairn.cluster.v1.OwnResponse
-	(*ListEventsRequest)(nil),      // 17: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),     // 18: cairn.cluster.v1.ListEventsResponse
-	nil,                            // 19: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                            // 20: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                            // 21: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                            // 22: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                            // 23: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                            // 24: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                            // 25: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),  // 26: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil), // 27: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),   // 28: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),    // 29: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),     // 30: cairn.meta.v1.ShardBackup
-	(*eventpb.Filter)(nil),         // 31: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),          // 32: cairn.event.v1.Event
+	(BackupProblemKind)(0),           // 0: cairn.cluster.v1.BackupProblemKind
+	(*ListShardsRequest)(nil),        // 1: cairn.cluster.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),       // 2: cairn.cluster.v1.ListShardsResponse
+	(*ShardGroupStatus)(nil),         // 3: cairn.cluster.v1.ShardGroupStatus
+	(*AgentStatus)(nil),              // 4: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),              // 5: cairn.cluster.v1.ShardStatus
+	(*CopyStatus)(nil),               // 6: cairn.cluster.v1.CopyStatus
+	(*FollowerStatus)(nil),           // 7: cairn.cluster.v1.FollowerStatus
+	(*BackupStatus)(nil),             // 8: cairn.cluster.v1.BackupStatus
+	(*BackupProblem)(nil),            // 9: cairn.cluster.v1.BackupProblem
+	(*BackUpShardRequest)(nil),       // 10: cairn.cluster.v1.BackUpShardRequest
+	(*BackUpShardResponse)(nil),      // 11: cairn.cluster.v1.BackUpShardResponse
+	(*ListBackupsRequest)(nil),       // 12: cairn.cluster.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),      // 13: cairn.cluster.v1.ListBackupsResponse
+	(*ShardCopying)(nil),             // 14: cairn.cluster.v1.ShardCopying
+	(*ReplaceShardDataRequest)(nil),  // 15: cairn.cluster.v1.ReplaceShardDataRequest
+	(*ReplaceShardDataResponse)(nil), // 16: cairn.cluster.v1.ReplaceShardDataResponse
+	(*OwnRequest)(nil),               // 17: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),              // 18: cairn.cluster.v1.OwnResponse
+	(*ListEventsRequest)(nil),        // 19: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),       // 20: cairn.cluster.v1.ListEventsResponse
+	nil,                              // 21: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                              // 22: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                              // 23: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                              // 24: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                              // 25: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                              // 26: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                              // 27: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                              // 28: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),    // 29: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),   // 30: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),     // 31: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),      // 32: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),       // 33: cairn.meta.v1.ShardBackup
+	(*metapb.Operation)(nil),         // 34: cairn.meta.v1.Operation
+	(*eventpb.Filter)(nil),           // 35: cairn.event.v1.Filter
+	(*eventpb.Event)(nil),            // 36: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	3,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
 	5,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	26, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	29, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
 	4,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
 	9,  // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	27, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	30, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	6,  // 6: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	28, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	31, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
 	7,  // 8: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
-	29, // 9: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	32, // 9: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	8,  // 10: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
 	9,  // 11: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	30, // 12: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	33, // 12: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
 	0,  // 13: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
-	30, // 14: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	30, // 15: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	27, // 16: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	19, // 17: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	20, // 18: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	21, // 19: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	22, // 20: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	23, // 21: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	31, // 22: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	24, // 23: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	32, // 24: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	25, // 25: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	26, // [26:26] is the sub-list for method output_type
-	26, // [26:26] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	33, // 14: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	33, // 15: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	30, // 16: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	21, // 17: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	34, // 18: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	22, // 19: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	23, // 20: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	24, // 21: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	25, // 22: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	26, // 23: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	35, // 24: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	27, // 25: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	36, // 26: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	28, // 27: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	28, // [28:28] is the sub-list for method output_type
+	28, // [28:28] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -1690,7 +1836,7 @@ func file_api_clusterpb_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2923,6 +2923,7 @@ type ChangeShard struct {
 	Paused        *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	AcceptLoss    *bool                  `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
 	PromotedAt    *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"` // also clears `upstream`; ignored if the shard follows no foreign primary
+	Replacement   *MarkReplacement       `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`                // excludes the other fields
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2978,6 +2979,82 @@ func (x *ChangeShard) GetPromotedAt() *metapb.ShardPosition {
 	return nil
 }
 
+func (x *ChangeShard) GetReplacement() *MarkReplacement {
+	if x != nil {
+		return x.Replacement
+	}
+	return nil
+}
+
+// MarkReplacement advances the replacement of a shard's data. It has no effect if it is outdated, or its conditions do not hold.
+type MarkReplacement struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Mark          *metapb.ReplacementMark `protobuf:"bytes,1,opt,name=mark,proto3" json:"mark,omitempty"`
+	Source        uint64                  `protobuf:"varint,2,opt,name=source,proto3" json:"source,omitempty"`            // STOPPED: if set, this replica must lead. SWITCHED: the preferred leader
+	Prepared      []uint64                `protobuf:"varint,3,rep,packed,name=prepared,proto3" json:"prepared,omitempty"` // SWITCHED: replicas that have the new data
+	History       uint64                  `protobuf:"varint,4,opt,name=history,proto3" json:"history,omitempty"`          // SWITCHED: the next leader gets a higher one
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MarkReplacement) Reset() {
+	*x = MarkReplacement{}
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MarkReplacement) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MarkReplacement) ProtoMessage() {}
+
+func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MarkReplacement.ProtoReflect.Descriptor instead.
+func (*MarkReplacement) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *MarkReplacement) GetMark() *metapb.ReplacementMark {
+	if x != nil {
+		return x.Mark
+	}
+	return nil
+}
+
+func (x *MarkReplacement) GetSource() uint64 {
+	if x != nil {
+		return x.Source
+	}
+	return 0
+}
+
+func (x *MarkReplacement) GetPrepared() []uint64 {
+	if x != nil {
+		return x.Prepared
+	}
+	return nil
+}
+
+func (x *MarkReplacement) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
 type ChangeShardResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // after the command
@@ -2987,7 +3064,7 @@ type ChangeShardResponse struct {
 
 func (x *ChangeShardResponse) Reset() {
 	*x = ChangeShardResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2999,7 +3076,7 @@ func (x *ChangeShardResponse) String() string {
 func (*ChangeShardResponse) ProtoMessage() {}
 
 func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3012,7 +3089,7 @@ func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
 func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3033,7 +3110,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3045,7 +3122,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3058,7 +3135,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *TxnID) GetNode() uint64 {
@@ -3096,7 +3173,7 @@ type TxnPrepare struct {
 
 func (x *TxnPrepare) Reset() {
 	*x = TxnPrepare{}
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3108,7 +3185,7 @@ func (x *TxnPrepare) String() string {
 func (*TxnPrepare) ProtoMessage() {}
 
 func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3121,7 +3198,7 @@ func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepare.ProtoReflect.Descriptor instead.
 func (*TxnPrepare) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *TxnPrepare) GetId() *TxnID {
@@ -3193,7 +3270,7 @@ type TxnPrepareResponse struct {
 
 func (x *TxnPrepareResponse) Reset() {
 	*x = TxnPrepareResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3205,7 +3282,7 @@ func (x *TxnPrepareResponse) String() string {
 func (*TxnPrepareResponse) ProtoMessage() {}
 
 func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3218,7 +3295,7 @@ func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepareResponse.ProtoReflect.Descriptor instead.
 func (*TxnPrepareResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TxnPrepareResponse) GetCeiling() int64 {
@@ -3266,7 +3343,7 @@ type TxnRefusal struct {
 
 func (x *TxnRefusal) Reset() {
 	*x = TxnRefusal{}
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3355,7 @@ func (x *TxnRefusal) String() string {
 func (*TxnRefusal) ProtoMessage() {}
 
 func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3368,7 @@ func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRefusal.ProtoReflect.Descriptor instead.
 func (*TxnRefusal) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *TxnRefusal) GetOp() uint32 {
@@ -3321,7 +3398,7 @@ type TxnIntent struct {
 
 func (x *TxnIntent) Reset() {
 	*x = TxnIntent{}
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3410,7 @@ func (x *TxnIntent) String() string {
 func (*TxnIntent) ProtoMessage() {}
 
 func (x *TxnIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3423,7 @@ func (x *TxnIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnIntent.ProtoReflect.Descriptor instead.
 func (*TxnIntent) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TxnIntent) GetPrepare() *TxnPrepare {
@@ -3388,7 +3465,7 @@ type TxnLock struct {
 
 func (x *TxnLock) Reset() {
 	*x = TxnLock{}
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3400,7 +3477,7 @@ func (x *TxnLock) String() string {
 func (*TxnLock) ProtoMessage() {}
 
 func (x *TxnLock) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3413,7 +3490,7 @@ func (x *TxnLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnLock.ProtoReflect.Descriptor instead.
 func (*TxnLock) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TxnLock) GetStart() []byte {
@@ -3448,7 +3525,7 @@ type TxnOutcome struct {
 
 func (x *TxnOutcome) Reset() {
 	*x = TxnOutcome{}
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3460,7 +3537,7 @@ func (x *TxnOutcome) String() string {
 func (*TxnOutcome) ProtoMessage() {}
 
 func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3473,7 +3550,7 @@ func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOutcome.ProtoReflect.Descriptor instead.
 func (*TxnOutcome) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TxnOutcome) GetRevision() int64 {
@@ -3503,7 +3580,7 @@ type TxnResolve struct {
 
 func (x *TxnResolve) Reset() {
 	*x = TxnResolve{}
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3515,7 +3592,7 @@ func (x *TxnResolve) String() string {
 func (*TxnResolve) ProtoMessage() {}
 
 func (x *TxnResolve) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3528,7 +3605,7 @@ func (x *TxnResolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolve.ProtoReflect.Descriptor instead.
 func (*TxnResolve) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TxnResolve) GetId() *TxnID {
@@ -3570,7 +3647,7 @@ type TxnResolveResponse struct {
 
 func (x *TxnResolveResponse) Reset() {
 	*x = TxnResolveResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3582,7 +3659,7 @@ func (x *TxnResolveResponse) String() string {
 func (*TxnResolveResponse) ProtoMessage() {}
 
 func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3595,7 +3672,7 @@ func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolveResponse.ProtoReflect.Descriptor instead.
 func (*TxnResolveResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TxnResolveResponse) GetResolved() bool {
@@ -3630,7 +3707,7 @@ type TxnRecords struct {
 
 func (x *TxnRecords) Reset() {
 	*x = TxnRecords{}
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3642,7 +3719,7 @@ func (x *TxnRecords) String() string {
 func (*TxnRecords) ProtoMessage() {}
 
 func (x *TxnRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3655,7 +3732,7 @@ func (x *TxnRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRecords.ProtoReflect.Descriptor instead.
 func (*TxnRecords) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TxnRecords) GetRecords() []*TxnResolve {
@@ -3676,7 +3753,7 @@ type TxnForget struct {
 
 func (x *TxnForget) Reset() {
 	*x = TxnForget{}
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3688,7 +3765,7 @@ func (x *TxnForget) String() string {
 func (*TxnForget) ProtoMessage() {}
 
 func (x *TxnForget) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3701,7 +3778,7 @@ func (x *TxnForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForget.ProtoReflect.Descriptor instead.
 func (*TxnForget) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TxnForget) GetId() *TxnID {
@@ -3726,7 +3803,7 @@ type TxnForgetResponse struct {
 
 func (x *TxnForgetResponse) Reset() {
 	*x = TxnForgetResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3738,7 +3815,7 @@ func (x *TxnForgetResponse) String() string {
 func (*TxnForgetResponse) ProtoMessage() {}
 
 func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3751,7 +3828,7 @@ func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForgetResponse.ProtoReflect.Descriptor instead.
 func (*TxnForgetResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
 }
 
 // Convert takes the only range of a single keyspace to the next or previous stage of its conversion. It has no effect if the range is at that stage, and is
@@ -3765,7 +3842,7 @@ type Convert struct {
 
 func (x *Convert) Reset() {
 	*x = Convert{}
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3777,7 +3854,7 @@ func (x *Convert) String() string {
 func (*Convert) ProtoMessage() {}
 
 func (x *Convert) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3790,7 +3867,7 @@ func (x *Convert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Convert.ProtoReflect.Descriptor instead.
 func (*Convert) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *Convert) GetTo() metapb.Conversion {
@@ -3809,7 +3886,7 @@ type ConvertResponse struct {
 
 func (x *ConvertResponse) Reset() {
 	*x = ConvertResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[58]
+	mi := &file_api_kvpb_command_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3821,7 +3898,7 @@ func (x *ConvertResponse) String() string {
 func (*ConvertResponse) ProtoMessage() {}
 
 func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[58]
+	mi := &file_api_kvpb_command_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3834,7 +3911,7 @@ func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConvertResponse.ProtoReflect.Descriptor instead.
 func (*ConvertResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{58}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ConvertResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3848,7 +3925,7 @@ var File_api_kvpb_command_proto protoreflect.FileDescriptor
 
 const file_api_kvpb_command_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\xa6\r\n" +
+	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\xa6\r\n" +
 	"\aCommand\x12\x1d\n" +
 	"\n" +
 	"now_micros\x18\x01 \x01(\x03R\tnowMicros\x12!\n" +
@@ -4053,15 +4130,22 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"min_copies\x18\x04 \x01(\rH\x00R\tminCopies\x88\x01\x01\x121\n" +
 	"\x04acks\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksH\x01R\x04acks\x88\x01\x01B\r\n" +
 	"\v_min_copiesB\a\n" +
-	"\x05_acks\"\xaa\x01\n" +
+	"\x05_acks\"\xea\x01\n" +
 	"\vChangeShard\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
 	"acceptLoss\x88\x01\x01\x12=\n" +
 	"\vpromoted_at\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\n" +
-	"promotedAtB\t\n" +
+	"promotedAt\x12>\n" +
+	"\vreplacement\x18\n" +
+	" \x01(\v2\x1c.cairn.kv.v1.MarkReplacementR\vreplacementB\t\n" +
 	"\a_pausedB\x0e\n" +
-	"\f_accept_loss\"U\n" +
+	"\f_accept_loss\"\x93\x01\n" +
+	"\x0fMarkReplacement\x122\n" +
+	"\x04mark\x18\x01 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\x04mark\x12\x16\n" +
+	"\x06source\x18\x02 \x01(\x04R\x06source\x12\x1a\n" +
+	"\bprepared\x18\x03 \x03(\x04R\bprepared\x12\x18\n" +
+	"\ahistory\x18\x04 \x01(\x04R\ahistory\"U\n" +
 	"\x13ChangeShardResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -4143,7 +4227,7 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 }
 
 var file_api_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_api_kvpb_command_proto_goTypes = []any{
 	(CompareResult)(0),                  // 0: cairn.kv.v1.CompareResult
 	(*Command)(nil),                     // 1: cairn.kv.v1.Command
@@ -4190,27 +4274,29 @@ var file_api_kvpb_command_proto_goTypes = []any{
 	(*SetShardLeaderResponse)(nil),      // 42: cairn.kv.v1.SetShardLeaderResponse
 	(*ChangeCopies)(nil),                // 43: cairn.kv.v1.ChangeCopies
 	(*ChangeShard)(nil),                 // 44: cairn.kv.v1.ChangeShard
-	(*ChangeShardResponse)(nil),         // 45: cairn.kv.v1.ChangeShardResponse
-	(*TxnID)(nil),                       // 46: cairn.kv.v1.TxnID
-	(*TxnPrepare)(nil),                  // 47: cairn.kv.v1.TxnPrepare
-	(*TxnPrepareResponse)(nil),          // 48: cairn.kv.v1.TxnPrepareResponse
-	(*TxnRefusal)(nil),                  // 49: cairn.kv.v1.TxnRefusal
-	(*TxnIntent)(nil),                   // 50: cairn.kv.v1.TxnIntent
-	(*TxnLock)(nil),                     // 51: cairn.kv.v1.TxnLock
-	(*TxnOutcome)(nil),                  // 52: cairn.kv.v1.TxnOutcome
-	(*TxnResolve)(nil),                  // 53: cairn.kv.v1.TxnResolve
-	(*TxnResolveResponse)(nil),          // 54: cairn.kv.v1.TxnResolveResponse
-	(*TxnRecords)(nil),                  // 55: cairn.kv.v1.TxnRecords
-	(*TxnForget)(nil),                   // 56: cairn.kv.v1.TxnForget
-	(*TxnForgetResponse)(nil),           // 57: cairn.kv.v1.TxnForgetResponse
-	(*Convert)(nil),                     // 58: cairn.kv.v1.Convert
-	(*ConvertResponse)(nil),             // 59: cairn.kv.v1.ConvertResponse
-	(*metapb.RangeDescriptor)(nil),      // 60: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardLeader)(nil),          // 61: cairn.meta.v1.ShardLeader
-	(*metapb.Replica)(nil),              // 62: cairn.meta.v1.Replica
-	(metapb.ShardAcks)(0),               // 63: cairn.meta.v1.ShardAcks
-	(*metapb.ShardPosition)(nil),        // 64: cairn.meta.v1.ShardPosition
-	(metapb.Conversion)(0),              // 65: cairn.meta.v1.Conversion
+	(*MarkReplacement)(nil),             // 45: cairn.kv.v1.MarkReplacement
+	(*ChangeShardResponse)(nil),         // 46: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 47: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 48: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 49: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 50: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 51: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 52: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 53: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 54: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 55: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 56: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 57: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 58: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 59: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 60: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 61: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardLeader)(nil),          // 62: cairn.meta.v1.ShardLeader
+	(*metapb.Replica)(nil),              // 63: cairn.meta.v1.Replica
+	(metapb.ShardAcks)(0),               // 64: cairn.meta.v1.ShardAcks
+	(*metapb.ShardPosition)(nil),        // 65: cairn.meta.v1.ShardPosition
+	(*metapb.ReplacementMark)(nil),      // 66: cairn.meta.v1.ReplacementMark
+	(metapb.Conversion)(0),              // 67: cairn.meta.v1.Conversion
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
 	28, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
@@ -4232,28 +4318,28 @@ var file_api_kvpb_command_proto_depIdxs = []int32{
 	4,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
 	41, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
 	44, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	47, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
-	53, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
-	56, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
-	58, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	48, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	54, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	57, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	59, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
 	43, // 23: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
 	2,  // 24: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	60, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 26: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 27: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 28: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 26: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 27: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 28: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
 	10, // 29: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	60, // 30: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 30: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	10, // 31: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	60, // 32: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 33: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 34: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 35: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 36: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 37: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 38: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 39: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 40: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 32: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 33: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 34: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 35: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 36: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 37: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 38: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 39: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 40: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	30, // 41: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
 	31, // 42: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
 	31, // 43: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
@@ -4264,31 +4350,33 @@ var file_api_kvpb_command_proto_depIdxs = []int32{
 	31, // 48: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
 	31, // 49: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
 	31, // 50: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	61, // 51: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	60, // 52: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 53: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
-	63, // 54: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
-	64, // 55: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	60, // 56: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	46, // 57: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	39, // 58: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 59: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	49, // 60: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	30, // 61: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	47, // 62: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	51, // 63: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	46, // 64: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	52, // 65: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	52, // 66: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	53, // 67: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	46, // 68: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	65, // 69: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	60, // 70: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	71, // [71:71] is the sub-list for method output_type
-	71, // [71:71] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	62, // 51: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	61, // 52: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 53: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
+	64, // 54: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
+	65, // 55: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	45, // 56: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
+	66, // 57: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
+	61, // 58: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 59: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	39, // 60: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 61: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	50, // 62: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	30, // 63: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	48, // 64: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	52, // 65: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	47, // 66: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	53, // 67: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	53, // 68: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	54, // 69: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	47, // 70: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	67, // 71: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	61, // 72: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // [73:73] is the sub-list for method output_type
+	73, // [73:73] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -4334,7 +4422,7 @@ func file_api_kvpb_command_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   59,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -355,6 +355,7 @@ const (
 	OperationKind_OPERATION_KIND_RELOCATE     OperationKind = 3 // move the voters of a range to the given nodes
 	OperationKind_OPERATION_KIND_HOLD         OperationKind = 4 // keep nodes safe to stop for a while (SafeToStop)
 	OperationKind_OPERATION_KIND_ROLLOUT      OperationKind = 5 // change the settings or the binary of nodes, or restart them, in stages
+	OperationKind_OPERATION_KIND_REPLACE      OperationKind = 7 // restore or upgrade the data of a shard
 )
 
 // Enum value maps for OperationKind.
@@ -366,6 +367,7 @@ var (
 		3: "OPERATION_KIND_RELOCATE",
 		4: "OPERATION_KIND_HOLD",
 		5: "OPERATION_KIND_ROLLOUT",
+		7: "OPERATION_KIND_REPLACE",
 	}
 	OperationKind_value = map[string]int32{
 		"OPERATION_KIND_UNSPECIFIED":  0,
@@ -374,6 +376,7 @@ var (
 		"OPERATION_KIND_RELOCATE":     3,
 		"OPERATION_KIND_HOLD":         4,
 		"OPERATION_KIND_ROLLOUT":      5,
+		"OPERATION_KIND_REPLACE":      7,
 	}
 )
 
@@ -866,12 +869,14 @@ type ShardSettings struct {
 	MinCopies  uint32                 `protobuf:"varint,6,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"`    // writes never wait for fewer copies than this; 0: one
 	Upstream   string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`                        // foreign primary that all copies follow; the shard has no leader while it is set
 	Dataless   bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
-	// Position of the most advanced copy when the shard stopped following its foreign primary. No copy below it may lead. Unset: it never followed one.
+	// Position of the most advanced copy when the shard stopped following its foreign primary, or when its lineage began. No copy below it may lead.
 	PromotedAt *ShardPosition `protobuf:"bytes,10,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`
 	// Only for a dataless shard:
-	GroupShards   uint32 `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
-	EpochBase     uint64 `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
-	Converted     bool   `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                         // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
+	GroupShards   uint32           `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
+	EpochBase     uint64           `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
+	Converted     bool             `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                         // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
+	Replacement   *ReplacementMark `protobuf:"bytes,20,opt,name=replacement,proto3" json:"replacement,omitempty"`                     // latest restore or upgrade
+	Lineage       *ShardLineage    `protobuf:"bytes,21,opt,name=lineage,proto3" json:"lineage,omitempty"`                             // unset: the data was never replaced
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -990,6 +995,20 @@ func (x *ShardSettings) GetConverted() bool {
 	return false
 }
 
+func (x *ShardSettings) GetReplacement() *ReplacementMark {
+	if x != nil {
+		return x.Replacement
+	}
+	return nil
+}
+
+func (x *ShardSettings) GetLineage() *ShardLineage {
+	if x != nil {
+		return x.Lineage
+	}
+	return nil
+}
+
 // ShardCopy records, in the store of a node, that the node's storage holds data for a range. It outlives the replica until the storage has deleted the data.
 type ShardCopy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -997,6 +1016,8 @@ type ShardCopy struct {
 	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	Shard         uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
 	ReplicaId     uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
+	Lineage       uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // to which the storage has switched
+	Replacement   *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`               // for which the storage may have built data that it has neither switched to nor discarded
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1059,6 +1080,20 @@ func (x *ShardCopy) GetReplicaId() uint64 {
 	return 0
 }
 
+func (x *ShardCopy) GetLineage() uint64 {
+	if x != nil {
+		return x.Lineage
+	}
+	return 0
+}
+
+func (x *ShardCopy) GetReplacement() *ReplacementMark {
+	if x != nil {
+		return x.Replacement
+	}
+	return nil
+}
+
 // ShardLeader is the latest leader of a shard: the copy that may serve clients from its epoch on, until a later epoch begins.
 type ShardLeader struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -1066,7 +1101,7 @@ type ShardLeader struct {
 	ReplicaId uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
 	NodeId    uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Position  *ShardPosition         `protobuf:"bytes,4,opt,name=position,proto3" json:"position,omitempty"` // of the leader's copy when the epoch began; with `closed`: when the leader stopped
-	// The leader has stopped for a planned hand-over. No copy serves until the next epoch.
+	// The leader has stopped for a planned hand-over or, if `position` is unset, for a replacement of the data. No copy serves until the next epoch.
 	Closed bool `protobuf:"varint,5,opt,name=closed,proto3" json:"closed,omitempty"`
 	// The latest position that any copy knew of when the epoch began. If it is above `position`, writes in between are lost, which only happens in a group
 	// with SHARD_ACKS_ASYNC.
@@ -2872,9 +2907,10 @@ type Operation struct {
 	BytesLeft         uint64                 `protobuf:"varint,17,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
 	EstimateMicros    int64                  `protobuf:"varint,18,opt,name=estimate_micros,json=estimateMicros,proto3" json:"estimate_micros,omitempty"` // estimated time until completion; 0: unknown
 	// Nodes that were already cordoned or draining before the operation. Cancelling the operation does not change that.
-	WereCordoned  []uint64 `protobuf:"varint,19,rep,packed,name=were_cordoned,json=wereCordoned,proto3" json:"were_cordoned,omitempty"`
-	WereDraining  []uint64 `protobuf:"varint,20,rep,packed,name=were_draining,json=wereDraining,proto3" json:"were_draining,omitempty"`
-	Rollout       *Rollout `protobuf:"bytes,21,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	WereCordoned  []uint64     `protobuf:"varint,19,rep,packed,name=were_cordoned,json=wereCordoned,proto3" json:"were_cordoned,omitempty"`
+	WereDraining  []uint64     `protobuf:"varint,20,rep,packed,name=were_draining,json=wereDraining,proto3" json:"were_draining,omitempty"`
+	Rollout       *Rollout     `protobuf:"bytes,21,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Replacement   *Replacement `protobuf:"bytes,23,opt,name=replacement,proto3" json:"replacement,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3052,6 +3088,13 @@ func (x *Operation) GetWereDraining() []uint64 {
 func (x *Operation) GetRollout() *Rollout {
 	if x != nil {
 		return x.Rollout
+	}
+	return nil
+}
+
+func (x *Operation) GetReplacement() *Replacement {
+	if x != nil {
+		return x.Replacement
 	}
 	return nil
 }
@@ -3904,7 +3947,7 @@ var File_api_metapb_meta_proto protoreflect.FileDescriptor
 
 const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x18api/metapb/rollout.proto\"\xf0\x01\n" +
+	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x1capi/metapb/replacement.proto\x1a\x18api/metapb/rollout.proto\"\xf0\x01\n" +
 	"\aReplica\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
@@ -3934,7 +3977,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xbc\x03\n" +
+	"conversion\"\xb5\x04\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -3952,13 +3995,17 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\fgroup_shards\x18\f \x01(\rR\vgroupShards\x12\x1d\n" +
 	"\n" +
 	"epoch_base\x18\r \x01(\x04R\tepochBase\x12\x1c\n" +
-	"\tconverted\x18\t \x01(\bR\tconverted\"q\n" +
+	"\tconverted\x18\t \x01(\bR\tconverted\x12@\n" +
+	"\vreplacement\x18\x14 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x125\n" +
+	"\alineage\x18\x15 \x01(\v2\x1b.cairn.meta.v1.ShardLineageR\alineage\"\xcd\x01\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\x12\x1d\n" +
 	"\n" +
-	"replica_id\x18\x04 \x01(\x04R\treplicaId\"\x97\x02\n" +
+	"replica_id\x18\x04 \x01(\x04R\treplicaId\x12\x18\n" +
+	"\alineage\x18\x05 \x01(\x04R\alineage\x12@\n" +
+	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\"\x97\x02\n" +
 	"\vShardLeader\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1d\n" +
 	"\n" +
@@ -4149,7 +4196,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\vShardPolicy\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12<\n" +
-	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\"\xd7\x05\n" +
+	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\"\x95\x06\n" +
 	"\tOperation\x12\x13\n" +
 	"\x05op_id\x18\x01 \x01(\x04R\x04opId\x12\x1e\n" +
 	"\n" +
@@ -4176,7 +4223,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x0festimate_micros\x18\x12 \x01(\x03R\x0eestimateMicros\x12#\n" +
 	"\rwere_cordoned\x18\x13 \x03(\x04R\fwereCordoned\x12#\n" +
 	"\rwere_draining\x18\x14 \x03(\x04R\fwereDraining\x120\n" +
-	"\arollout\x18\x15 \x01(\v2\x16.cairn.meta.v1.RolloutR\arollout\"\xdd\x02\n" +
+	"\arollout\x18\x15 \x01(\v2\x16.cairn.meta.v1.RolloutR\arollout\x12<\n" +
+	"\vreplacement\x18\x17 \x01(\v2\x1a.cairn.meta.v1.ReplacementR\vreplacement\"\xdd\x02\n" +
 	"\vExplanation\x124\n" +
 	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
 	"\bdecision\x18\x02 \x01(\tR\bdecision\x12\x16\n" +
@@ -4290,14 +4338,15 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x1bCONSTRAINT_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSTRAINT_KIND_REQUIRED\x10\x01\x12\x1d\n" +
 	"\x19CONSTRAINT_KIND_FORBIDDEN\x10\x02\x12\x1d\n" +
-	"\x19CONSTRAINT_KIND_PREFERRED\x10\x03*\xbc\x01\n" +
+	"\x19CONSTRAINT_KIND_PREFERRED\x10\x03*\xd8\x01\n" +
 	"\rOperationKind\x12\x1e\n" +
 	"\x1aOPERATION_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14OPERATION_KIND_DRAIN\x10\x01\x12\x1f\n" +
 	"\x1bOPERATION_KIND_DECOMMISSION\x10\x02\x12\x1b\n" +
 	"\x17OPERATION_KIND_RELOCATE\x10\x03\x12\x17\n" +
 	"\x13OPERATION_KIND_HOLD\x10\x04\x12\x1a\n" +
-	"\x16OPERATION_KIND_ROLLOUT\x10\x05*\xbf\x01\n" +
+	"\x16OPERATION_KIND_ROLLOUT\x10\x05\x12\x1a\n" +
+	"\x16OPERATION_KIND_REPLACE\x10\a*\xbf\x01\n" +
 	"\x0eOperationState\x12\x1f\n" +
 	"\x1bOPERATION_STATE_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17OPERATION_STATE_RUNNING\x10\x01\x12\x1a\n" +
@@ -4380,9 +4429,12 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*StoreIdentity)(nil),     // 42: cairn.meta.v1.StoreIdentity
 	(*AddressBook)(nil),       // 43: cairn.meta.v1.AddressBook
 	(*NodeAddress)(nil),       // 44: cairn.meta.v1.NodeAddress
-	(*NodeReport)(nil),        // 45: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 46: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 47: cairn.meta.v1.Rollout
+	(*ReplacementMark)(nil),   // 45: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),      // 46: cairn.meta.v1.ShardLineage
+	(*NodeReport)(nil),        // 47: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 48: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 49: cairn.meta.v1.Rollout
+	(*Replacement)(nil),       // 50: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -4396,50 +4448,54 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	10, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	9,  // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
 	16, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	16, // 11: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	16, // 12: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	18, // 13: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	4,  // 14: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	21, // 15: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	20, // 16: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	23, // 17: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	25, // 18: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	45, // 19: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	26, // 20: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	19, // 21: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	28, // 22: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	46, // 23: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	23, // 24: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	25, // 25: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	26, // 26: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	5,  // 27: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	29, // 28: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 29: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	29, // 30: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 31: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 32: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	30, // 33: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	31, // 34: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	33, // 35: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	30, // 36: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	6,  // 37: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	7,  // 38: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	47, // 39: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	12, // 40: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	37, // 41: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	36, // 42: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	8,  // 43: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	12, // 44: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	39, // 45: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	10, // 46: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	9,  // 47: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	19, // 48: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	44, // 49: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	50, // [50:50] is the sub-list for method output_type
-	50, // [50:50] is the sub-list for method input_type
-	50, // [50:50] is the sub-list for extension type_name
-	50, // [50:50] is the sub-list for extension extendee
-	0,  // [0:50] is the sub-list for field type_name
+	45, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	46, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	45, // 13: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	16, // 14: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	16, // 15: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	18, // 16: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	4,  // 17: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	21, // 18: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	20, // 19: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	23, // 20: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	25, // 21: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	47, // 22: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	26, // 23: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	19, // 24: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	28, // 25: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	48, // 26: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	23, // 27: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	25, // 28: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	26, // 29: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	5,  // 30: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	29, // 31: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 32: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	29, // 33: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 34: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	29, // 35: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	30, // 36: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	31, // 37: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	33, // 38: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	30, // 39: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	6,  // 40: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	7,  // 41: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	49, // 42: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	50, // 43: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	12, // 44: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	37, // 45: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	36, // 46: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	8,  // 47: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	12, // 48: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	39, // 49: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	10, // 50: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	9,  // 51: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	19, // 52: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	44, // 53: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	54, // [54:54] is the sub-list for method output_type
+	54, // [54:54] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -4447,6 +4503,7 @@ func file_api_metapb_meta_proto_init() {
 	if File_api_metapb_meta_proto != nil {
 		return
 	}
+	file_api_metapb_replacement_proto_init()
 	file_api_metapb_rollout_proto_init()
 	file_api_metapb_meta_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}

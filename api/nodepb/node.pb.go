@@ -1217,6 +1217,7 @@ type FenceRequest struct {
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // on the called node
 	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`                            // of the calling leader
+	Lineage       uint64                 `protobuf:"varint,4,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // of the shard, according to the caller
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1268,6 +1269,13 @@ func (x *FenceRequest) GetReplicaId() uint64 {
 func (x *FenceRequest) GetTerm() uint64 {
 	if x != nil {
 		return x.Term
+	}
+	return 0
+}
+
+func (x *FenceRequest) GetLineage() uint64 {
+	if x != nil {
+		return x.Lineage
 	}
 	return 0
 }
@@ -1348,11 +1356,115 @@ func (x *FenceResponse) GetLeadDelayMicros() int64 {
 	return 0
 }
 
+type ReplaceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // on the called node
+	Replacement   *metapb.Replacement    `protobuf:"bytes,3,opt,name=replacement,proto3" json:"replacement,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplaceRequest) Reset() {
+	*x = ReplaceRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplaceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplaceRequest) ProtoMessage() {}
+
+func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
+func (*ReplaceRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ReplaceRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *ReplaceRequest) GetReplicaId() uint64 {
+	if x != nil {
+		return x.ReplicaId
+	}
+	return 0
+}
+
+func (x *ReplaceRequest) GetReplacement() *metapb.Replacement {
+	if x != nil {
+		return x.Replacement
+	}
+	return nil
+}
+
+type ReplaceResponse struct {
+	state         protoimpl.MessageState      `protogen:"open.v1"`
+	Progress      *metapb.ReplacementProgress `protobuf:"bytes,1,opt,name=progress,proto3" json:"progress,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplaceResponse) Reset() {
+	*x = ReplaceResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplaceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplaceResponse) ProtoMessage() {}
+
+func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
+func (*ReplaceResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
 var File_api_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1bapi/archivepb/archive.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"\x12\n" +
+	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1bapi/archivepb/archive.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x17api/rangepb/range.proto\"\x12\n" +
 	"\x10ReadClockRequest\"b\n" +
 	"\x11ReadClockResponse\x12\x1f\n" +
 	"\vunix_micros\x18\x01 \x01(\x03R\n" +
@@ -1423,18 +1535,26 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"\\\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"v\n" +
 	"\fFenceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\xd9\x01\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
+	"\alineage\x18\x04 \x01(\x04R\alineage\"\xd9\x01\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\ahistory\x18\x03 \x01(\x04R\ahistory\x122\n" +
 	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\x12*\n" +
-	"\x11lead_delay_micros\x18\x05 \x01(\x03R\x0fleadDelayMicros2\xba\x01\n" +
+	"\x11lead_delay_micros\x18\x05 \x01(\x03R\x0fleadDelayMicros\"\x88\x01\n" +
+	"\x0eReplaceRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
+	"\n" +
+	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12<\n" +
+	"\vreplacement\x18\x03 \x01(\v2\x1a.cairn.meta.v1.ReplacementR\vreplacement\"Q\n" +
+	"\x0fReplaceResponse\x12>\n" +
+	"\bprogress\x18\x01 \x01(\v2\".cairn.meta.v1.ReplacementProgressR\bprogress2\xba\x01\n" +
 	"\n" +
 	"Membership\x12U\n" +
 	"\tReadClock\x12\x1f.cairn.node.v1.ReadClockRequest\x1a .cairn.node.v1.ReadClockResponse\"\x05\u0083\x1c\x01\b\x12U\n" +
@@ -1454,14 +1574,15 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xaa\x04\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xfb\x04\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
 	"\x06BackUp\x12\x1c.cairn.node.v1.BackUpRequest\x1a\x1d.cairn.node.v1.BackUpResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
 	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
-	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
+	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
+	"\aReplace\x12\x1d.cairn.node.v1.ReplaceRequest\x1a\x1e.cairn.node.v1.ReplaceResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
 
 var (
 	file_api_nodepb_node_proto_rawDescOnce sync.Once
@@ -1475,7 +1596,7 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_api_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -1505,86 +1626,94 @@ var file_api_nodepb_node_proto_goTypes = []any{
 	(*Obstacle)(nil),                      // 25: cairn.node.v1.Obstacle
 	(*FenceRequest)(nil),                  // 26: cairn.node.v1.FenceRequest
 	(*FenceResponse)(nil),                 // 27: cairn.node.v1.FenceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 28: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 29: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),            // 30: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 31: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 32: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 33: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 34: cairn.meta.v1.ShardBackup
-	(*metapb.ShardPosition)(nil),          // 35: cairn.meta.v1.ShardPosition
-	(*metapb.HeartbeatRequest)(nil),       // 36: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),         // 37: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),        // 38: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),    // 39: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),       // 40: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),       // 41: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 42: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),        // 43: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),        // 44: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),       // 45: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil),   // 46: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),      // 47: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),      // 48: cairn.archive.v1.ExportResponse
+	(*ReplaceRequest)(nil),                // 28: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 29: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 30: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 31: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),            // 32: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 33: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 34: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 35: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 36: cairn.meta.v1.ShardBackup
+	(*metapb.ShardPosition)(nil),          // 37: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 38: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 39: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 40: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),         // 41: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),        // 42: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),    // 43: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),       // 44: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),       // 45: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 46: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),        // 47: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),        // 48: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),       // 49: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil),   // 50: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),      // 51: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),      // 52: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	28, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	29, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	29, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	30, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	29, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	31, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	30, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	31, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	31, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	32, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	31, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	33, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	25, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	32, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	33, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	34, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	35, // 10: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	35, // 11: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	0,  // 12: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	36, // 13: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 14: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 15: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 16: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 17: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 18: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 19: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	37, // 20: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	38, // 21: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 22: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	39, // 23: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	40, // 24: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	41, // 25: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	26, // 26: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	15, // 27: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	17, // 28: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	19, // 29: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	21, // 30: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	23, // 31: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	1,  // 32: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	42, // 33: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 34: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 35: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 36: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 37: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 38: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	43, // 39: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	44, // 40: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	45, // 41: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 42: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	46, // 43: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	47, // 44: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	48, // 45: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	27, // 46: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	16, // 47: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	18, // 48: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	20, // 49: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	22, // 50: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	24, // 51: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	32, // [32:52] is the sub-list for method output_type
-	12, // [12:32] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	34, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	35, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	36, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	37, // 10: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	37, // 11: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	38, // 12: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	39, // 13: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 14: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	40, // 15: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 16: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 17: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 18: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 19: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 20: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 21: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	41, // 22: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	42, // 23: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 24: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	43, // 25: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	44, // 26: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	45, // 27: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	26, // 28: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	15, // 29: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	17, // 30: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	19, // 31: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	21, // 32: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	23, // 33: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	28, // 34: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 35: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	46, // 36: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 37: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 38: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 39: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 40: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 41: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	47, // 42: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	48, // 43: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	49, // 44: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 45: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	50, // 46: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	51, // 47: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	52, // 48: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	27, // 49: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	16, // 50: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	18, // 51: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	20, // 52: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	22, // 53: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	24, // 54: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	29, // 55: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	35, // [35:56] is the sub-list for method output_type
+	14, // [14:35] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_api_nodepb_node_proto_init() }
@@ -1598,7 +1727,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

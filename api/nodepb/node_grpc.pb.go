@@ -924,6 +924,7 @@ const (
 	Shards_ListBackups_FullMethodName       = "/cairn.node.v1.Shards/ListBackups"
 	Shards_LeaveSet_FullMethodName          = "/cairn.node.v1.Shards/LeaveSet"
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
+	Shards_Replace_FullMethodName           = "/cairn.node.v1.Shards/Replace"
 )
 
 // ShardsClient is the client API for Shards service.
@@ -946,6 +947,8 @@ type ShardsClient interface {
 	LeaveSet(ctx context.Context, in *LeaveSetRequest, opts ...grpc.CallOption) (*LeaveSetResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error)
+	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
+	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
 }
 
 type shardsClient struct {
@@ -1016,6 +1019,16 @@ func (c *shardsClient) RequireCapability(ctx context.Context, in *RequireCapabil
 	return out, nil
 }
 
+func (c *shardsClient) Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReplaceResponse)
+	err := c.cc.Invoke(ctx, Shards_Replace_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ShardsServer is the server API for Shards service.
 // All implementations must embed UnimplementedShardsServer
 // for forward compatibility.
@@ -1036,6 +1049,8 @@ type ShardsServer interface {
 	LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error)
+	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
+	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)
 	mustEmbedUnimplementedShardsServer()
 }
 
@@ -1063,6 +1078,9 @@ func (UnimplementedShardsServer) LeaveSet(context.Context, *LeaveSetRequest) (*L
 }
 func (UnimplementedShardsServer) RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RequireCapability not implemented")
+}
+func (UnimplementedShardsServer) Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Replace not implemented")
 }
 func (UnimplementedShardsServer) mustEmbedUnimplementedShardsServer() {}
 func (UnimplementedShardsServer) testEmbeddedByValue()                {}
@@ -1193,6 +1211,24 @@ func _Shards_RequireCapability_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_Replace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReplaceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).Replace(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_Replace_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).Replace(ctx, req.(*ReplaceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Shards_ServiceDesc is the grpc.ServiceDesc for Shards service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1223,6 +1259,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RequireCapability",
 			Handler:    _Shards_RequireCapability_Handler,
+		},
+		{
+			MethodName: "Replace",
+			Handler:    _Shards_Replace_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -16,6 +16,7 @@ const (
 	Version          = 1
 	FeatureThrottle  = "throttle"
 	FeatureSupervise = "supervise"
+	FeatureReplace   = "replace"
 	FeatureConfigure = "configure"
 	FeatureBackup    = "backup"
 	FeatureInSync    = string(shard.InSync)

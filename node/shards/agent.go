@@ -124,6 +124,7 @@ func (a *agent) attach(s *Shards) (*session, error) {
 		Features: []string{
 			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure, agentwire.FeatureBackup,
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
+			agentwire.FeatureReplace,
 		},
 	})
 	switch {

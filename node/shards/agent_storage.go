@@ -130,6 +130,25 @@ func (a *agent) ListBackups(ctx context.Context, id shard.ID) ([]shard.Backup, e
 	return agentwire.ConvertAll(resp.GetBackups(), agentwire.DecodeBackup), err
 }
 
+// Replace implements shard.Replacer.
+func (a *agent) Replace(ctx context.Context, r shard.Replacement) (shard.Progress, error) {
+	resp, err := a.client.Replace(ctx, agentwire.EncodeReplacement(r))
+	return agentwire.DecodeProgress(resp.GetProgress()), err
+}
+
+// Discard implements shard.Replacer.
+func (a *agent) Discard(ctx context.Context, id shard.ID, replacement uint64) error {
+	_, err := a.client.Discard(ctx, &agentpb.DiscardRequest{Shard: uint32(id), Replacement: replacement})
+	return err
+}
+
+// Switch implements shard.Replacer.
+func (a *agent) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.Lineage) error {
+	req := &agentpb.SwitchRequest{Shard: uint32(id), Epoch: uint64(e), Lineage: l.ID, Prepared: l.Prepared}
+	_, err := a.client.Switch(ctx, req)
+	return err
+}
+
 // Supports implements shard.Capable. It answers for the attached agent, and returns false if there is none.
 func (a *agent) Supports(c shard.Capability) bool {
 	s := a.session.Load()

@@ -116,6 +116,9 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if _, ok := a.storage.(shard.Archiver); ok && slices.Contains(req.Features, agentwire.FeatureBackup) {
 		resp.Features = append(resp.Features, agentwire.FeatureBackup)
 	}
+	if _, ok := a.storage.(shard.Replacer); ok && slices.Contains(req.Features, agentwire.FeatureReplace) {
+		resp.Features = append(resp.Features, agentwire.FeatureReplace)
+	}
 	if _, ok := a.storage.(shard.Configurable); ok && slices.Contains(req.Features, agentwire.FeatureConfigure) {
 		resp.Features = append(resp.Features, agentwire.FeatureConfigure)
 	}

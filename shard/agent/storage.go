@@ -125,6 +125,35 @@ func (a *server) ListBackups(
 	return &agentpb.ListBackupsResponse{Backups: agentwire.ConvertAll(all, agentwire.EncodeBackup)}, err
 }
 
+// Replace implements agentpb.AgentServer.
+func (a *server) Replace(ctx context.Context, req *agentpb.ReplaceRequest) (*agentpb.ReplaceResponse, error) {
+	r, ok := a.storage.(shard.Replacer)
+	if !ok {
+		return a.UnimplementedAgentServer.Replace(ctx, req)
+	}
+	p, err := r.Replace(ctx, agentwire.DecodeReplacement(req))
+	return &agentpb.ReplaceResponse{Progress: agentwire.EncodeProgress(p)}, err
+}
+
+// Discard implements agentpb.AgentServer.
+func (a *server) Discard(ctx context.Context, req *agentpb.DiscardRequest) (*agentpb.DiscardResponse, error) {
+	r, ok := a.storage.(shard.Replacer)
+	if !ok {
+		return a.UnimplementedAgentServer.Discard(ctx, req)
+	}
+	return &agentpb.DiscardResponse{}, r.Discard(ctx, shard.ID(req.Shard), req.Replacement)
+}
+
+// Switch implements agentpb.AgentServer.
+func (a *server) Switch(ctx context.Context, req *agentpb.SwitchRequest) (*agentpb.SwitchResponse, error) {
+	r, ok := a.storage.(shard.Replacer)
+	if !ok {
+		return a.UnimplementedAgentServer.Switch(ctx, req)
+	}
+	lineage := shard.Lineage{ID: req.Lineage, Prepared: req.Prepared}
+	return &agentpb.SwitchResponse{}, r.Switch(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), lineage)
+}
+
 // decode decodes a copy and supplies its functions. Copy.Leads reads the lease file, and Copy.Notify reaches the node
 // through the Watch stream.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
