@@ -103,7 +103,7 @@ type Progress struct {
 	// Notes tell the operator what will happen (StepCheck), or what has happened.
 	Notes []string
 	// Result is what the source passes on to the other copies and to later steps, in at most 4 KiB. If it changes after
-	// the step was done, the replacement fails.
+	// the step was done, Cairn discards the attempt.
 	Result string
 	// History is the highest Copy.History that the new data or its archive has used. The next leader gets a higher one.
 	History uint64

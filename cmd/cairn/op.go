@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -12,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/replacement"
 )
 
 // newOp returns the commands for operations.
@@ -20,15 +22,16 @@ func newOp(e env) *cobra.Command {
 		Use:   "op",
 		Short: "List, watch, pause and cancel operations",
 		Long: `List, watch, pause and cancel operations. An operation is a change that takes time. These commands
-start one: cairn node drain, node decommission, node safe-to-stop --hold, range move, config rollout, restart
-and upgrade start. Operations are stored in the cluster, and continue if any node fails. If an operation makes
-no progress, it reports the reason.`,
+start one: cairn node drain, node decommission, node safe-to-stop --hold, range move, config rollout, restart,
+upgrade start, shard restore and shard upgrade. Operations are stored in the cluster, and continue if any node
+fails. If an operation makes no progress, it reports the reason.`,
 	}
 	c.AddCommand(newOpLs(e), newOpShow(e), newOpWatch(e),
 		newOpChange(e, "cancel", clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, "Cancel an operation",
 			`Cancel an operation. Its nodes return to normal: drained nodes can lead ranges again, and leaving
 nodes stay in the cluster. Replicas that have moved stay on their new nodes. A node that has left cannot
-return. A cancelled rollout restores the previous settings or binary on the nodes that it has changed.`),
+return. A cancelled rollout restores the previous settings or binary on the nodes that it has changed.
+The restore or upgrade of a shard can be cancelled until it switches to the new data.`),
 		newOpChange(e, "pause", clusterpb.OperationChange_OPERATION_CHANGE_PAUSE, "Pause an operation",
 			"Pause an operation until cairn op resume. "+
 				"Meanwhile its nodes keep their replicas and leaders, and get no new ones."),
@@ -153,9 +156,10 @@ type opView struct {
 	Created    string   `json:"created"`
 	Changed    string   `json:"changed"`
 	Until      string   `json:"until,omitempty"`   // safe-to-stop --hold reserves the nodes until then
-	Stage      string   `json:"stage,omitempty"`   // current stage of a rollout
+	Stage      string   `json:"stage,omitempty"`   // current stage of a rollout, a restore or an upgrade
 	Verdict    string   `json:"verdict,omitempty"` // result of the checks on a rollout's last batch
 	Failure    string   `json:"failure,omitempty"` // why a rollout is paused or rolling back
+	Notes      []string `json:"notes,omitempty"`   // from the copies, about a restore or an upgrade
 }
 
 func toOpView(op *metapb.Operation) opView {
@@ -177,9 +181,10 @@ func toOpView(op *metapb.Operation) opView {
 		Created:    timeString(op.CreatedUnixMicros),
 		Changed:    timeString(op.ChangedUnixMicros),
 		Until:      timeString(op.UntilUnixMicros),
-		Stage:      op.Rollout.GetStage(),
+		Stage:      cmp.Or(op.Rollout.GetStage(), replacement.Stage(op.Replacement)),
 		Verdict:    op.Rollout.GetVerdict(),
-		Failure:    op.Rollout.GetFailure(),
+		Failure:    cmp.Or(op.Rollout.GetFailure(), op.Replacement.GetFailure()),
+		Notes:      op.Replacement.GetNotes(),
 	}
 }
 
@@ -253,6 +258,9 @@ func (p printer) operation(op *metapb.Operation) error {
 	add("last verdict", p.nodes.withNames(v.Verdict))
 	add("waiting", p.nodes.withNames(v.Waiting))
 	add("result", p.nodes.withNames(v.Outcome))
+	for _, note := range v.Notes {
+		add("note", p.nodes.withNames(note))
+	}
 	add("started", v.Created)
 	add("updated", v.Changed)
 	add("expires", v.Until)

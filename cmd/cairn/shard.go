@@ -148,6 +148,7 @@ func newShard(e env) *cobra.Command {
 	c := &cobra.Command{Use: "shard", Short: "List, inspect and move the shards of a database"}
 	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject),
 		newMove(e, shardSubject), newTransfer(e, shardSubject), newShardBackup(e), newShardBackups(e),
-		newShardPause(e), newShardResume(e), newShardRecover(e), newShardPromote(e))
+		newShardPause(e), newShardResume(e), newShardRecover(e), newShardPromote(e),
+		newShardRestore(e), newShardUpgrade(e))
 	return c
 }

@@ -175,7 +175,9 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 		v.State, v.Leader, v.Endpoint, v.QPS = "led", l.NodeId, l.Endpoint, c.Rate
 	case v.Upstream != "":
 		v.State = "following"
-	case c != nil && l.Closed:
+	case desc.IsStopped(d):
+		v.State = "stopped"
+	case c != nil && l.Closed && l.Position != nil:
 		v.State = "handing over"
 	}
 	return v

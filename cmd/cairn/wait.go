@@ -65,6 +65,13 @@ func (w waitFlags) start(
 	if err != nil {
 		return err
 	}
+	return w.follow(ctx, e, cl, resp, out)
+}
+
+// follow prints an operation that has just started or, with --wait, waits until it has finished.
+func (w waitFlags) follow(
+	ctx context.Context, e env, cl clusterpb.ClusterClient, resp *clusterpb.StartOperationResponse, out printer,
+) error {
 	if *w.wait && !*w.dryRun {
 		return awaitOperation(ctx, e, cl, resp.Operation.OpId, *w.limit, out)
 	}
@@ -90,7 +97,7 @@ func (w waitFlags) start(
 	if !*w.dryRun {
 		fmt.Fprintf(&b, "show its progress with cairn op watch %d\n", resp.Operation.OpId)
 	}
-	_, err = io.WriteString(out.writer, b.String())
+	_, err := io.WriteString(out.writer, b.String())
 	return err
 }
 
@@ -201,6 +208,11 @@ func (p *progress) show(op *metapb.Operation) {
 		}
 		if v.Estimate > 0 {
 			line += ", ETA " + v.eta()
+		}
+	}
+	if op.Replacement != nil && operation.Active(op) {
+		if line, v.Total, v.Left = v.Stage, v.BytesTotal, v.BytesLeft; v.Left > 0 { // the bar shows bytes
+			line += ", " + byteCount(v.Left) + " left"
 		}
 	}
 	if v.Waiting != "" {

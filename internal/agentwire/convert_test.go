@@ -27,6 +27,8 @@ func fill(v reflect.Value, n *int) {
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		fill(v.Index(0), n)
+	case reflect.Map:
+		v.Set(reflect.ValueOf(map[string]string{"key": fmt.Sprint(*n)}))
 	case reflect.String:
 		v.SetString(fmt.Sprint(*n))
 	case reflect.Bool:
@@ -39,15 +41,18 @@ func fill(v reflect.Value, n *int) {
 
 func TestAllFieldsAreEncoded(t *testing.T) {
 	type values struct {
-		Copy   shard.Copy
-		Status shard.Status
-		Backup shard.Backup
+		Copy        shard.Copy
+		Status      shard.Status
+		Backup      shard.Backup
+		Replacement shard.Replacement
+		Progress    shard.Progress
 	}
 	var want values
 	fill(reflect.ValueOf(&want).Elem(), new(int))
 	if got := (values{
 		DecodeCopy(EncodeCopy(want.Copy)), DecodeStatus(EncodeStatus(want.Status)),
 		DecodeBackup(EncodeBackup(want.Backup)),
+		DecodeReplacement(EncodeReplacement(want.Replacement)), DecodeProgress(EncodeProgress(want.Progress)),
 	}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

@@ -20,6 +20,8 @@ func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
 	switch {
 	case !base.KeyspaceID(p.desc.KeyspaceId).Managed():
 		return refused(fmt.Errorf("%s does not stand for a shard", p.id))
+	case desc.IsStopped(p.desc):
+		return refused(fmt.Errorf("%s: %s", p.id, desc.ShardStopped))
 	case next.GetEpoch() == 0 || next.Epoch < current.GetEpoch():
 		return refused(fmt.Errorf("%s: epoch %d is over: the present one is %d",
 			p.id, next.GetEpoch(), current.GetEpoch()))
@@ -98,6 +100,9 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	if p.desc.Shard == nil {
 		return refused(fmt.Errorf("%s does not stand for a shard", p.id))
 	}
+	if c.Replacement != nil {
+		p.markReplacement(c.Replacement)
+	}
 	next := proto.CloneOf(p.desc.Shard)
 	if c.Paused != nil {
 		next.Paused = *c.Paused
@@ -109,10 +114,29 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	// future failover.
 	if c.AcceptLoss != nil {
 		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) && next.Upstream == "" &&
-			p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
+			!desc.IsStopped(p.desc) && p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
 	}
 	if !proto.Equal(next, p.desc.Shard) {
 		p.desc = desc.WithShardSettings(p.desc, next)
 	}
 	return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
+}
+
+// markReplacement advances the replacement of a shard's data, if the conditions of the command hold. The proposer sees
+// the result in the descriptor.
+func (p *pass) markReplacement(c *kvpb.MarkReplacement) {
+	sourceLeads := p.proposedInOpenEpoch() && p.desc.ShardLeader.GetReplicaId() == c.Source
+	switch {
+	case !desc.Advances(p.desc, c.Mark):
+	case c.Mark.State == desc.Stopped && c.Source != 0 && !sourceLeads:
+	case c.Mark.State != desc.Switched:
+		p.desc = desc.WithMark(p.desc, c.Mark)
+	case desc.IsVotingCopy(p.desc, c.Source):
+		lineage := &metapb.ShardLineage{
+			Id:         c.Mark.Id,
+			FirstEpoch: leadership.Epoch(p.desc, p.applied.term) + 1,
+			Prepared:   c.Prepared,
+		}
+		p.desc = desc.Switch(p.desc, lineage, desc.Replica(p.desc, base.ReplicaID(c.Source)), c.History)
+	}
 }

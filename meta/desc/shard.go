@@ -23,6 +23,9 @@ func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.R
 	if next.Shard.GetAcceptLoss() { // this leader may be below the position of the promotion
 		next.Shard.AcceptLoss, next.Shard.PromotedAt = false, nil
 	}
+	if BeginsLineage(d) { // no majority may have the new data yet, and a copy with only a part of it must not lead
+		next.Shard.PromotedAt = l.Position
+	}
 	if ConvertingAcks(d) { // the new leader must not wait for its predecessor
 		for _, r := range next.Replicas {
 			r.Sync = Out

@@ -34,7 +34,7 @@ func (c *Copy) compareBeforeOpening(f Facts, own Held) Step {
 	if c.trust.comparedAfter == 0 {
 		c.trust.comparedAfter = last.Epoch
 	}
-	handedOver := last.Closed && own.Position == PositionOf(last.Position)
+	handedOver := yielded(last) && own.Position == PositionOf(last.Position)
 	if handedOver || c.trust.rejoined || c.trust.comparedAfter < last.Epoch {
 		return c.openEpoch(f, own)
 	}

@@ -81,7 +81,7 @@ func (h Held) Check(d *metapb.RangeDescriptor) error {
 	case h.Position.Epoch > max(last.GetEpoch(), last.GetHistory()):
 		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d",
 			h.Position.Epoch, last.GetEpoch())
-	case last.GetClosed() && h.Position.Compare(PositionOf(last.Position)) > 0:
+	case yielded(last) && h.Position.Compare(PositionOf(last.Position)) > 0:
 		return fmt.Errorf("the copy reports offset %d, but epoch %d ended at %d",
 			h.Position.Offset, last.Epoch, last.Position.GetOffset())
 	}
@@ -180,7 +180,7 @@ type duty struct{ observes, inSet bool }
 // Next returns the next step.
 func (c *Copy) Next(f Facts) Step {
 	epoch := uint64(0)
-	if f.Leads {
+	if f.Leads && !desc.IsStopped(f.Descriptor) { // answers to Fence do not outlast a stop
 		epoch = Epoch(f.Descriptor, f.Term)
 	}
 	if c.epoch != epoch {
@@ -205,6 +205,8 @@ func (c *Copy) Next(f Facts) Step {
 	}
 	last := f.Descriptor.GetShardLeader()
 	switch {
+	case desc.IsStopped(f.Descriptor):
+		return Step{Reason: desc.ShardStopped}
 	case DatabaseElects(f.Descriptor):
 		return c.nextIfDatabaseElects(f, last)
 	case FollowsUpstream(f.Descriptor):
@@ -264,7 +266,7 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 		return c.takeOverDataless(f)
 	}
 	own, answered := c.answers[f.Replica]
-	if last.GetClosed() { // a planned hand-over
+	if yielded(last) { // a planned hand-over
 		if !answered && !c.ownFenceFailed {
 			return Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}}
 		}
@@ -410,6 +412,11 @@ func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
 // handOver transfers the leadership of the range after the epoch has ended. It tries the successor first, and then the
 // other voters that can lead. If none of them is up, the replica transfers to itself, which starts a new term.
 func (c *Copy) handOver(f Facts, reason string) Step {
+	// After a restore or an upgrade, or the attempt at one, there is no reason to change the leader.
+	last := f.Descriptor.ShardLeader
+	if id := base.ReplicaID(last.ReplicaId); last.Closed && !yielded(last) && c.transfers == 0 && f.reaches(id) {
+		return Step{Action: Transfer, Epoch: c.epoch, To: id, Reason: "the shard was stopped"}
+	}
 	var voters []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
 		if inNew, _ := desc.Votes(r.Role); inNew && idOf(r) != f.Replica && f.reaches(idOf(r)) && f.canLead(idOf(r)) {
@@ -422,6 +429,9 @@ func (c *Copy) handOver(f Facts, reason string) Step {
 	at := max(0, slices.Index(voters, f.Successor)) + c.transfers
 	return Step{Action: Transfer, Epoch: c.epoch, To: voters[at%len(voters)], Reason: reason}
 }
+
+// yielded reports whether an epoch has ended in a planned hand-over, so that its last position is known.
+func yielded(l *metapb.ShardLeader) bool { return l.GetClosed() && l.Position != nil }
 
 // pinnedLeader returns the only replica that may lead a paused shard, or 0 if any may.
 func pinnedLeader(d *metapb.RangeDescriptor) base.ReplicaID {
@@ -520,11 +530,11 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 	last, position, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
 	var cause string
 	switch {
-	case last == nil || DatabaseElects(before):
+	case last == nil || DatabaseElects(before) || desc.BeginsLineage(before):
 		return ""
 	case last.Epoch>>termBits < before.Recovery:
 		cause = "the range was recovered without a quorum"
-	case last.Closed && position == PositionOf(last.Position):
+	case yielded(last) && position == PositionOf(last.Position):
 		return ""
 	case desc.Replica(before, base.ReplicaID(l.ReplicaId)).GetSync() == desc.InSync:
 		return ""

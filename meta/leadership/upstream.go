@@ -97,7 +97,8 @@ func (c *Copy) succeedUpstream(f Facts) Step {
 	return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: wait}
 }
 
-// isComplete reports whether a copy is whole, and has all that the shard has taken over from a foreign primary.
+// isComplete reports whether a copy is whole, and has all that the shard has taken over from a foreign primary, a
+// restore or an upgrade.
 func isComplete(d *metapb.RangeDescriptor, h Held) bool {
 	return h.Whole && (d.Shard.GetAcceptLoss() || h.Position.Compare(PositionOf(d.Shard.GetPromotedAt())) >= 0)
 }

@@ -12,6 +12,7 @@ package operation
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -67,6 +68,8 @@ func lower(prefix, name string) string { return strings.ToLower(strings.TrimPref
 // Describe returns a short description, such as "decommission n3, n4".
 func Describe(op *metapb.Operation) string {
 	switch r := op.Rollout; {
+	case op.Replacement != nil:
+		return describeReplacement(op.Replacement)
 	case r.GetKind() == metapb.RolloutKind_ROLLOUT_KIND_CONFIG:
 		return fmt.Sprintf("roll out %s v%d", r.Document, r.To)
 	case r.GetKind() == metapb.RolloutKind_ROLLOUT_KIND_UPGRADE:
@@ -83,6 +86,14 @@ func Describe(op *metapb.Operation) string {
 		s += fmt.Sprintf(", led by %s", base.NodeID(op.Leader))
 	}
 	return s
+}
+
+func describeReplacement(r *metapb.Replacement) string {
+	words := []string{r.Kind, fmt.Sprintf("%s/%d", r.Group, r.Shard)}
+	for _, key := range slices.Sorted(maps.Keys(r.Options)) {
+		words = append(words, strings.TrimSuffix(key+"="+r.Options[key], "=true"))
+	}
+	return strings.Join(words, " ")
 }
 
 // FormatNodes returns a list for display, such as "n1, n2".

@@ -10,10 +10,12 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -29,6 +31,10 @@ type Cluster interface {
 	NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error)
 	// Report requests the sizes of the ranges that a node leads.
 	Report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error)
+	// MarkReplacement commits a command in the range of a shard, and returns the descriptor afterwards.
+	MarkReplacement(context.Context, *metapb.RangeDescriptor, *kvpb.MarkReplacement) (*metapb.RangeDescriptor, error)
+	// Replace asks a node's copy of a shard for a step of a restore or an upgrade.
+	Replace(ctx context.Context, node base.NodeID, req *nodepb.ReplaceRequest) (*nodepb.ReplaceResponse, error)
 	// Explain asks the scheduler of a range for its decision, and returns it with the scheduler's node.
 	Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
 	// Health returns the known health of the nodes. Healthy nodes may be missing. It also returns the node that judged
@@ -61,6 +67,25 @@ func (c remoteCluster) Report(
 	ctx context.Context, node base.NodeID, req *rangepb.ReportRequest,
 ) (*rangepb.ReportResponse, error) {
 	return nodepb.NewRangesClient(c.Conn(node)).Report(ctx, req)
+}
+
+// MarkReplacement implements Cluster.
+func (c remoteCluster) MarkReplacement(
+	ctx context.Context, d *metapb.RangeDescriptor, mark *kvpb.MarkReplacement,
+) (*metapb.RangeDescriptor, error) {
+	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{Replacement: mark}}}
+	resp, err := c.Write(ctx, base.KeyspaceID(d.KeyspaceId), desc.ShardKey(desc.ShardNumber(d)), cmd)
+	if err != nil {
+		return nil, err
+	}
+	return resp.(*kvpb.ChangeShardResponse).Descriptor_, nil
+}
+
+// Replace implements Cluster.
+func (c remoteCluster) Replace(
+	ctx context.Context, node base.NodeID, req *nodepb.ReplaceRequest,
+) (*nodepb.ReplaceResponse, error) {
+	return nodepb.NewShardsClient(c.Conn(node)).Replace(ctx, req)
 }
 
 // Explain implements Cluster. The scheduler of a range runs on the leader of the index range that lists the range. No

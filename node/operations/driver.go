@@ -91,7 +91,9 @@ func (m *Manager) stepAll() (time.Duration, bool) {
 		if op.Rollout != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
 			continue
 		}
-		if err := m.step(op, r); err != nil && m.ctx.Err() == nil {
+		if op.Replacement != nil {
+			m.startReplacement(op.OpId)
+		} else if err := m.step(op, r); err != nil && m.ctx.Err() == nil {
 			m.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
 		}
 		if next := m.nextStep(op); !needsTimer || next < wait {
@@ -158,11 +160,15 @@ func (m *Manager) countEnded(op *metapb.Operation) {
 // recordEvent records an event of an operation. Rollouts record their steps themselves.
 func (m *Manager) recordEvent(op *metapb.Operation, what string) {
 	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
-		m.cfg.Events.Record(&eventpb.Event{
+		e := &eventpb.Event{
 			Kind:    eventpb.Kind_KIND_OPERATION,
 			RangeId: op.RangeId,
 			Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what),
-		})
+		}
+		if r := op.Replacement; r != nil {
+			e.Group, e.Shard = r.Group, &r.Shard
+		}
+		m.cfg.Events.Record(e)
 	}
 }
 

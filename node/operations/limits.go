@@ -43,6 +43,12 @@ const (
 	// the pause short after a scan that was slow only because it waited for a range without a leader.
 	scanPauseFactor  = 20
 	scanTimePerRange = 5 * time.Microsecond
+	// replacePoll is the interval at which a restore or an upgrade asks the copies. stoppedPoll replaces it while
+	// clients wait for the shard.
+	replacePoll = 250 * time.Millisecond
+	stoppedPoll = 25 * time.Millisecond
+	// replaceTimeout limits such a question. It may have to wait for a Fence of a damaged copy, which takes 2 s.
+	replaceTimeout = 4 * time.Second
 	// rolloutPoll is the minimum interval between the steps of a rollout. It is half the interval of the heartbeats,
 	// which carry the nodes' reports.
 	rolloutPoll = 500 * time.Millisecond

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/replacement"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -120,9 +121,14 @@ func (m *Manager) Change(
 			return false, err
 		}
 		var c operation.Change
-		if op.Rollout != nil {
+		switch replaces := op.Replacement != nil && operation.Active(op); {
+		case op.Rollout != nil:
 			c, err = changeRollout(op, change, m.cfg.UnixMicros())
-		} else {
+		case replaces && change == clusterpb.OperationChange_OPERATION_CHANGE_CANCEL:
+			c, err = replacement.Cancel(op, m.cfg.UnixMicros())
+		case replaces && change == clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:
+			c, err = replacement.Pause(op, m.cfg.UnixMicros())
+		default:
 			c, err = f(op, r.nodes, m.cfg.UnixMicros())
 		}
 		if err != nil || c.IsEmpty() {
@@ -132,7 +138,7 @@ func (m *Manager) Change(
 		r.addChange(t, c)
 		return changed, nil
 	})
-	if err == nil && changed {
+	if err == nil && changed && op.Replacement.GetStep() != replacement.Discard { // its driver records the end
 		m.recordEvent(op, operation.State(op.State))
 	}
 	return op, err

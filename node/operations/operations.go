@@ -1,5 +1,5 @@
 // Package operations stores operations, policies and configuration documents as records in `sys`, and drives the
-// operations: rollouts in rollouts.go, the others in driver.go.
+// operations: rollouts in rollouts.go, restores and upgrades of shards in replacements.go, the others in driver.go.
 //
 // All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one
 // transaction over its record and those of its nodes (see meta/operation); if two requests change the same record, one
@@ -65,6 +65,8 @@ type Manager struct {
 		driver *rollout.Driver // nil unless this node leads `sys`
 		term   uint64
 	}
+
+	replacements sync.Map // the IDs of the operations for which driveReplacement runs
 
 	driver driver // used only by run
 	counts struct{ running, paused, done, failed atomic.Int64 }

@@ -31,6 +31,8 @@ import (
 
 // world implements Cluster: the keyspaces sys, root and meta as maps, and nodes that answer or are down.
 type world struct {
+	Cluster // nil: node/e2e tests the methods for restores and upgrades
+
 	mu              sync.Mutex
 	now             int64 // Unix micros
 	revision        int64

@@ -34,6 +34,14 @@ func (s *clusterService) StartOperation(
 	return &clusterpb.StartOperationResponse{Operation: op, Steps: steps}, err
 }
 
+// ReplaceShardData starts a restore or an upgrade.
+func (s *clusterService) ReplaceShardData(
+	ctx context.Context, req *clusterpb.ReplaceShardDataRequest,
+) (*clusterpb.ReplaceShardDataResponse, error) {
+	op, steps, err := s.services.node().Operations.BeginReplacement(ctx, req)
+	return &clusterpb.ReplaceShardDataResponse{Operation: op, Steps: steps}, err
+}
+
 // ListOperations lists the active operations, all of them, or a single one.
 func (s *clusterService) ListOperations(
 	ctx context.Context, req *clusterpb.ListOperationsRequest,

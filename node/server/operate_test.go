@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"testing"
 
@@ -12,7 +13,9 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/operations"
@@ -152,4 +155,14 @@ func TestForwardWatchOperation(t *testing.T) {
 			t.Errorf("operation %d: got %v, %v; want %v", id, got, err, want)
 		}
 	}
+}
+
+func (*opsNode) MarkReplacement(
+	context.Context, *metapb.RangeDescriptor, *kvpb.MarkReplacement,
+) (*metapb.RangeDescriptor, error) {
+	return nil, errors.ErrUnsupported
+}
+
+func (*opsNode) Replace(context.Context, base.NodeID, *nodepb.ReplaceRequest) (*nodepb.ReplaceResponse, error) {
+	return nil, errors.ErrUnsupported
 }

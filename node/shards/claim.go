@@ -60,6 +60,7 @@ func (s *Shards) claim(c *localCopy, replica uint64) error {
 		return errClaimed
 	}
 	record := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
+	record.Lineage, record.Replacement = c.record.GetLineage(), c.record.GetReplacement()
 	if !c.group.IsDataless() { // without data, a restart leaves nothing to claim
 		if err := s.store.SetShardCopy(c.id, record); err != nil {
 			return err

@@ -179,6 +179,7 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	c.action = next.Action
 	c.cacheSet(f)
 	c.interruptIfOutdated(st.Descriptor)
+	c.interruptIfStopped(st.Descriptor)
 	s.scheduleReview(c)
 	if !c.core.Serves(f) {
 		c.setServing(nil)
@@ -220,10 +221,10 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		s.transfer(ctx, c, next)
 		return false, nil
 	}
-	if next.Reason != "" {
+	if err = s.discardWhileIdle(ctx, c, view.Descriptor); next.Reason != "" {
 		return false, errors.New(next.Reason)
 	}
-	return true, nil
+	return true, err
 }
 
 // facts returns the input of the copy's state machine. c.mu is held.
@@ -281,6 +282,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 		c.failover = raftgroup.Failover{} // another copy has opened the next epoch
 	}
 	c.interruptIfOutdated(ch.Descriptor)
+	c.interruptIfStopped(ch.Descriptor)
 	if c.cancel != nil && (ch.Destroyed || c.role != roleOf(ch)) {
 		c.cancel()
 	}

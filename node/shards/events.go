@@ -6,6 +6,7 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -39,6 +40,10 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = "elected by the database: " + l.Endpoint
 	case previous == nil:
 		cause = "first leader"
+	case desc.BeginsLineage(before):
+		cause = "first leader of the restored or upgraded data"
+	case previous.Closed && previous.Position == nil:
+		cause = "a restore or an upgrade has gone back"
 	case previous.Closed:
 		cause = "planned hand-over"
 	case failover.Node != 0:

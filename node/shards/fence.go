@@ -89,6 +89,7 @@ func (s *Shards) fenceReplica(c *localCopy, f leadership.Facts, r *metapb.Replic
 	ctx, cancel := context.WithTimeout(s.ctx, fenceTimeout)
 	defer cancel()
 	req := &nodepb.FenceRequest{RangeId: uint64(c.id), ReplicaId: r.ReplicaId, Term: f.Term}
+	req.Lineage = f.Descriptor.Shard.Lineage.GetId()
 	var resp *nodepb.FenceResponse
 	var err error
 	if to := base.NodeID(r.NodeId); to == s.cfg.Node {
@@ -129,14 +130,23 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 		return nil, fmt.Errorf("replica %s is a witness", replica)
 	case st.Term != req.Term: // a later leader exists, or this replica has not heard of the calling leader
 		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
+	case view.Descriptor.Shard.Lineage.GetId() != req.Lineage: // the answer would describe other data
+		return nil, errNotMarked
 	}
 	if view.Descriptor.Shard.Dataless && s.stopping.Load() {
 		return nil, errNodeStopping
 	}
 	var held shard.Held
 	err := c.checkCapabilities(view.Descriptor)
+	epoch := leadership.Epoch(view.Descriptor, req.Term)
 	if err == nil {
-		held, err = s.fenceStorage(ctx, c, replica, leadership.Epoch(view.Descriptor, req.Term))
+		err = s.enterEpoch(ctx, c, view.Descriptor, epoch)
+	}
+	if err == nil {
+		held, err = s.fenceStorage(ctx, c, replica, epoch)
+	}
+	if req.Lineage != 0 && held.Position == (shard.Position{}) { // restored or upgraded data does not start empty
+		held.Whole = false
 	}
 	switch {
 	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole):

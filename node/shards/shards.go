@@ -14,6 +14,7 @@
 //	policy.go    conversion to an in-sync set, and never_lead
 //	claim.go     which range owns the data of a shard, and its deletion
 //	recovery.go  before and after cairn recover
+//	replace.go   restores and upgrades
 //	monitor.go   reads the status of a storage, and paces its copying
 //	backups.go   takes backups; backups_request.go has the requests of operators
 //	status.go    answers for node/ranges and node/placement

@@ -92,6 +92,10 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 	if err := c.checkCapabilities(f.Descriptor); err != nil {
 		return err
 	}
+	epoch := leadership.CurrentEpoch(f.Descriptor)
+	if err := c.withRecord(ctx, func() error { return s.enterEpoch(ctx, c, f.Descriptor, epoch) }); err != nil {
+		return err
+	}
 	hadCopy, err := s.markMayAck(ctx, c, f.Replica)
 	if err != nil {
 		return err

@@ -1,0 +1,20 @@
+package replacement
+
+import "time"
+
+// Limits and intervals, each with its reason.
+const (
+	// shortPatience is how long a step waits for a copy that does not answer, while an operator waits for the checks,
+	// or clients wait for the stopped shard. It covers the restart of a node or an agent.
+	shortPatience = 15 * time.Second
+	// longPatience applies to the other steps. Giving up may discard hours of work, so it covers a reboot.
+	longPatience = 3 * time.Minute
+	// maxAttempts limits how many sources an operation tries. Three cover all copies of a usual shard.
+	maxAttempts = 3
+	// progressInterval is the shortest time between two records that differ only in their progress.
+	progressInterval = time.Second
+	// maxTextBytes limits the options, and each text from a storage. maxNotes limits the notes. All of them are stored
+	// with the operation.
+	maxTextBytes = 4 << 10
+	maxNotes     = 32
+)
