@@ -29,8 +29,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler and
-// shard.Configurable.
+// DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler,
+// shard.Replacer and shard.Configurable.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
 	throttle
@@ -130,9 +130,11 @@ func (d *DB) sync() { must(d.pebble.LogData(nil, pebble.Sync)) }
 
 // A key in Pebble starts with its kind and its shard.
 const (
-	kindItems = 0 // items have the kind 0 or 1 (Meta.Slot); an incoming snapshot is written to the other one
-	kindLog   = 2
-	kindMeta  = 3
+	kindItems    = 0 // items have the kind 0 or 1 (Meta.Slot); an incoming snapshot is written to the other one
+	kindLog      = 2
+	kindMeta     = 3
+	kindPrepared = 4 // a dump that a restore or an upgrade has built
+	kindFormer   = 5 // a dump of the items that were replaced
 )
 
 func key(kind uint32, id shard.ID, rest ...byte) []byte {

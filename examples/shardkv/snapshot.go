@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"slices"
 
+	"github.com/cockroachdb/pebble/v2"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -95,7 +96,15 @@ func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum 
 		r.fail(errChecksum)
 		return errChecksum
 	}
-	b, m, item := r.db.pebble.NewBatch(), r.meta, &kvpb.Item{}
+	b := r.db.pebble.NewBatch()
+	r.load(b, part)
+	r.write(b)
+	return nil
+}
+
+// load adds a part of a snapshot to a batch.
+func (r *replica) load(b *pebble.Batch, part *kvpb.SnapshotResponse) {
+	m, item := r.meta, &kvpb.Item{}
 	for _, v := range part.Items {
 		must(proto.Unmarshal(v, item))
 		must(b.Set(key(kindItems+1-m.Slot, r.id, item.Key...), v, nil))
@@ -105,6 +114,4 @@ func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum 
 		m.Slot, m.Start, m.Last = 1-m.Slot, end.Last, end.Last
 		m.Applied, m.Committed, m.Bytes = end.Last.Offset, end.Committed, end.Bytes
 	}
-	r.write(b)
-	return nil
 }

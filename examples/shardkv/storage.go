@@ -126,7 +126,7 @@ func (d *DB) Drop(_ context.Context, id shard.ID) error {
 	clear(r.followers)
 	r.meta, r.leaderEnd = emptyMeta(), nil
 	b := d.pebble.NewBatch()
-	r.erase(b, kindItems, kindItems+1, kindLog, kindMeta)
+	r.erase(b, kindItems, kindItems+1, kindLog, kindMeta, kindPrepared)
 	return b.Commit(pebble.Sync)
 }
 

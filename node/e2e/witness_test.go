@@ -103,9 +103,8 @@ func (c *witnessed) addNode(name, zone string) *proc {
 	return p
 }
 
-// heal ends all faults, waits until all copies are in sync, and makes db1 the leader.
-func (c *witnessed) heal() {
-	c.t.Helper()
+// endFaults repairs all links and disks, and starts the processes that have ended.
+func (c *witnessed) endFaults() {
 	for _, p := range c.procs {
 		for _, other := range c.procs {
 			link := c.machines[p].LinkTo(c.machines[other])
@@ -120,6 +119,12 @@ func (c *witnessed) heal() {
 		default:
 		}
 	}
+}
+
+// heal ends all faults, waits until all copies are in sync, and makes db1 the leader.
+func (c *witnessed) heal() {
+	c.t.Helper()
+	c.endFaults()
 	<-time.After(5 * time.Second) // a copy that has lost its data is listed as in sync until it runs again
 	c.awaitInSync(len(c.copies))
 	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")

@@ -898,10 +898,11 @@ type Meta struct {
 	Last          *Position              `protobuf:"bytes,4,opt,name=last,proto3" json:"last,omitempty"`
 	Committed     uint64                 `protobuf:"varint,5,opt,name=committed,proto3" json:"committed,omitempty"` // a majority has the records up to this offset
 	Applied       uint64                 `protobuf:"varint,6,opt,name=applied,proto3" json:"applied,omitempty"`
-	Bytes         int64                  `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"` // of all keys and values
-	Slot          uint32                 `protobuf:"varint,8,opt,name=slot,proto3" json:"slot,omitempty"`   // of the items, 0 or 1; a snapshot is written to the other one
-	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`   // the copy replaces a lost one, and is not complete yet
-	Floor         *Position              `protobuf:"bytes,10,opt,name=floor,proto3" json:"floor,omitempty"` // with `lost`: the leader's position when copying started
+	Bytes         int64                  `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`      // of all keys and values
+	Slot          uint32                 `protobuf:"varint,8,opt,name=slot,proto3" json:"slot,omitempty"`        // of the items, 0 or 1; a snapshot is written to the other one
+	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`        // the copy replaces a lost one, and is not complete yet
+	Floor         *Position              `protobuf:"bytes,10,opt,name=floor,proto3" json:"floor,omitempty"`      // with `lost`: the leader's position when copying started
+	Lineage       uint64                 `protobuf:"varint,11,opt,name=lineage,proto3" json:"lineage,omitempty"` // see shard.Lineage
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1006,6 +1007,13 @@ func (x *Meta) GetFloor() *Position {
 	return nil
 }
 
+func (x *Meta) GetLineage() uint64 {
+	if x != nil {
+		return x.Lineage
+	}
+	return 0
+}
+
 var File_examples_shardkv_kvpb_kv_proto protoreflect.FileDescriptor
 
 const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
@@ -1074,7 +1082,7 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x05items\x18\x01 \x03(\fR\x05items\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\aR\bchecksum\x12\x1c\n" +
 	"\tthrottled\x18\x03 \x01(\bR\tthrottled\x12$\n" +
-	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xac\x02\n" +
+	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xc6\x02\n" +
 	"\x04Meta\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12*\n" +
@@ -1086,7 +1094,8 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x04slot\x18\b \x01(\rR\x04slot\x12\x12\n" +
 	"\x04lost\x18\t \x01(\bR\x04lost\x12*\n" +
 	"\x05floor\x18\n" +
-	" \x01(\v2\x14.shardkv.v1.PositionR\x05floor2\xd5\x01\n" +
+	" \x01(\v2\x14.shardkv.v1.PositionR\x05floor\x12\x18\n" +
+	"\alineage\x18\v \x01(\x04R\alineage2\xd5\x01\n" +
 	"\aShardKV\x123\n" +
 	"\x02Do\x12\x15.shardkv.v1.DoRequest\x1a\x16.shardkv.v1.DoResponse\x12L\n" +
 	"\tReplicate\x12\x1c.shardkv.v1.ReplicateRequest\x1a\x1d.shardkv.v1.ReplicateResponse(\x010\x01\x12G\n" +
