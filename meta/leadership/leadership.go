@@ -172,6 +172,8 @@ type Copy struct {
 	followedAs duty // what the latest Follow step has told the copy
 	relay      relay
 	trust      trust
+
+	returnedAfter uint64 // see shouldReturn
 }
 
 // duty is the part of a follower's own membership whose change repeats Follow within an epoch.
@@ -192,6 +194,7 @@ func (c *Copy) Next(f Facts) Step {
 			followedAs:       c.followedAs,
 			relay:            c.relay,
 			trust:            c.trust,
+			returnedAfter:    c.returnedAfter,
 			answers:          map[base.ReplicaID]Held{},
 		}
 	}
@@ -217,6 +220,9 @@ func (c *Copy) Next(f Facts) Step {
 		return c.succeedUpstream(f)
 	case last.GetEpoch() < epoch && pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
 		return c.transfer(f, pinnedLeader(f.Descriptor), desc.ShardPaused)
+	case last.GetEpoch() < epoch && c.shouldReturn(f, last):
+		c.returnedAfter = last.Epoch
+		return c.transfer(f, base.ReplicaID(last.ReplicaId), "it led before the shard was stopped")
 	case last.GetEpoch() < epoch && desc.HasInSyncSet(f.Descriptor):
 		return c.takeOverSet(f)
 	case last.GetEpoch() < epoch:
@@ -412,11 +418,6 @@ func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
 // handOver transfers the leadership of the range after the epoch has ended. It tries the successor first, and then the
 // other voters that can lead. If none of them is up, the replica transfers to itself, which starts a new term.
 func (c *Copy) handOver(f Facts, reason string) Step {
-	// After a restore or an upgrade, or the attempt at one, there is no reason to change the leader.
-	last := f.Descriptor.ShardLeader
-	if id := base.ReplicaID(last.ReplicaId); last.Closed && !yielded(last) && c.transfers == 0 && f.reaches(id) {
-		return Step{Action: Transfer, Epoch: c.epoch, To: id, Reason: "the shard was stopped"}
-	}
 	var voters []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
 		if inNew, _ := desc.Votes(r.Role); inNew && idOf(r) != f.Replica && f.reaches(idOf(r)) && f.canLead(idOf(r)) {
@@ -428,6 +429,13 @@ func (c *Copy) handOver(f Facts, reason string) Step {
 	}
 	at := max(0, slices.Index(voters, f.Successor)) + c.transfers
 	return Step{Action: Transfer, Epoch: c.epoch, To: voters[at%len(voters)], Reason: reason}
+}
+
+// shouldReturn reports whether the leadership should return to the last leader, because only a restore or an upgrade
+// has ended its epoch. Each replica tries that once, since that copy may be unable to lead.
+func (c *Copy) shouldReturn(f Facts, last *metapb.ShardLeader) bool {
+	id := base.ReplicaID(last.GetReplicaId())
+	return last.GetClosed() && !yielded(last) && c.returnedAfter < last.Epoch && id != f.Replica && f.reaches(id)
 }
 
 // yielded reports whether an epoch has ended in a planned hand-over, so that its last position is known.

@@ -45,7 +45,7 @@ func startReplacing(t *testing.T, witness bool) *replacing {
 		c.addNode("w1", "d")
 		c.copies = []*proc{c.addNode("db1", "a"), c.addNode("db2", "b"), c.addNode("db3", "c")}
 		c.createGroup("")
-		c.awaitOutput("exit 0", fmt.Sprintf("range move %s --to w1,db1,db2 --wait", base.RangeSys))
+		c.awaitOutput("exit 0", fmt.Sprintf("range move --range %s --to w1,db1,db2 --wait", base.RangeSys))
 	}
 	conn, err := grpc.NewClient(c.procs[0].addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	mustDo(t, err)
@@ -88,7 +88,7 @@ func (c *replacing) lead(p *proc) {
 // driveOn makes a node the leader of `sys`, which drives operations.
 func (c *replacing) driveOn(p *proc) {
 	c.t.Helper()
-	c.awaitOutput("exit 0", fmt.Sprintf("range transfer %s --to %s", base.RangeSys, p.name))
+	c.awaitOutput("exit 0", fmt.Sprintf("range transfer --range %s --to %s", base.RangeSys, p.name))
 }
 
 // begin starts an operation, and returns its ID.
