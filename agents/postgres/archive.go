@@ -1,7 +1,6 @@
 package postgres
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -41,9 +40,9 @@ const (
 	doneSuffix   = ".done"
 )
 
-// archiveFailure matches the last line that a failed archive_command has written to the server's log. Unlike the
-// server's own lines, it does not start with a date.
-var archiveFailure = regexp.MustCompile(`(?m)^ *([a-zA-Z].*)\n.*LOG: +archive command failed`)
+// archiveFailure matches what a failed archive_command has written to the server's log. Unlike the server's own lines,
+// these lines do not start with a date.
+var archiveFailure = regexp.MustCompile(`(?m)((?:^ *[a-zA-Z].*\n)+).*LOG: +archive command failed`)
 
 // archiveProgress records how far the archive is complete.
 type archiveProgress struct {
@@ -208,7 +207,7 @@ func (s server) readyBacklog(stats archiverStats) (b backlog) {
 		tail, _ := s.readLogTail() // the reason is optional
 		if all := archiveFailure.FindAllSubmatch(tail, -1); len(all) > 0 && stats.Fails {
 			b.failure = fmt.Sprintf("archive_command fails: %s (see %s)",
-				bytes.ToValidUTF8(all[len(all)-1][1], nil), s.log)
+				backup.Summarize(string(all[len(all)-1][1])), s.log)
 		}
 	}
 	return b

@@ -243,12 +243,18 @@ func TestStandbysUseRepository(t *testing.T) {
 	c.transfer(standby)
 }
 
+// The machines also have their own files for pgBackRest.
 func TestCloneFromBackupWithTablespace(t *testing.T) {
 	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
 		t.Skip("needs the right to mount:", err)
 	}
 	c := startCluster(t, func(m *machine) {
 		withRepository(m)
+		m.write("own.conf", fmt.Sprintf("[global]\nrepo1-path=%s\nrepo1-bundle=y\nlock-path=%s\nlog-level-file=off\n"+
+			"start-fast=y\ndelta=y\n[main]\npg1-path=/old\n", m.cluster.repository(), m.path("pg/lock")))
+		m.config["backup"] = map[string]any{
+			"pgbackrest": map[string]any{"config": m.path("own.conf"), "stanza": "main"},
+		}
 		m.mount = filepath.Join(m.cluster.dir, "mnt")
 		m.cluster.must(os.MkdirAll(m.mount, 0o755))
 		m.byHand("mkdir", m.ownDir("volume")+"/fast")

@@ -78,9 +78,13 @@ func (a *Agent) portableParameters(managed map[string]string) map[string]string 
 	p := map[string]string{"cairn.managed": managed["cairn.managed"]}
 	for name, value := range a.settings.Load().Parameters {
 		_, isManaged := managed[name] // the settings may have just changed
-		if isManaged && !isMachineParameter(name) && name != "ssl" && name != "archive_mode" {
+		if isManaged && !isMachineParameter(name) && name != "ssl" {
 			p[name] = value
 		}
+	}
+	p["synchronous_standby_names"] = "" // the postgresql.conf of an adopted server may set both parameters
+	if managed["archive_mode"] != "" {
+		p["archive_mode"] = "off"
 	}
 	return p
 }

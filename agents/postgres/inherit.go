@@ -143,6 +143,12 @@ func (k *archiveKeeper) archiveInherited(ctx context.Context, p *primary, archiv
 			return err
 		}
 	}
+	if b.timeline > 1 && k.repository() != nil {
+		// Until the archive has the segment with the fork, a recovery would read the former primary's version of it.
+		if _, err := k.switchSegment(ctx); err != nil {
+			return err
+		}
+	}
 	progress.Timeline = b.timeline
 	return nil
 }

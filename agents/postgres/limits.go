@@ -106,6 +106,8 @@ const (
 	// archiveWait is how long a hand-over waits for the archiver before the shutdown. A broken archive must not
 	// prevent it.
 	archiveWait = 10 * time.Second
+	// lastArchiveWait is the time that the archiver gets after that shutdown, usually for one segment.
+	lastArchiveWait = 2 * time.Second
 	// maxLogBytes is the size at which a server's log is rotated. One previous file is kept.
 	maxLogBytes = 32 << 20
 	// logTailBytes is how much of the end of a server's log is searched for the cause of an exit. It leaves room for a

@@ -13,7 +13,7 @@ import (
 	"testing"
 )
 
-// The steps are those of docs/how-to/postgres/back-up-and-restore.md. The restored server must keep its address when
+// The steps are those of docs/how-to/postgres/back-up.md. The restored server must keep its address when
 // the agent restarts it.
 func TestRestoreFromBackup(t *testing.T) {
 	c := startCluster(t, nil)

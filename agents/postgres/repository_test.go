@@ -101,8 +101,11 @@ func TestBackupStartsAsPlainPostgreSQL(t *testing.T) {
 	if after := p.exec("alter system set work_mem = '7MB'", fencing); after != before {
 		t.Fatalf("after ALTER SYSTEM: got %q, want %q", after, before)
 	}
+	p.write(confFile, p.read(confFile)+"synchronous_standby_names = former\narchive_mode = on\n")
 	c.await("the agent's upkeep", func() error { return contains(p.read("pg/0/data/postgresql.auto.conf"), "include") })
-	p.backUp()
+	c.openPage("how-to/postgres/back-up.md", p).next(nil /* systemctl */, "full")
+	c.cairn("shard", "backup", "pg/0", "--incremental", "--wait")
+	c.awaitOutput("shard backups pg/0", "incremental")
 	p.exec("insert into t values ('archived')")
 	p.archiveAll()
 
@@ -118,4 +121,5 @@ func TestBackupStartsAsPlainPostgreSQL(t *testing.T) {
 		plain.awaitValue("show "+name, want)
 	}
 	p.wantLog("reverted ALTER SYSTEM", 0)
+	p.wantLog("applied when the server restarts", 0)
 }

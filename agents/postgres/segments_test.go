@@ -1,6 +1,9 @@
 package postgres
 
 import (
+	"errors"
+	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/cairndb/cairn/shard"
@@ -42,5 +45,19 @@ func TestUnarchivedWALNeverLowersWALKeepSize(t *testing.T) {
 		if got := s.raisesWALKeepSize(value); got != want {
 			t.Errorf("wal_keep_size = %s: got %t, want %t", value, got, want)
 		}
+	}
+}
+
+func TestArchiveFailureNamesTheCause(t *testing.T) {
+	s := server{data: t.TempDir(), log: filepath.Join(t.TempDir(), "log")}
+	const log = "2026-12-28 LOG:  checkpoint complete\nERROR: [103]: no repository:\n   Permission denied\n" +
+		"   HINT: use --no-archive-check\n2026-12-28 LOG:  archive command failed with exit code 103\n"
+	err := os.MkdirAll(s.path("pg_wal", "archive_status"), 0o700)
+	for _, path := range []string{s.log, s.path("pg_wal", "a"), s.statusFile("a", readySuffix)} {
+		err = errors.Join(err, os.WriteFile(path, []byte(log), 0o600))
+	}
+	want := "archive_command fails: ERROR: [103]: no repository: Permission denied (see " + s.log + ")"
+	if got := s.readyBacklog(archiverStats{Fails: true}).failure; got != want || err != nil {
+		t.Errorf("got %q and the error %v, want %q", got, err, want)
 	}
 }

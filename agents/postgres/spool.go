@@ -25,7 +25,7 @@ func (in *instance) spoolDir() string { return filepath.Join(in.dir, "unarchived
 // followArchive copies the leader's archiveProgress, and spools the segments that only a standby can archive. Call it
 // regularly, and before the copy discards its WAL. A failure is no reason to keep the copy from following.
 func (s *standby) followArchive(ctx context.Context) {
-	if s.archive() == nil || s.copy.Upstream != "" {
+	if s.archive() == nil || s.archiving.load().archiver.Mode == "off" || s.copy.Upstream != "" {
 		return
 	}
 	if st := s.state.Load(); !st.hasData() || st.SystemID != s.source.SystemID {

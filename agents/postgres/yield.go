@@ -31,7 +31,9 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	p.instance.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
 	archived, cancel := context.WithTimeout(ctx, archiveWait)
 	defer cancel()
-	_ = poll(archived, func() (bool, error) { return !p.instance.server.archiving(), nil })
+	_ = poll(archived, func() (bool, error) {
+		return !p.instance.server.archiving() || p.instance.archiving.load().ready.failure != "", nil
+	})
 	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
 		return err
 	}
@@ -84,10 +86,13 @@ func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, e
 	in.log.Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
 	if err == nil && in.server.running() && in.server.archiving() {
-		// Let the archiver finish, for at most stopTimeout. The successor then archives the rest. The server writes no
-		// WAL any more.
-		pid := in.server.readPIDFile().pid
-		time.AfterFunc(stopTimeout, func() {
+		// Let the archiver finish, but not for long if the successor can archive the rest: its commits may need this
+		// copy. The server writes no WAL any more.
+		pid, limit := in.server.readPIDFile().pid, stopTimeout
+		if in.repository() != nil {
+			limit = lastArchiveWait
+		}
+		time.AfterFunc(limit, func() {
 			if in.server.readPIDFile().pid == pid {
 				in.server.signal(syscall.SIGQUIT)
 			}

@@ -246,7 +246,7 @@ func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, e
 	}
 	for _, r := range stanzas[0].Repo {
 		if r.Status.Code == statusError { // the program still exits with 0
-			return stanzaInfo{}, fmt.Errorf("pgbackrest info: %s", summarize(r.Status.Message))
+			return stanzaInfo{}, fmt.Errorf("pgbackrest info: %s", Summarize(r.Status.Message))
 		}
 	}
 	return stanzas[0], nil

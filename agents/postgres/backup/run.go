@@ -42,11 +42,11 @@ func run(ctx context.Context, title, dir string, argv ...string) ([]byte, error)
 	case stderr.Len() == 0:
 		return nil, fmt.Errorf("%s: %w", title, err)
 	}
-	return nil, fmt.Errorf("%s: %w: %s", title, err, summarize(stderr.String()))
+	return nil, fmt.Errorf("%s: %w: %s", title, err, Summarize(stderr.String()))
 }
 
-// summarize returns the end of a tool's messages on one line.
-func summarize(output string) string {
+// Summarize returns the end of a tool's messages on one line.
+func Summarize(output string) string {
 	line := strings.Join(strings.Fields(hintLine.ReplaceAllString(output, "")), " ")
 	if len(line) > maxMessageBytes {
 		line = "..." + line[len(line)-maxMessageBytes:]
