@@ -402,11 +402,14 @@ func (s *standby) cannotCompleteRewind(ctx context.Context) bool {
 func (s *standby) leaderLacks(ctx context.Context, lsn uint64) (gone bool) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+	// At the start of a segment, pg_walfile_name names the previous segment before PostgreSQL 17. An odd LSN has the
+	// same meaning in all versions.
+	inSegment := lsn | 1
 	err := s.leader.conn.QueryRow(ctx, `
 		select $1::pg_lsn < pg_current_wal_flush_lsn() and
 		       not exists (select from pg_ls_waldir()
-		                   where substr(name, 9) = substr(pg_walfile_name($1::pg_lsn + 1), 9))`,
-		formatLSN(lsn)).Scan(&gone)
+		                   where substr(name, 9) = substr(pg_walfile_name($2), 9))`,
+		formatLSN(lsn), formatLSN(inSegment)).Scan(&gone)
 	return err == nil && gone
 }
 
