@@ -57,6 +57,7 @@ func TestUpdateRestartsStandbys(t *testing.T) {
 	}
 	_, err := run(exec.Command("cp", "--recursive", "--symbolic-link", *binDir, programs))
 	c.must(errors.Join(err, os.Chmod(programs, 0o755)))
+	c.must(os.Symlink(filepath.Join(*binDir, "../lib"), filepath.Join(c.dir, "lib"))) // for a relative run path
 	update()
 	for _, m := range c.machines {
 		m.config["bin_dir"] = programs
