@@ -185,6 +185,7 @@ func (s *standby) baseBackup(ctx context.Context, to server, tablespaces []table
 	args = append(args, "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast",
 		"--no-manifest", "--wal-method=stream", "--slot", s.slot(),
 		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
+	s.advanceOwnSlot(ctx)
 	if err := s.runTool(ctx, to, "pg_basebackup", args...); err != nil {
 		return err
 	}

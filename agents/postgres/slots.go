@@ -106,6 +106,22 @@ func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
 }
 
+// advanceOwnSlot moves this copy's slot to the end of the leader's WAL, before a clone. A receiver that asks for
+// removed WAL moves the slot back to that WAL. The clone's checkpoint would then invalidate the slot, and PostgreSQL 18
+// refuses to stream from an invalid slot. If the slot is invalid already, the leader soon replaces it.
+func (s *standby) advanceOwnSlot(ctx context.Context) {
+	if !s.source.Managed {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	_ = poll(ctx, func() (bool, error) { // if the slot stays unusable, pg_basebackup reports the reason
+		conn := s.leader.conn
+		_, err := conn.Exec(ctx, "select pg_replication_slot_advance($1, pg_current_wal_flush_lsn())", s.slot())
+		return err == nil || conn.IsClosed(), nil
+	})
+}
+
 // logicalSlot is a logical replication slot whose creation has finished.
 type logicalSlot struct {
 	Name, Plugin, Database string
