@@ -50,6 +50,7 @@ contents:
   # rpm removes only the directories that the package lists.
   - {dst: /etc/cairn, type: dir}
   - {dst: /usr/lib/cairn-postgres, type: dir}
+  - {dst: /usr/share/cairn, type: dir}
   - {dst: /usr/share/doc/cairn, type: dir}
 
 scripts:

@@ -15,6 +15,7 @@ import (
 	apps "k8s.io/api/apps/v1"
 	core "k8s.io/api/core/v1"
 	policy "k8s.io/api/policy/v1"
+	rbac "k8s.io/api/rbac/v1"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/labels"
 	strict "sigs.k8s.io/json"
@@ -24,30 +25,18 @@ import (
 const namespace = "test"
 
 // readManifests decodes the manifests as strictly as Kubernetes does, checks how they refer to each other, and
-// returns the StatefulSet.
-func readManifests(t *testing.T) *apps.StatefulSet {
+// returns the StatefulSet. clients receives the Service for clients, and others receive any further objects.
+func readManifests(t *testing.T, name string, clients *core.Service, others ...any) *apps.StatefulSet {
 	var (
-		set            apps.StatefulSet
-		nodes, clients core.Service
-		budget         policy.PodDisruptionBudget
+		set    apps.StatefulSet
+		nodes  core.Service
+		budget policy.PodDisruptionBudget
 	)
-	text := readFile(t, "../../deploy/kubernetes/cairn.yaml")
-	documents, objects := strings.Split(string(text), "\n---\n"), []any{&set, &nodes, &clients, &budget}
-	if len(documents) != len(objects) {
-		t.Fatalf("got %d manifests, want %d", len(documents), len(objects))
-	}
-	for i, document := range documents {
-		data, err := yaml.YAMLToJSONStrict([]byte(document))
-		must(t, err)
-		if problems, err := strict.UnmarshalStrict(data, objects[i]); err != nil || len(problems) > 0 {
-			t.Fatalf("%T: %v %v", objects[i], err, problems)
-		}
-	}
+	decodeManifests(t, name, append([]any{&set, &nodes, clients, &budget}, others...))
 	for _, s := range []*meta.LabelSelector{
 		set.Spec.Selector,
 		budget.Spec.Selector,
 		{MatchLabels: nodes.Spec.Selector},
-		{MatchLabels: clients.Spec.Selector},
 	} {
 		selector, err := meta.LabelSelectorAsSelector(s)
 		if err != nil || selector.Empty() || !selector.Matches(labels.Set(set.Spec.Template.Labels)) {
@@ -59,6 +48,21 @@ func readManifests(t *testing.T) *apps.StatefulSet {
 		t.Error("the pods cannot find each other before they are ready")
 	}
 	return &set
+}
+
+func decodeManifests(t *testing.T, name string, objects []any) {
+	text := readFile(t, "../../deploy/kubernetes/"+name)
+	documents := strings.Split(string(text), "\n---\n")
+	if len(documents) != len(objects) {
+		t.Fatalf("got %d manifests, want %d", len(documents), len(objects))
+	}
+	for i, document := range documents {
+		data, err := yaml.YAMLToJSONStrict([]byte(document))
+		must(t, err)
+		if problems, err := strict.UnmarshalStrict(data, objects[i]); err != nil || len(problems) > 0 {
+			t.Fatalf("%T: %v %v", objects[i], err, problems)
+		}
+	}
 }
 
 // unpackImage unpacks the named image of the current release into root, and returns its configuration. skopeo fails if
@@ -141,7 +145,11 @@ func curl(args ...string) *exec.Cmd {
 
 func TestStatefulSet(t *testing.T) {
 	dir := sandbox(t)
-	set, image := readManifests(t), dir+"/image"
+	var clients core.Service
+	set, image := readManifests(t, "cairn.yaml", &clients), dir+"/image"
+	if !labels.Equals(clients.Spec.Selector, set.Spec.Selector.MatchLabels) {
+		t.Errorf("selector %v does not select the pods", clients.Spec.Selector)
+	}
 	c := set.Spec.Template.Spec.Containers[0]
 	config := unpackImage(t, c.Image, image)
 	must(t, checkOutput(exec.Command("stat", "-c", "%u:%g", image+"/var/lib/cairn"), config.User))
@@ -208,4 +216,24 @@ func TestStatefulSet(t *testing.T) {
 	startPod(last)
 	await(t, func() error { return last.probe(c.ReadinessProbe) })
 	await(t, func() error { return checkOutput(call("range", append(cert, "-d", `{"key": "YQ=="}`)...), `"Yg=="`) })
+}
+
+// TestPostgresContainerHasNoCredentials checks the example without running it. kubernetes.sh runs it.
+func TestPostgresContainerHasNoCredentials(t *testing.T) {
+	spec := readManifests(t, "postgres/postgres.yaml", new(core.Service),
+		new(core.ServiceAccount), new(rbac.Role), new(rbac.RoleBinding)).Spec.Template.Spec
+	c := spec.Containers[slices.IndexFunc(spec.Containers, func(c core.Container) bool { return c.Name == "postgres" })]
+	if *spec.AutomountServiceAccountToken {
+		t.Error("PostgreSQL gets the token for Kubernetes")
+	}
+	for _, volume := range c.VolumeMounts {
+		if volume.Name == "store" || volume.Name == "account" {
+			t.Errorf("PostgreSQL gets the volume %s", volume.Name)
+		}
+	}
+	for _, variable := range c.Env {
+		if variable.Name == "CAIRN_TOKEN" {
+			t.Error("PostgreSQL gets the join token")
+		}
+	}
 }

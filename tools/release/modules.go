@@ -31,7 +31,7 @@ func (t *target) compileModules(agent string) error {
 	}
 	t.modules = map[string][]byte{}
 	for _, major := range postgresVersions {
-		binDir := findPostgres(major)
+		binDir := findPostgres(major, t.arch)
 		if binDir == "" {
 			fmt.Fprintf(os.Stderr,
 				"warning: %s gets no module for PostgreSQL %d: run tools/install-postgres.sh %[2]d\n",
@@ -54,16 +54,16 @@ func (t *target) compileModules(agent string) error {
 	return nil
 }
 
-// findPostgres returns the directory with the programs of a major version, or "" if its headers are not installed. It
-// prefers the exact version that tools/install-postgres.sh installs to Debian's.
-func findPostgres(major int) string {
-	for _, layout := range []struct{ headers, programs string }{
-		{"/opt/postgresql-%d/include/server", "/opt/postgresql-%d/bin"},
-		{"/usr/include/postgresql/%d/server", "/usr/lib/postgresql/%d/bin"},
-	} {
-		if _, err := os.Stat(fmt.Sprintf(layout.headers, major)); err == nil {
-			return fmt.Sprintf(layout.programs, major)
-		}
+// findPostgres returns the directory with the programs of a major version, or "" if it has no headers that work for an
+// architecture. It prefers the exact version that tools/install-postgres.sh installs to Debian's, whose headers a cross
+// compiler cannot use.
+func findPostgres(major int, arch string) string {
+	if _, err := os.Stat(fmt.Sprintf("/opt/postgresql-%d/include/server", major)); err == nil {
+		return fmt.Sprintf("/opt/postgresql-%d/bin", major)
+	}
+	_, err := os.Stat(fmt.Sprintf("/usr/include/postgresql/%d/server", major))
+	if err == nil && arch == runtime.GOARCH {
+		return fmt.Sprintf("/usr/lib/postgresql/%d/bin", major)
 	}
 	return ""
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"regexp"
+	"runtime"
 	"strings"
 	"testing"
 )
@@ -18,7 +19,7 @@ func TestPostgresFromPackage(t *testing.T) {
 	t.Parallel()
 	for _, major := range postgresVersions {
 		t.Run(fmt.Sprint(major), func(t *testing.T) {
-			binDir := findPostgres(major)
+			binDir := findPostgres(major, runtime.GOARCH)
 			if binDir == "" {
 				t.Skipf("SKIPPED: run tools/install-postgres.sh %d", major)
 			}
