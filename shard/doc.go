@@ -91,6 +91,7 @@
 //   - A [Configurable] storage receives its settings from Cairn's rollouts.
 //   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and pause copying while it slows clients.
 //   - A [Supervisor] runs a separate database server for each copy.
+//   - A [Replacer] restores a shard from a backup, or upgrades its data to a new format.
 //   - An [Archiver] takes backups, on a schedule and on request.
 //
 // # Databases that elect their own leaders

@@ -66,6 +66,7 @@ func newShardLs(e env) *cobra.Command {
 STATE:
   led           a copy serves clients
   handing over  the leader has stopped, and another copy is about to lead
+  stopped       a restore or an upgrade is about to switch the data; see cairn op ls
   following     the copies follow a foreign primary, until cairn shard promote
   no leader     the node at --host cannot reach a serving copy: see cairn shard show`,
 		Example: `  cairn shard ls orders
