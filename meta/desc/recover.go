@@ -3,6 +3,7 @@ package desc
 import (
 	"bytes"
 	"fmt"
+	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -43,6 +44,9 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 	}
 	if mark := next.Shard.GetReplacement(); mark != nil && mark.State != Switched {
 		mark.State = Discarded
+	}
+	if l := next.Shard.GetLineage(); slices.Contains(l.GetPrepared(), ReplicaOn(d, node).GetReplicaId()) {
+		l.Prepared = []uint64{id} // the storage may not have switched yet
 	}
 	return next, nil
 }

@@ -35,6 +35,15 @@ func (c *candidate) chooseCopy() {
 	if c.best = nil; len(copies) == 0 {
 		return
 	}
+	// Positions from before a restore or an upgrade say nothing about the present data.
+	latest := slices.MaxFunc(copies, func(a, b survivor) int {
+		return cmp.Or(compareBools(a.mayBeWhole(), b.mayBeWhole()), cmp.Compare(a.lineage(), b.lineage()))
+	})
+	for _, s := range copies {
+		if s.lineage() < latest.lineage() {
+			s.Copy = &recoverypb.Copy{}
+		}
+	}
 	best := slices.MaxFunc(copies, func(a, b survivor) int { // the lowest node wins a tie
 		return cmp.Or(
 			compareBools(a.mayBeWhole(), b.mayBeWhole()),
@@ -68,6 +77,7 @@ func (c *candidate) describeCopies(step *recoverypb.Step) {
 	}
 }
 
+func (s survivor) lineage() uint64               { return s.replica.Descriptor_.Shard.GetLineage().GetId() }
 func (s survivor) mayBeWhole() bool              { return s.Copy == nil || s.Copy.Whole }
 func (s survivor) position() leadership.Position { return leadership.PositionOf(s.Copy.GetPosition()) }
 

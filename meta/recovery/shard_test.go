@@ -11,6 +11,7 @@ import (
 
 func TestPlanChoosesCopyOfShard(t *testing.T) {
 	const standby, witness, observer, otherObserver = 2, 3, 4, 5
+	const missedRestore = "in sync and ahead, but from before a restore"
 	at := func(epoch, offset uint64) *recoverypb.Copy {
 		return &recoverypb.Copy{Whole: true, Position: &metapb.ShardPosition{Epoch: epoch, Offset: offset}}
 	}
@@ -29,6 +30,7 @@ func TestPlanChoosesCopyOfShard(t *testing.T) {
 		"in sync, but behind":             {copies{standby: at(6, 9), observer: at(6, 10)}, observer, 0},
 		"in sync, but without data":       {copies{standby: {}, observer: nil}, observer, 0},
 		"another copy has heard of more":  {copies{observer: behind, otherObserver: at(6, 11)}, otherObserver, 25},
+		missedRestore:                     {copies{standby: at(6, 90), observer: at(1, 10)}, observer, 0},
 		"an incomplete copy is ahead": {
 			copies{observer: {Position: at(6, 30).Position}, otherObserver: at(6, 11)}, otherObserver, 30,
 		},
@@ -47,6 +49,10 @@ func TestPlanChoosesCopyOfShard(t *testing.T) {
 				if !survives {
 					lost = append(lost, base.NodeID(r.NodeId))
 					continue
+				}
+				d := desc.Clone(d)
+				if name == missedRestore && r.NodeId == observer {
+					d.Shard.Lineage = &metapb.ShardLineage{Id: 1}
 				}
 				s := survey(t, r.NodeId)
 				s.Replicas = append(s.Replicas, &recoverypb.Replica{

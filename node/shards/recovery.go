@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/api/eventpb"
@@ -34,6 +35,9 @@ func (s *Shards) SurveyCopies(ctx context.Context, survey *recoverypb.Survey) {
 			continue
 		}
 		h := held[c.group][c.shard]
+		if l := r.Descriptor_.Shard.GetLineage(); l != nil && !c.hasSwitched(ctx, l) { // h describes former data
+			h = shard.Held{Whole: slices.Contains(l.Prepared, r.ReplicaId)}
+		}
 		if whole := h.Whole && !h.Missing; !whole || h.Position != (shard.Position{}) { // else it is still starting
 			r.Copy = &recoverypb.Copy{
 				Whole:    whole,

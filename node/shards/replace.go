@@ -209,6 +209,15 @@ func (s *Shards) switchLineage(ctx context.Context, c *localCopy, d *metapb.Rang
 	})
 }
 
+// hasSwitched reports whether the storage is known to have switched to a lineage.
+func (c *localCopy) hasSwitched(ctx context.Context, l *metapb.ShardLineage) bool {
+	if c.recordLock.Acquire(ctx, 1) != nil {
+		return false
+	}
+	defer c.recordLock.Release(1)
+	return c.record.GetLineage() == l.Id
+}
+
 // updateClaim claims the shard if necessary, and changes the claim durably. c.recordLock is held.
 func (s *Shards) updateClaim(c *localCopy, change func(*metapb.ShardCopy)) error {
 	if err := s.claim(c, c.record.GetReplicaId()); err != nil {
