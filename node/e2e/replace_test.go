@@ -301,6 +301,24 @@ func TestRestoreIsCancelledUntilItSwitches(t *testing.T) {
 	}
 }
 
+func TestRestoreAndUpgradeReachObserversAndNewCopies(t *testing.T) {
+	c := startReplacing(t, false /* witness */)
+	c.copies = append(c.copies, c.addNode("db4", "e"))
+	c.awaitOutput("exit 0", "policy set --keyspace orders observers=1")
+	c.awaitOutput(`db4\(observer`, "shard ls orders")
+	c.newBackup(c.copies...)
+	c.wantOutput("exit 0", restoreCommand+" --wait")
+	if got := c.descriptor().Shard.Lineage.GetPrepared(); len(got) != 4 {
+		t.Errorf("got the prepared replicas %v, want the voters and the observer", got)
+	}
+	c.copies[3].kill()
+	c.wantOutput("(?s)db4: .*will copy the new data.*exit 0", upgradeCommand+" --wait")
+	c.endFaults()
+	c.copies = append(c.copies, c.addNode("db5", "f"))
+	c.awaitOutput("exit 0", "policy set --keyspace orders observers=0 replicas=5")
+	c.onEachLeader(c.wantRestored)
+}
+
 // The copies without the restored data are a majority with each other, or with the witness.
 func (c *replacing) neverServesFormerData() {
 	source := c.copies[0]
