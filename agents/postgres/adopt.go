@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"regexp"
 	"strings"
 	"syscall"
 
@@ -30,6 +31,7 @@ type foreignServer struct {
 	ConfigFile, HBAFile, Libraries string
 	RecoveryTarget                 string // the name of a recovery_target parameter that is set, if any
 	Addresses, Sockets             string // see state.Addresses
+	HasPatroni                     bool   // Patroni has a session, which it keeps for as long as it runs
 }
 
 // inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage
@@ -57,11 +59,15 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 		       (select coalesce(min(name), '') from pg_settings
 		        where name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' and setting <> ''),
 		       coalesce((select setting from transient where name = 'listen_addresses'), ''),
-		       coalesce((select setting from transient where name = 'unix_socket_directories'), '')
+		       coalesce((select setting from transient where name = 'unix_socket_directories'), ''),
+		       exists (select from pg_stat_activity where application_name ~ '^Patroni( heartbeat| restapi)?$')
 		from pg_control_system()`)
 	_, listed := in.agent.settings.Load().Parameters["shared_preload_libraries"]
 	switch {
 	case err != nil:
+	case f.HasPatroni: // even a paused Patroni rewrites the settings for replication
+		err = refuse("adopt: Patroni still manages the server in %s: run patronictl pause --wait, then stop Patroni",
+			in.server.data)
 	case f.Port != in.port:
 		err = refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen",
 			in.server.data, f.Port, in.id, in.port)
@@ -181,8 +187,14 @@ func (s *standby) refuseOtherCluster(id uint64) error {
 // Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but
 // nothing fences or fails over any more, and dropping the group deletes no data. All shards must be paused.
 func (a *Agent) Release(ctx context.Context) error {
+	pausing, cancel := context.WithTimeout(ctx, pauseArrival)
+	defer cancel()
 	for _, in := range a.allInstances() {
-		if st := in.state.Load(); st.Phase != absent && !st.Paused {
+		mayRelease := func() (bool, error) {
+			st := in.state.Load()
+			return st.Phase == absent || st.Paused, nil
+		}
+		if poll(pausing, mayRelease) != nil {
 			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", in.id, a.cfg.Group)
 		}
 	}
@@ -215,4 +227,32 @@ func (in *instance) release() error {
 		return in.configure(role{primary: c.Leader.Endpoint, name: nonVoterName(c.Replica), slot: slotName(c.Replica)})
 	}
 	return in.reconfigure()
+}
+
+// releasedParameters reduces the agent's parameters to those that a server needs to continue without the agent.
+// cairn.managed still lists them, so that the operator can reset them, and a later adoption replaces them.
+func releasedParameters(p map[string]string) map[string]string {
+	for _, name := range []string{groupParameter, "cairn.epoch", "restart_after_crash", "restore_command"} {
+		delete(p, name)
+	}
+	// Removing the rule could bring back one from before the adoption, which names standbys that no longer exist.
+	if rule := p["synchronous_standby_names"]; rule == noStandby || rule == selfName {
+		p["synchronous_standby_names"] = ""
+	}
+	return withManagedList(p)
+}
+
+var authenticationFileLine = regexp.MustCompile(`(?m)^\s*(hba|ident)_file\s*=\s*'.*/pg_(hba|ident)\.conf'.*\n`)
+
+// forgetSourcePaths makes a clone read the pg_hba.conf and pg_ident.conf in its own data directory, if that is where
+// the agent writes its rules. Patroni puts their absolute paths into postgresql.conf, and those suit only the source.
+func (in *instance) forgetSourcePaths(clone server) error {
+	if file := in.state.Load().HBAFile; file != "" && file != in.server.path("pg_hba.conf") {
+		return nil
+	}
+	content, err := os.ReadFile(clone.path("postgresql.conf"))
+	if err == nil {
+		_, err = writeFile(clone.path("postgresql.conf"), authenticationFileLine.ReplaceAllString(string(content), ""))
+	}
+	return err
 }

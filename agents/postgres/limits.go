@@ -53,6 +53,9 @@ const (
 	// stuckDelay applies to a standby that may need a restart, and cannotLeadDelay to a standby that needs an operator.
 	stuckDelay      = 30 * time.Second
 	cannotLeadDelay = time.Hour
+	// pauseArrival is how long a release waits for a pause. cairn shard pause returns before all agents have heard of
+	// it.
+	pauseArrival = 3 * time.Second
 	// reloadTimeout ends the wait for a reload that has failed, which the server only logs.
 	reloadTimeout = 2 * time.Second
 	// stuckAfter is how long a standby may fail to stream from a reachable primary before the agent looks for the

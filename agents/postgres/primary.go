@@ -354,8 +354,12 @@ func (in *instance) inspectSettings(
 }
 
 // sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. That
-// includes the standbyLimits that the agent has raised on the command line, but no other command-line option.
-const sqlPrimaryNeedsRestart = `case when source = 'command line' then name like 'max\_%' else pending_restart end`
+// includes the standbyLimits that the agent has raised on the command line, but no other command-line option. Patroni
+// repeats the configured limits there, and those would not change.
+const sqlPrimaryNeedsRestart = `case when source <> 'command line' then pending_restart
+	else name like 'max\_%' and (name, setting) not in (
+		select distinct on (lower(f.name)) lower(f.name), f.setting from pg_file_settings f
+		where f.name is not null order by lower(f.name), f.seqno desc) end`
 
 // pendingRestart returns the names of the parameters that would change if the server restarted as a primary.
 func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err error) {

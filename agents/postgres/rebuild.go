@@ -31,6 +31,7 @@ func keptSuffix() string { return fmt.Sprint(".cairn-kept-", time.Now().Unix()) 
 // localFiles belong to a node, but clones and rewinds replace them with those of the primary.
 var localFiles = []string{
 	"postgresql.conf", autoFile, privateFile, "pg_hba.conf", "pg_ident.conf", "server.crt", "server.key",
+	"postgresql.base.conf", // Patroni moves the original postgresql.conf there, and includes it
 }
 
 // initdb creates the shard's first copy.
@@ -252,6 +253,9 @@ func (in *instance) newData() server {
 // install replaces the data directory of a stopped server.
 func (in *instance) install(next server, p phase) error {
 	id := next.systemID()
+	if err := in.forgetSourcePaths(next); err != nil {
+		return err
+	}
 	if err := errors.Join(writeFiles(next, readFiles(in.server)), next.markStandby()); err != nil {
 		return err
 	}

@@ -287,11 +287,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		p["synchronous_standby_names"] = r.rule
 	}
 	if st.Released {
-		maps.DeleteFunc(p, func(name, value string) bool {
-			return name == groupParameter || name == "cairn.epoch" || name == "restart_after_crash" ||
-				name == "restore_command" || value == noStandby || value == selfName
-		})
-		return p
+		return releasedParameters(p)
 	}
 	if version := in.server.programs(); version.module != "" {
 		p["shared_preload_libraries"] = version.withModule(p["shared_preload_libraries"])
@@ -299,7 +295,13 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	p[observersParameter] = r.observers
 	p["cairn.lease_file"] = a.cfg.Socket() + ".lease"
 	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
-	p[tablespaceParameter], p["cairn.managed"] = in.moduleSocket(), ""
+	p[tablespaceParameter] = in.moduleSocket()
+	return withManagedList(p)
+}
+
+// withManagedList adds the parameter that lists all names in p, including its own.
+func withManagedList(p map[string]string) map[string]string {
+	p["cairn.managed"] = ""
 	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
 	return p
 }

@@ -1,0 +1,401 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// patroniConfig follows Debian's template, with a shorter cycle. The ports 8008 and 8009 are swapped compared with the
+// page, because the other tests expect the agents on 8008.
+const patroniConfig = `scope: 15-main
+name: {name}
+restapi: {listen: "{ip}:8009", connect_address: "{ip}:8009"}
+etcd3: {hosts: "{etcd}"}
+bootstrap:
+  initdb: [no-sync]
+  dcs:
+    ttl: 20
+    loop_wait: 2
+    retry_timeout: 9
+    check_timeline: true
+    synchronous_mode: {sync}
+    synchronous_mode_strict: {sync}
+    postgresql:
+      use_pg_rewind: true
+      parameters: {max_connections: 120, work_mem: 9MB, shared_preload_libraries: pg_stat_statements}
+      pg_hba:
+      - local all,replication all peer
+      - host all {user} 127.0.0.0/8 trust
+      - host replication replicator 127.0.0.0/8 md5
+postgresql:
+  listen: "{ip}:6432"
+  connect_address: "{ip}:6432"
+  use_unix_socket: true
+  bin_dir: {bin}
+  data_dir: {dir}/old/main
+  config_dir: {dir}/{config}
+  pgpass: {dir}/old/pgpass
+  basebackup: {checkpoint: fast}
+  authentication:
+    superuser: {username: {user}}
+    replication: {username: replicator, password: rep-pass}
+  recovery_conf:
+    restore_command: pgbackrest --config={dir}/pgbackrest.conf --stanza=main archive-get %f %p
+  parameters:
+    shared_buffers: 16MB
+    unix_socket_directories: {dir}/old
+    logging_collector: "on"
+    log_directory: {dir}/old
+    log_filename: log
+    archive_mode: "on"
+    archive_command: pgbackrest --config={dir}/pgbackrest.conf --stanza=main archive-push %p
+`
+
+const patroniArchiveConfig = `[global]
+repo1-path={repository}
+repo1-bundle=y
+compress-type=lz4
+start-fast=y
+log-level-file=off
+lock-path={dir}/old
+[main]
+pg1-path={dir}/old/main
+pg1-port=6432
+pg1-socket-path={dir}/old
+`
+
+// patroniCluster is a cluster whose servers were created by Patroni. Its first machine has the primary.
+type patroniCluster struct {
+	*cluster
+	members   []*machine
+	processes map[*machine]*exec.Cmd
+}
+
+// insertLoad inserts numbers into the table t, on whichever server is the primary.
+type insertLoad struct {
+	stop     func()
+	failures atomic.Int64
+
+	mu           sync.Mutex
+	acknowledged []int64
+	slowest      time.Duration // of the inserts since the last report
+}
+
+// The configuration is outside the data directory, as on Debian.
+func TestPatroniPage(t *testing.T) {
+	startPatroni(t, 3, "{sync}", "true", "{config}", "etc").runPage()
+}
+
+func TestAsynchronousPatroniPairGetsWitness(t *testing.T) {
+	startPatroni(t, 2, "{sync}", "false", "{config}", "old/main").
+		runPage(" db3;", ";", ", 'db3'", "", "--storage postgres", "--storage postgres --replicas 2 --witnesses 1")
+}
+
+func TestCloneForgetsPatronisPaths(t *testing.T) {
+	c := startCluster(t, nil)
+	p := c.primary()
+	const settings, rules = "pg/0/data/postgresql.conf", "pg/0/data/pg_hba.conf"
+	p.write(settings, p.read(settings)+"hba_file = '"+p.path(rules)+"'\n")
+	m := c.others(p)[0]
+	m.kill()
+	c.must(os.RemoveAll(m.path("pg/0/data")))
+	m.start()
+	m.awaitValue("show hba_file", m.path(rules))
+}
+
+func (c *patroniCluster) runPage(replacements ...string) {
+	db1, db2 := c.members[0], c.members[1]
+	p := c.openPage("how-to/postgres/patroni.md", db1, append(replacements,
+		"/etc/patroni/config.yml", db1.path("patroni.yml"), "db2:8008", db2.ip+":8009",
+		"-h db2", "-v ON_ERROR_STOP=1 -h "+db2.ip, "-h $host", "-v ON_ERROR_STOP=1 -h "+c.subnet+"${host#db}")...)
+	p.env = append(p.env, "no_proxy=*")
+	load := c.startInserts()
+	for _, m := range c.machines {
+		m.start()
+	}
+
+	c.undisturbed("the take-over", load, func() {
+		p.next(nil, "Success")
+		p.next(c.onMembers(func(m *machine) {
+			if m == c.members[len(c.members)-1] {
+				c.wantAdoptionRefused()
+			}
+			c.stopMember(m)
+		}))
+		p.next(nil, "active")
+		p.next(nil)
+	})
+	c.awaitOutput("shard show pg/0", db1.name+": shared_preload_libraries: applied when the server restarts")
+	p.next(nil, "transferred")
+	c.awaitNoWarnings()
+	db2.awaitValue("select current_setting('work_mem') || current_setting('max_connections')", "9MB120")
+	db2.kill()
+	c.awaitInserts(load)
+	db2.start()
+	c.awaitNoWarnings()
+	c.awaitOutput("shard transfer pg/0 --to db2")
+	c.awaitNoWarnings()
+
+	c.undisturbed("the hand-back", load, func() {
+		p.next(nil, "released")
+		p.next(c.onMembers(func(m *machine) {
+			m.stopCairn(syscall.SIGTERM)
+			_, err := m.agent("stop")
+			c.must(err)
+		}))
+		p.next(c.onMembers(c.startMember))
+		p.next(c.onMembers(c.startMember))
+		p.next(nil, "Success")
+	})
+	for _, m := range c.members {
+		m.wantLog("cloning", 0)
+		m.awaitValue("select string_agg(name, ',') from pg_file_settings where sourcefile ~ 'auto.conf'", "")
+		m.awaitValue("select count(*) from pg_replication_slots where slot_name ~ 'cairn'", "0")
+	}
+	last := c.switchOver(db2)
+	c.awaitInserts(load)
+	load.stop()
+	for _, m := range append(c.members, c.restoreFirstBackup(last)) {
+		m.awaitValue(load.countMissingSQL(), "0")
+	}
+	c.Logf("all servers and the restored backup have all %d acknowledged commits", len(load.acknowledged))
+}
+
+// startPatroni returns three machines, of which n have a member of a Patroni cluster with one backup. Cairn is
+// configured, but has not started.
+func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
+	for _, program := range []string{"patroni", "etcd", "pgbackrest"} {
+		if _, err := exec.LookPath(program); err != nil {
+			t.Skip(program, "is not installed")
+		}
+	}
+	if majorVersion(*binDir) > 15 {
+		t.Skip("Debian's Patroni and pgBackRest do not know this version of PostgreSQL")
+	}
+	t.Parallel()
+	c := &patroniCluster{cluster: newCluster(t, 3), processes: map[*machine]*exec.Cmd{}}
+	c.members, c.machines[2].withoutAgent = c.machines[:n:n], n < 3
+	primary, etcd := c.members[0], c.subnet+"9:2379"
+	primary.spawn("etcd", "--data-dir", primary.ownDir("old")+"/etcd",
+		"--listen-peer-urls", "http://"+c.subnet+"9:2380",
+		"--listen-client-urls", "http://"+etcd, "--advertise-client-urls", "http://"+etcd)
+	for _, m := range c.members {
+		fill := strings.NewReplacer(append(replacements, "{name}", m.name, "{ip}", m.ip, "{dir}", m.dir, "{etcd}", etcd,
+			"{bin}", *binDir, "{user}", superuser(), "{repository}", c.repository())...).Replace
+		m.write("patroni.yml", fill(patroniConfig))
+		m.write("pgbackrest.conf", fill(patroniArchiveConfig))
+		m.byHand("touch", m.ownDir("etc")+"/postgresql.conf", m.path("etc/pg_ident.conf"))
+		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
+		m.config["backup"] = map[string]any{
+			"pgbackrest": map[string]string{"config": m.path("pgbackrest.conf"), "stanza": "main"},
+		}
+		m.parameters["shared_preload_libraries"] = "pg_stat_statements"
+		if c.startMember(m); m == primary {
+			m.awaitValue("select count(*) from pg_roles where rolname = 'replicator'", "1")
+			m.onPatroniArchive("stanza-create")
+		}
+	}
+	primary.awaitValue("select count(*) from pg_stat_replication where application_name ~ '^db'", fmt.Sprint(n-1))
+	primary.exec("create table t (n int8 primary key)")
+	primary.onPatroniArchive("backup")
+	return c
+}
+
+// spawn starts a program as the user of the servers. It ends with the machine, and shares the log of the Cairn node.
+func (m *machine) spawn(args ...string) *exec.Cmd {
+	if os.Geteuid() == 0 {
+		args = append([]string{"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups", "--reset-env"},
+			args...)
+	}
+	log, err := os.OpenFile(m.path("cairn.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+	m.cluster.must(err)
+	defer log.Close()
+	cmd := exec.Command(args[0], args[1:]...)
+	cmd.Dir, cmd.Stderr = m.ownDir("old"), log
+	m.cluster.must(cmd.Start())
+	return cmd
+}
+
+func (m *machine) onPatroniArchive(args ...string) {
+	m.cluster.Helper()
+	m.byHand("pgbackrest", append(args, "--config="+m.path("pgbackrest.conf"), "--stanza=main")...)
+}
+
+func (c *patroniCluster) startMember(m *machine) {
+	c.processes[m] = m.spawn("patroni", m.path("patroni.yml"))
+}
+
+// stopMember signals only Patroni itself, as its unit does.
+func (c *patroniCluster) stopMember(m *machine) {
+	c.must(errors.Join(c.processes[m].Process.Signal(syscall.SIGTERM), c.processes[m].Wait()))
+}
+
+// onMembers returns a stand-in for systemctl.
+func (c *patroniCluster) onMembers(action func(*machine)) func(name, verb string) {
+	return func(name, _ string) {
+		for _, m := range c.members {
+			if m.name == name {
+				action(m)
+			}
+		}
+	}
+}
+
+// wantAdoptionRefused creates the group too early, and drops it again. That must not touch the primary.
+func (c *patroniCluster) wantAdoptionRefused() {
+	c.create("--replicas", fmt.Sprint(len(c.members)), "--witnesses", fmt.Sprint(3-len(c.members)))
+	c.awaitOutput("shard show pg/0", "Patroni still manages the server")
+	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.members[0].wantLog("adopting", 0)
+}
+
+// undisturbed checks that steps fail no insert, and end no session on any server.
+func (c *patroniCluster) undisturbed(name string, load *insertLoad, steps func()) {
+	c.Helper()
+	c.awaitInserts(load)
+	var sessions []*pgx.Conn
+	for _, m := range c.members {
+		sessions = append(sessions, m.session())
+	}
+	load.failures.Store(0)
+	load.takeSlowest()
+	steps()
+	c.awaitInserts(load)
+	if n := load.failures.Load(); n > 0 {
+		c.Errorf("%d inserts failed during %s, want none", n, name)
+	}
+	for _, conn := range sessions {
+		c.must(conn.Ping(c.Context()))
+	}
+	c.Logf("the slowest commit during %s took %s", name, load.takeSlowest().Round(time.Millisecond))
+}
+
+// awaitNoWarnings waits until all servers have the module, and could take over.
+func (c *patroniCluster) awaitNoWarnings() {
+	c.Helper()
+	for _, m := range c.members {
+		m.awaitValue("select current_setting('shared_preload_libraries') ~ 'cairn.*pg_stat_statements'", "t")
+	}
+	c.await("healthy copies without warnings", func() error {
+		out, err := c.try("shard", "show", "pg/0", "-o", "json")
+		if strings.Contains(out, `"warnings"`) || strings.Count(out, `"caught up"`) != len(c.members)-1 {
+			return errors.New(out)
+		}
+		_, statusErr := c.try("status") // fails while a standby is not in sync
+		return errors.Join(err, statusErr)
+	})
+}
+
+// switchOver lets Patroni choose another primary, and returns its machine.
+func (c *patroniCluster) switchOver(from *machine) (to *machine) {
+	c.await("Patroni's switchover", func() error {
+		out, err := run(exec.Command("patronictl", "-c", from.path("patroni.yml"),
+			"switchover", "--leader", from.name, "--force"))
+		for _, to = range c.others(from) {
+			if standby, _ := to.query("select pg_is_in_recovery()"); standby == "f" {
+				return nil
+			}
+		}
+		return errors.Join(err, errors.New(out))
+	})
+	return to
+}
+
+// restoreFirstBackup replays the whole archive, which both managers have written, on a further machine.
+func (c *patroniCluster) restoreFirstBackup(primary *machine) *machine {
+	primary.exec("select pg_switch_wal()") // the restored server is a standby, and waits for this segment
+	m := c.add()
+	data := filepath.Join(m.ownDir("old"), "main")
+	primary.onPatroniArchive("restore", "--pg1-path="+data, "--type=standby")
+	m.write("old/main/postgresql.conf", fmt.Sprintf(
+		"listen_addresses = '%s'\nport = 6432\nunix_socket_directories = ''\nmax_connections = 120\n", m.ip))
+	m.write("old/main/pg_hba.conf", "host all all all trust\n")
+	m.pgCtl("start")
+	return m
+}
+
+func (c *patroniCluster) startInserts() *insertLoad {
+	const clients, pause = 4, 20 * time.Millisecond
+	var hosts []string
+	for _, m := range c.members {
+		hosts = append(hosts, m.ip)
+	}
+	conninfo := fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres sslmode=disable target_session_attrs=read-write",
+		strings.Join(hosts, ","), superuser())
+	ctx, cancel := context.WithCancel(c.Context())
+	var running sync.WaitGroup
+	var last atomic.Int64
+	l := &insertLoad{stop: func() { cancel(); running.Wait() }}
+	for range clients {
+		running.Go(func() {
+			for ; ctx.Err() == nil; <-time.After(10 * pause) {
+				conn, err := pgx.Connect(ctx, conninfo)
+				if err != nil {
+					continue
+				}
+				for l.insert(ctx, conn, last.Add(1)) {
+					<-time.After(pause)
+				}
+				_ = conn.Close(ctx)
+			}
+		})
+	}
+	return l
+}
+
+// awaitInserts waits until a hundred more inserts have been acknowledged.
+func (c *patroniCluster) awaitInserts(l *insertLoad) {
+	c.Helper()
+	want := l.count() + 100
+	c.await("inserts", func() error {
+		if got := l.count(); got < want {
+			return fmt.Errorf("got %d commits, want %d", got, want)
+		}
+		return nil
+	})
+}
+
+func (l *insertLoad) insert(ctx context.Context, conn *pgx.Conn, n int64) (ok bool) {
+	start := time.Now()
+	if _, err := conn.Exec(ctx, "insert into t values ($1)", n); err != nil {
+		l.failures.Add(1)
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.acknowledged, l.slowest = append(l.acknowledged, n), max(l.slowest, time.Since(start))
+	return true
+}
+
+func (l *insertLoad) count() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.acknowledged)
+}
+
+func (l *insertLoad) takeSlowest() (d time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	d, l.slowest = l.slowest, 0
+	return d
+}
+
+// countMissingSQL returns a query for the number of acknowledged inserts that a server lacks. The load has stopped.
+func (l *insertLoad) countMissingSQL() string {
+	list := strings.ReplaceAll(fmt.Sprint(l.acknowledged), " ", ",")
+	return "select count(*) from (select unnest(array" + list + ") except select n from t) missing"
+}
