@@ -31,6 +31,7 @@
 //	yield.go      hand over
 //	primary.go    watch a primary and its lease
 //	health.go     tell a server that hangs from one that is busy or locked
+//	patience.go   wait for steps that take long with much data
 //	standby.go    keep a standby streaming
 //	upstream.go   follow a foreign primary
 //	delay.go      delay an observer; incoming.go links the files of pg_receivewal

@@ -166,7 +166,7 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 		case o.starts >= maxStarts && !in.server.running():
 			v.Differences[in.name()], v.Problem = "stopped", in.name()+" does not start"
 			v.Refusal = fmt.Sprintf("%s: %v", v.Problem, in.server.exitError(startFailure))
-		case time.Since(o.healthyAt) > unhealthyAfter && !st.Paused:
+		case time.Since(o.healthyAt) > unhealthyAfter && !st.Paused && in.server.finalCheckpointer().pid == 0:
 			v.Differences[in.name()], v.Problem = in.report().State, in.name()+" neither leads nor streams"
 		default:
 			inconclusive = fmt.Errorf("%s is %s", in.name(), in.report().State)

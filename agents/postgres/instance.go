@@ -95,7 +95,9 @@ type observation struct {
 
 	shutDownAt uint64 // the LSN at which the shutdown record of a foreign primary ends, or 0
 
-	healthyAt time.Time // when the copy last led or streamed
+	replayedSegment string // the newest WAL segment that the server has opened since it last streamed
+
+	healthyAt time.Time // when the copy last led, streamed, or advanced in the replay of its local WAL
 	starts    int       // the server's starts since healthyAt; a planned stop or new settings reset the count
 }
 
@@ -390,7 +392,10 @@ func (in *instance) stop(ctx context.Context, reason string) error {
 		in.log.Info("stopping the server", "reason", reason)
 	}
 	in.lastStart = time.Time{}
+	start := time.Now()
 	in.updateObserved(func(o *observation) { o.starts = 0 })
+	// The time of a planned shutdown does not count towards unhealthyAfter.
+	defer in.updateObserved(func(o *observation) { o.healthyAt = o.healthyAt.Add(time.Since(start)) })
 	return in.server.stop(ctx)
 }
 

@@ -71,8 +71,16 @@ const (
 	// unhealthyAfter is how long a server may neither lead nor stream before that fails a rollout: longer than a
 	// failover or a restart.
 	unhealthyAfter = 15 * time.Second
-	// stopTimeout limits a fast shutdown, which writes all dirty buffers. After that the server is killed.
+	// stopTimeout is how long a fast shutdown may make no progress. After that the server is killed.
 	stopTimeout = 30 * time.Second
+	// slowCloneRate is the bytes per second that a clone is assumed to reach, including the sync of its files and the
+	// replay of the WAL that was written meanwhile. It is low, because Cairn discards a clone that seems overdue.
+	slowCloneRate = 16 << 20
+	// quickCheckpoint is the longest checkpoint after which a hand-over proceeds. Few buffers become dirty in that
+	// time, so the shutdown fits into the five seconds that Cairn allows. After maxCheckpoints, it proceeds in any
+	// case.
+	quickCheckpoint = time.Second
+	maxCheckpoints  = 4
 	// shutdownGrace is how long a hand-over waits for the shutdown before it ends the connections of standbys other
 	// than the successor.
 	shutdownGrace = 100 * time.Millisecond

@@ -22,7 +22,7 @@ func (in *instance) measure(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		in.updateObserved(func(o *observation) { o.Bytes = bytes })
+		in.updateObserved(func(o *observation) { o.Bytes, o.CopyTime = bytes, in.agent.cloneTime(bytes) })
 		in.setWarning(topicDisk, cmp.Or(full, checkDisk(in.server.path("pg_wal"))))
 		if unreadable == "" {
 			in.clearWarning(topicUnreadable)

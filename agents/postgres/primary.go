@@ -262,8 +262,10 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
 				replays[s.PID] = replay
 			}
-		} else if findSender(senders, nonVoterName(m.Replica)).PID == 0 {
+		} else if s = findSender(senders, nonVoterName(m.Replica)); s.PID == 0 {
 			continue
+		} else if s.Replayed > 0 { // a clone or a rewind has ended, and the server catches up
+			f.BytesLeft = max(0, int64(at.Offset-s.Replayed))
 		} else if err := conn.QueryRow(ctx, `
 			select coalesce(max(coalesce(backup_total - backup_streamed, $2)), 0)
 			from pg_stat_progress_basebackup join pg_stat_activity using (pid)

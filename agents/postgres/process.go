@@ -54,9 +54,11 @@ func (s server) readProcesses() (all []process) {
 }
 
 // startupProcess returns the process that replays WAL, or the zero process.
-func (s server) startupProcess() process {
+func (s server) startupProcess() process { return s.findProcess(startupTitle) }
+
+func (s server) findProcess(title *regexp.Regexp) process {
 	for _, p := range s.readProcesses() {
-		if startupTitle.MatchString(p.title) {
+		if title.MatchString(p.title) {
 			return p
 		}
 	}

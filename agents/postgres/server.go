@@ -151,11 +151,11 @@ func (s server) kill(ctx context.Context) error {
 	return os.RemoveAll(s.path("postmaster.pid"))
 }
 
-// stop shuts the server down, and kills it if that takes too long.
+// stop shuts the server down, and kills it if the shutdown stalls.
 func (s server) stop(ctx context.Context) error {
 	s.signal(syscall.SIGINT)
 	s.signalAll(anyTitle, syscall.SIGCONT)
-	if s.awaitExit(ctx, stopTimeout); ctx.Err() != nil {
+	if s.awaitShutdown(ctx, stopTimeout); ctx.Err() != nil {
 		return ctx.Err()
 	}
 	return s.kill(ctx)

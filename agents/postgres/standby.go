@@ -144,6 +144,7 @@ func (s *standby) step(ctx context.Context) error {
 		if s.observeStreaming(ctx) {
 			return s.onStreaming(ctx)
 		}
+		s.observeLocalReplay()
 	}
 	if err := s.inspectSource(ctx); err != nil {
 		s.stuckSince = time.Time{}
@@ -240,7 +241,7 @@ func (s *standby) observeStreaming(ctx context.Context) bool {
 	s.updateObserved(func(o *observation) {
 		o.activity, o.streaming = "connecting", streaming && accepted && isVoter && !s.wantsDelay()
 		if streaming {
-			o.healthyAt, o.starts = time.Now(), 0
+			o.healthyAt, o.starts, o.replayedSegment = time.Now(), 0, ""
 			if o.lag, o.stuckAt = max(0, int64(r.Heard-r.Replayed)), 0; s.replay.isStuck(r.Replayed, r.Flushed) {
 				o.stuckAt = r.Replayed
 			}

@@ -34,6 +34,11 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	_ = poll(archived, func() (bool, error) {
 		return !p.instance.server.archiving() || p.instance.archiving.load().ready.failure != "", nil
 	})
+	return repeatUntilQuick(ctx, func() error { return p.replicateCheckpoint(ctx, conn, to) })
+}
+
+// replicateCheckpoint writes a checkpoint, and waits until the successor has replayed it.
+func (p *primary) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to shard.Member) error {
 	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
 		return err
 	}

@@ -115,8 +115,9 @@ preference (cairn policy).`,
 	to := c.Flags().String("to", "", "`NODE` of the new leader (required)")
 	dry := dryRunFlag(c)
 	requireNodes(c, e, "to")
-	var force bool
+	force, timeout := false, changeTimeout
 	if s == shardSubject {
+		timeout = shardTransferTimeout
 		c.Flags().BoolVar(&force, "force", false,
 			"transfer the leadership even if a copy lags or reports an obstacle to a failover")
 	}
@@ -148,7 +149,7 @@ preference (cairn policy).`,
 		return out.value(view, "%s the leadership of %s from %s to %s\n",
 			verb, out.rangeLabel(r), out.nodes.name(resp.FromNode), out.nodes.name(n))
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, timeout, action)
 	return c
 }
 

@@ -22,6 +22,9 @@ const (
 	shardPollInterval = 50 * time.Millisecond
 	// progressInterval is the minimum time between two lines that report why a command waits.
 	progressInterval = 2 * time.Second
+	// shardTransferTimeout covers the minute that a database may take to prepare a hand-over, and the hand-over itself.
+	// With a shorter one, the command would report a failure, and the leader would change afterwards.
+	shardTransferTimeout = 75 * time.Second
 )
 
 // shardWait waits for shards, and reports the reason whenever it changes.

@@ -1,0 +1,71 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"regexp"
+	"time"
+)
+
+// Patience
+//
+// With much data, a shutdown, a restart or a clone can take longer than any fixed time-out. Giving up then costs far
+// more than waiting: a server that was killed cannot be rewound, and a clone that was discarded starts over. So these
+// waits depend on the progress of the server, or on the size of its data.
+
+var (
+	finalCheckpointTitle = regexp.MustCompile(`^postgres: (.*: )?checkpointer performing shutdown `)
+	recoveringTitle      = regexp.MustCompile(` recovering ([0-9A-F]{24})$`)
+)
+
+// awaitShutdown returns when the postmaster has exited, or its last checkpoint has not advanced during the given time.
+func (s server) awaitShutdown(ctx context.Context, patience time.Duration) {
+	for before := (process{}); ctx.Err() == nil; {
+		s.awaitExit(ctx, patience)
+		now := s.finalCheckpointer()
+		if now.pid == 0 || now.work == before.work {
+			return
+		}
+		before = now
+	}
+}
+
+// finalCheckpointer returns the process that writes the dirty buffers during a shutdown, or the zero process.
+func (s server) finalCheckpointer() process { return s.findProcess(finalCheckpointTitle) }
+
+// observeLocalReplay counts a standby as healthy whenever its replay reaches a further segment. After a restart, it
+// must replay all WAL since its last restartpoint before it streams, and may accept no session until then.
+func (in *instance) observeLocalReplay() {
+	if time.Since(in.lastObserved().healthyAt) < stuckAfter { // listing the processes would slow down a failover
+		return
+	}
+	m := recoveringTitle.FindStringSubmatch(in.server.startupProcess().title)
+	in.updateObserved(func(o *observation) {
+		if m != nil && m[1] > o.replayedSegment {
+			o.healthyAt, o.replayedSegment = time.Now(), m[1]
+		}
+	})
+}
+
+// cloneTime returns shard.Status.CopyTime. A move needs it, because the primary sees no progress while the new copy
+// restores a backup, syncs its files, or replays its local WAL.
+func (a *Agent) cloneTime(bytes int64) time.Duration {
+	rate := min(cmp.Or(a.copyRate.Load(), slowCloneRate), slowCloneRate)
+	return time.Duration(bytes/rate) * time.Second
+}
+
+// repeatUntilQuick repeats a slow checkpoint, because the clients have dirtied many buffers again meanwhile. It stops
+// early if the next checkpoint might not end before the deadline of ctx.
+func repeatUntilQuick(ctx context.Context, checkpoint func() error) error {
+	for range maxCheckpoints {
+		start := time.Now()
+		if err := checkpoint(); err != nil {
+			return err
+		}
+		took := time.Since(start)
+		if deadline, ok := ctx.Deadline(); took <= quickCheckpoint || ok && time.Until(deadline) < took {
+			break
+		}
+	}
+	return nil
+}
