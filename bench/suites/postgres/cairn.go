@@ -19,18 +19,20 @@ listen: %[2]s:5432
 http: %[2]s:8008
 password_file: %[1]s/password
 module: %[3]s/cairn.so
-parameters: {shared_buffers: 32MB}
 pg_hba: ["host all postgres 10.0.0.0/8 trust"]
-`
+%[4]s`
 
 // cairnManager runs a Cairn node with default settings beside each server. If the metadata is to be lost, three further
 // nodes hold three of the five voters of its ranges.
 type cairnManager struct {
 	*cluster.Cluster
-	db *database
+	db       *database
+	settings string // further lines of the agents' files
 }
 
-func newCairn(db *database) manager { return &cairnManager{db: db} }
+func newCairn(db *database) manager {
+	return &cairnManager{db: db, settings: "parameters: {shared_buffers: 32MB}\n"}
+}
 
 func metadataKeyspaces() []string { return []string{"root", "meta", "sys"} }
 
@@ -91,8 +93,9 @@ func (m *cairnManager) setUp(ctx context.Context, node *cluster.Node, installDir
 	}
 	configFile, passwordFile := filepath.Join(node.Dir, "postgres.yaml"), filepath.Join(node.Dir, "password")
 	node.Flags = []string{"--postgres", configFile}
+	config := fmt.Appendf(nil, agentConfig, node.Dir, node.Machine.IP, installDir, m.settings)
 	return errors.Join(
-		os.WriteFile(configFile, fmt.Appendf(nil, agentConfig, node.Dir, node.Machine.IP, installDir), 0o644),
+		os.WriteFile(configFile, config, 0o644),
 		os.WriteFile(passwordFile, []byte("bench"), 0o600),
 		proc.Run(ctx, "chown", "postgres:", passwordFile),
 	)

@@ -21,6 +21,8 @@ const (
 	servers = 3
 	// waitTimeout limits every wait. It is several times Patroni's slowest recovery.
 	waitTimeout = 2 * time.Minute
+	// sessionSettings turn off the logging of errors, because a standby refuses every insert.
+	sessionSettings = " port=5432 user=postgres dbname=postgres sslmode=disable log_min_messages=fatal"
 )
 
 // manager runs PostgreSQL on the machines of a database. An argument i is the index of such a machine.
@@ -119,10 +121,8 @@ func (db *database) awaitHealth(ctx context.Context) (current roles, err error) 
 	return current, err
 }
 
-// connect opens a session that does not log errors, because a standby refuses every insert.
 func (db *database) connect(ctx context.Context, i int) (*pgx.Conn, error) {
-	const settings = " port=5432 user=postgres dbname=postgres sslmode=disable log_min_messages=fatal"
-	return pgx.Connect(ctx, "host="+db.machines[i].IP+settings)
+	return pgx.Connect(ctx, "host="+db.machines[i].IP+sessionSettings)
 }
 
 // query runs a statement that returns at most one column of integers.
