@@ -5,6 +5,7 @@ import { Facts, Missing, Page, Pending, Verdict } from '../parts/common'
 import { Mark } from '../parts/Mark'
 import { Linked, nodeList, verb } from '../parts/text'
 import { idsParam, isPast, param, setParams, state, toggleId } from '../state'
+import { Backups, isPostgres, lagOf, type ShardStatus } from './Database'
 import { Story } from './Events'
 import { Sieve } from './Sieve'
 
@@ -19,6 +20,8 @@ function Details({ range }: { range: Range }) {
   const usage = usageOf(range)
   const path = `ranges/${range.id}/explain?from_node=${Number(param('from'))}`
   const answer = useAnswer(async () => (isPast() ? undefined : (await call<{ explanation: Explanation }>(path)).explanation), path + isPast(), state.timeline.version)
+  const statusPath = range.kind === 'shards' && !isPast() ? `shard-groups/${range.keyspace}/shards?first=${range.shard}&limit=1` : ''
+  const status = useAnswer(async () => (statusPath ? (await call<{ shards: ShardStatus[] }>(statusPath)).shards[0] : undefined), statusPath, state.timeline.version).value
   return (
     <Page title={range.name} headline={`r${range.id} ${condition(range)}.`} command={`cairn ${range.kind === 'shards' ? 'shard' : 'range'} why ${range.name}`}>
       <Facts facts={{
@@ -27,7 +30,7 @@ function Details({ range }: { range: Range }) {
       }} />
       <div class="two lead">
         <div>
-          <Copies range={range} explanation={answer.value} />
+          <Copies range={range} status={status} explanation={answer.value} />
           {answer.value ? <Sieve range={range} explanation={answer.value} /> : (
             <section>
               <h2>What does the planner say?</h2>
@@ -37,7 +40,8 @@ function Details({ range }: { range: Range }) {
           )}
         </div>
         <div>
-          <IfStopped range={range} />
+          <Backups status={status} />
+          <IfStopped range={range} leader={isPostgres(status) ? 'primary' : 'leader'} />
           <Story about={e => e.range === range.id || (e.group === range.keyspace && e.shard !== undefined && e.shard === range.shard)} />
         </div>
       </div>
@@ -79,56 +83,38 @@ function hereBecause(range: Range, node: Node) {
   return alone ? `it is the only copy in ${node.zone}` : 'it takes its share of the copies'
 }
 
-function describeRole(range: Range, id: number) {
+function describeRole(range: Range, id: number, postgres: boolean) {
   const role = roleOf(range, id)
   const silent = !cluster().node.get(id)?.up
   if (role) return silent ? `${role}, silent` : role
-  const activity = silent ? 'silent' : id === range.leader ? 'leads' : range.voters.includes(id) ? 'follows' : 'arrives'
+  const [leader, voter, learner] = postgres ? ['primary', 'standby', 'new standby'] : ['leads', 'follows', 'arrives']
+  const activity = silent ? 'silent' : id === range.leader ? leader : range.voters.includes(id) ? voter : learner
   return range.inSync ? `${activity}, ${range.inSync.includes(id) ? 'in sync' : 'not in sync'}` : activity
 }
 
-/** ShardStatus is a part of the message of that name in the REST API. */
-interface ShardStatus {
-  descriptor?: { replicas: { replica_id: string; node_id: string }[] }
-  copies: {
-    node_id: string
-    serves: boolean
-    waiting: string
-    warnings: string[]
-    followers: { replica_id: string; caught_up: boolean; bytes_left: string; bytes_unapplied: string }[]
-  }[]
-}
-
-/** describeLag says how far the copy on a node is behind, according to the leader. */
-function describeLag(status: ShardStatus, node: number) {
-  const replica = status.descriptor?.replicas.find(r => r.node_id === `${node}`)
-  const follower = status.copies.find(c => c.serves)?.followers.find(f => f.replica_id === replica?.replica_id)
-  if (!follower || (!follower.caught_up && follower.bytes_left === '0')) return 'its lag is unknown'
-  return `it lags by ${bytes(Number(follower.bytes_left) + Number(follower.bytes_unapplied))}`
-}
-
-function Copies({ range, explanation }: { range: Range; explanation?: Explanation }) {
-  const path = range.kind === 'shards' && !isPast() ? `shard-groups/${range.keyspace}/shards?first=${range.shard}&limit=1` : ''
-  const status = useAnswer(async () => (path ? (await call<{ shards: ShardStatus[] }>(path)).shards[0] : undefined), path, state.timeline.version).value
+function Copies({ range, status, explanation }: { range: Range; status?: ShardStatus; explanation?: Explanation }) {
+  const postgres = isPostgres(status)
   return (
     <section>
       <h2 class="sr">Copies</h2>
       <table class="own">
-        <thead><tr><th>Copy on</th><th>Role</th><th>Here because</th></tr></thead>
+        <thead><tr><th>Copy on</th><th>Role</th>{postgres && <><th>Timeline</th><th>Lag</th></>}<th>Here because</th></tr></thead>
         <tbody>
           {holders(range).map(id => {
             const node = cluster().node.get(id)
             const chosen = explanation?.from_node === `${id}`
             const copy = status?.copies.find(c => c.node_id === `${id}`)
-            const lag = status && roleOf(range, id) === 'observer' && describeLag(status, id)
-            const remarks = [node && hereBecause(range, node), lag, copy?.waiting, copy?.warnings].flat().filter(Boolean)
+            const lag = lagOf(status, id)
+            const observerLag = status && !postgres && roleOf(range, id) === 'observer' && (lag ? `it lags by ${lag}` : 'its lag is unknown')
+            const remarks = [node && hereBecause(range, node), observerLag, copy?.waiting, copy?.warnings].flat().filter(Boolean)
             return (
               <tr key={id} class={chosen ? 'on' : ''}>
                 <td>
                   <button aria-pressed={chosen} title="Ask where this copy could go" onClick={() => setParams({ from: `${id}` })}><Mark kind={pileOf(range, node)} /> <b>{nodeName(id)}</b></button>
                   {' '}<span class="soft x">{node?.zone}</span>
                 </td>
-                <td>{describeRole(range, id)}</td>
+                <td>{describeRole(range, id, postgres)}</td>
+                {postgres && <><td>{Number(copy?.position?.epoch) || '–'}</td><td>{lag ?? '–'}</td></>}
                 <td><Linked text={remarks.join('; ')} /></td>
               </tr>
             )
@@ -139,7 +125,7 @@ function Copies({ range, explanation }: { range: Range; explanation?: Explanatio
   )
 }
 
-function IfStopped({ range }: { range: Range }) {
+function IfStopped({ range, leader }: { range: Range; leader: string }) {
   const off = idsParam('off')
   const staysUp = (id: number) => !off.includes(id) && cluster().node.get(id)?.up
   const left = range.voters.filter(staysUp).length
@@ -153,7 +139,7 @@ function IfStopped({ range }: { range: Range }) {
       {off.length === 0 ? <p class="foot">Choose the nodes that would stop.</p>
         : left < range.quorum ? <Verdict mark="dead" text={`It would stop: ${remain}, and ${range.quorum} are needed.`} />
         : lacksCopies(range, staysUp) ? <Verdict mark="dead" text="It would stop: too few copies that are in sync would be left." />
-        : <Verdict mark="lead" text={`${remain}. ${off.includes(range.leader ?? 0) ? 'They would elect a new leader.' : 'Its leader would continue.'}`} />}
+        : <Verdict mark="lead" text={`${remain}. ${off.includes(range.leader ?? 0) ? `They would elect a new ${leader}.` : `Its ${leader} would continue.`}`} />}
     </section>
   )
 }
