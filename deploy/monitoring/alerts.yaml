@@ -111,6 +111,34 @@ groups:
         annotations:
           summary: "The next failover of {{ $labels.group }} would fail or do harm. cairn status names the cause on {{ $labels.instance }}."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/failover-at-risk.md
+      - alert: CairnArchiveFailing
+        expr: sum by (job, group) (cairn_shard_group_archive_failing_copies) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Recent writes to {{ $labels.group }} cannot be restored, because archiving fails. cairn status names the cause."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/backups.md
+      - alert: CairnArchiveLagging
+        expr: sum by (job, group) (cairn_shard_group_archive_lagging_copies) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.group }} is more than five minutes behind."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/backups.md
+      - alert: CairnBackupFailed
+        expr: sum by (job, group) (cairn_shard_group_backup_failed_shards) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The latest backup of {{ $value }} shards of {{ $labels.group }} has failed, or their repository cannot be read."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/backups.md
+      - alert: CairnBackupOverdue
+        expr: sum by (job, group) (cairn_shard_group_backup_overdue_shards) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.group }} lack a scheduled backup."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/backups.md
       - alert: CairnWritesWaitForCopies
         expr: sum by (job, group) (cairn_shard_group_blocked_shards) > 0
         for: 30s

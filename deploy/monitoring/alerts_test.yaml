@@ -46,6 +46,14 @@ tests:
       - {series: 'cairn_shard_group_at_risk_copies{job="cairn-bad", group="users"}', values: 1x40}
       - {series: 'cairn_shard_group_shards{job="cairn-ok", group="dr"}', values: 2x40}
       - {series: 'cairn_shard_group_following_shards{job="cairn-ok", group="dr"}', values: 2x40}
+      - {series: 'cairn_shard_group_archive_failing_copies{job="cairn-ok", group="pg"}', values: 0x37 1x2}
+      - {series: 'cairn_shard_group_archive_failing_copies{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_archive_lagging_copies{job="cairn-ok", group="pg"}', values: 0x37 1x2}
+      - {series: 'cairn_shard_group_archive_lagging_copies{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_backup_failed_shards{job="cairn-ok", group="pg"}', values: 0x37 1x2}
+      - {series: 'cairn_shard_group_backup_failed_shards{job="cairn-bad", group="pg"}', values: 1x40}
+      - {series: 'cairn_shard_group_backup_overdue_shards{job="cairn-ok", group="pg"}', values: 0x37 1x2}
+      - {series: 'cairn_shard_group_backup_overdue_shards{job="cairn-bad", group="pg"}', values: 1x40}
       - {series: 'cairn_shard_group_blocked_shards{job="cairn-ok", group="pg"}', values: 0x39 1}
       - {series: 'cairn_shard_group_blocked_shards{job="cairn-bad", group="pg"}', values: 1x40}
       - {series: 'cairn_shard_group_single_copy_shards{job="cairn-ok", group="pg"}', values: 0x37 1x2}
@@ -105,6 +113,10 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnShardsWithoutLeader"}', value: 2}
           - {labels: '{job="cairn-bad", alertname="CairnStorageFailing"}', value: 2}
           - {labels: '{job="cairn-bad", alertname="CairnFailoverAtRisk"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnArchiveFailing"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnArchiveLagging"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnBackupFailed"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnBackupOverdue"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnWritesWaitForCopies"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnOneCopyInSync"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnCopyOutOfSync"}', value: 1}
