@@ -137,8 +137,8 @@ If the storage has a repository, the command also prints the last backup and the
 			SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros(),
 		}
 		for k := range eventpb.Kind_name {
-			// Omit placement events. Each move records several, which would displace all other events.
-			if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT {
+			// Omit the routine events of moves and backups, which would displace all other events.
+			if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT && kind != eventpb.Kind_KIND_BACKUP {
 				filter.Kinds = append(filter.Kinds, kind)
 			}
 		}

@@ -12,8 +12,8 @@ import (
 
 // This file has the keys that give the replicas of a shard group different roles.
 
-// RoleKey returns the name of the first key of a placement that is set and applies only to shard groups, or "".
-func RoleKey(p *metapb.PlacementPolicy) string {
+// groupKey returns the name of the first key of a placement that is set and applies only to shard groups, or "".
+func groupKey(p *metapb.PlacementPolicy) string {
 	for _, k := range slices.Concat(roleKeys(), backupKeys()) {
 		if k.Get(&metapb.PolicyRecord{Placement: p}) != unset {
 			return k.Name
@@ -27,7 +27,7 @@ func RoleKey(p *metapb.PlacementPolicy) string {
 // or ignores the fields that it does not know.
 func VersionGate(p *metapb.PlacementPolicy, group *metapb.ShardGroup) (base.Version, bool) {
 	switch inSync := group.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC; {
-	case RoleKey(p) != "", inSync, group.GetUpstream() != "", group.GetDataless():
+	case groupKey(p) != "", inSync, group.GetUpstream() != "", group.GetDataless():
 		return base.VersionRoles, true
 	case p.GetFailoverAfterMillis() > 0:
 		return base.VersionFailoverAfter, true
@@ -45,7 +45,7 @@ func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
 // CheckGroup returns a *base.Refused if a placement asks for roles that a group with these settings cannot have.
 func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 	hasInSyncSet := p.GetWitnesses() > 0 || g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
-	switch key := RoleKey(p); {
+	switch key := groupKey(p); {
 	case key == "":
 	case g.GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE:
 		return malformed(key+" does not apply to a database that elects its own leaders",
@@ -105,7 +105,7 @@ func checkRoles(record *metapb.PolicyRecord) error {
 	isVague := func(c *metapb.Constraint) bool {
 		return c.Replicas > 0 || c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_PREFERRED
 	}
-	switch key := RoleKey(p); {
+	switch key := groupKey(p); {
 	case key == "":
 	case record.ShardGroup == "":
 		return malformed(key+" applies only to shard groups", "name a group with --keyspace")

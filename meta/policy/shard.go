@@ -34,7 +34,7 @@ func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.Placement
 // WithShard returns a copy of a group's record in which the placement of one shard is replaced. An empty placement
 // removes the shard's override. The error is a *base.Refused.
 func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.PolicyRecord, error) {
-	shared := RoleKey(s.Placement)
+	shared := groupKey(s.Placement)
 	switch {
 	case s.Placement.GetReplicas() != 0:
 		shared = "number of replicas"

@@ -68,6 +68,11 @@ func (db archivingDB) Status(ctx context.Context, ids ...shard.ID) ([]shard.Stat
 	return all, err
 }
 
+// Replace accepts any restore, and never completes it.
+func (archivingDB) Replace(_ context.Context, r shard.Replacement) (shard.Progress, error) {
+	return shard.Progress{Done: r.Step == shard.StepCheck}, nil
+}
+
 // startBackedUp starts the nodes db1, db2, … in the zones z1, z2, …, and creates the group.
 func startBackedUp(t *testing.T, nodes int, flags string) *backedUp {
 	needMachines(t) // schedules take minutes
@@ -235,11 +240,27 @@ func TestRequestedBackupOutlastsPlacementAndFailover(t *testing.T) {
 	c.procs[1].start()
 	c.wantOutput("(?s)the backup is running on db.*exit 5", "shard backup orders/0 --incremental --wait --timeout 5s")
 	c.wantOutput("exit 0", "node drain --wait "+c.awaitAttempt().node.name)
-	c.awaitOutput("stopped leading during its backup", "events --kind backup")
+	c.awaitOutput("backup was interrupted", "events --kind backup")
 
 	c.procs[1].kill()
 	c.procs[2].kill()
 	c.wantOutput("b1 +full.*\nb2 +full", "shard backups orders/0")
+}
+
+func TestScheduledBackupsWaitForRestore(t *testing.T) {
+	c := startBackedUp(t, 3, "")
+	c.wantOutput("exit 0", "policy set --keyspace orders full_backups=@daily")
+	a := c.awaitAttempt()
+	if c.wantOutput("exit 0", "shard restore orders/0 --latest --dry-run"); a.ctx.Err() != nil {
+		t.Fatal("a dry run has ended the backup")
+	}
+	c.wantOutput("exit 0", "shard restore orders/0 --latest")
+	c.awaitOutput("is being restored", "shard backup orders/0 --dry-run")
+	if <-time.After(time.Minute); a.ctx.Err() == nil || len(c.attempts) > 0 {
+		t.Fatal("a backup runs during the restore")
+	}
+	c.wantOutput("exit 0", "op cancel 1")
+	c.awaitAttempt()
 }
 
 func TestProblemsOfBackupsAreReported(t *testing.T) {

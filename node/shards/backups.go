@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -38,7 +39,7 @@ func (r *backupRunner) plan(f func(p *backup.Planner, now time.Time)) {
 // updateBackups starts, updates or stops the runner of a copy. c.mu is held.
 func (s *Shards) updateBackups(c *localCopy) {
 	right := c.serving.Load()
-	if right == nil || !backup.IsScheduled(c.policy) && repositoryOf(&c.status) == "" {
+	if right == nil || c.replacing || !backup.IsScheduled(c.policy) && repositoryOf(&c.status) == "" {
 		c.stopBackups()
 		return
 	}
@@ -59,6 +60,12 @@ func (s *Shards) updateBackups(c *localCopy) {
 			signal(r.woken)
 		}
 	})
+}
+
+// isReplacing reports whether a serving shard is being restored or upgraded. It then takes no backups, because a tool
+// that completes one also deletes old backups, perhaps the one that is being restored.
+func isReplacing(d *metapb.RangeDescriptor) bool {
+	return d.GetShard().GetReplacement().GetState() == desc.Preparing
 }
 
 // stopBackups stops the runner of a copy, if it has one, and so abandons its backup.
@@ -119,7 +126,7 @@ func (s *Shards) backUp(ctx context.Context, c *localCopy, r *backupRunner, job 
 		sleep(ctx, backupEpochGrace)
 	}
 	if s.refreshBackups(ctx, c, r); ctx.Err() != nil {
-		record("the copy has stopped leading during its backup")
+		record("the backup was interrupted by a change of the leader, a restore or an upgrade")
 		return
 	}
 	var b *metapb.ShardBackup

@@ -37,6 +37,8 @@ func (s *Shards) RequestBackup(
 		return nil, refuse("follows a foreign primary", "back up that primary, or run cairn shard promote first")
 	case leadership.DatabaseElects(st.Descriptor_):
 		return nil, refuse("elects its own leaders", "use the backup tool of the database")
+	case isReplacing(st.Descriptor_):
+		return nil, refuse("is being restored or upgraded", "wait for that operation: see cairn op ls")
 	case i < 0 || st.Copies[i].Position == nil:
 		return nil, status.Errorf(codes.Unavailable, "%s has no leader that answers: see cairn shard show %[1]s", name)
 	case st.Copies[i].Archive.GetRepository() == "":

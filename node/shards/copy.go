@@ -44,6 +44,7 @@ type localCopy struct {
 	status     shard.Status            // the latest status that the storage has reported
 	statusAt   time.Time               // when that status was requested
 	policy     *metapb.PlacementPolicy // the group's policy, as of the latest step
+	replacing  bool                    // a restore or an upgrade is under way, as of the latest step
 	started    bool                    // Follow or Lead has succeeded, and the storage has reported no failure since
 	// creating is set from the first call of Follow until a call succeeds or the storage restarts. During that time a
 	// missing copy is new, not lost.
@@ -184,7 +185,7 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	if !c.core.Serves(f) {
 		c.setServing(nil)
 	}
-	c.policy = f.Policy
+	c.policy, c.replacing = f.Policy, isReplacing(f.Descriptor)
 	s.updateBackups(c)
 	c.mu.Unlock()
 	if !isWitness {
