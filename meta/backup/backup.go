@@ -48,7 +48,7 @@ type failure struct {
 	cause string
 }
 
-// NewPlanner returns the planner of a leader that has just begun to serve.
+// NewPlanner returns the planner of a leader that has just started to serve.
 func NewPlanner(now time.Time) *Planner {
 	return &Planner{ledSince: now, requests: map[bool]time.Time{}}
 }
