@@ -143,7 +143,7 @@ deploy() {
 
 cairn() { kubectl exec postgres-0 -c cairn -- cairn "$@"; }
 primary() { psql -Atc "select current_setting('listen_addresses') where not pg_is_in_recovery()" | grep .; }
-is_healthy() { [ "$(cairn shard show pg/0 | grep -c 'voter  *caught up')" = 2 ]; }
+is_healthy() { [ "$(cairn shard show pg/0 | grep -c 'standby  *streaming')" = 2 ]; }
 leads_instead_of() { primary | grep -vx "$1"; }
 
 # survive NAME COMMAND... commits a row, and runs a command with the name of the primary's pod as its last argument.
