@@ -37,6 +37,7 @@
 //	delay.go      delay an observer; incoming.go links the files of pg_receivewal
 //	rebuild.go    initdb, clone, rewind
 //	replace.go    run the steps of a restore or an upgrade; switch.go puts their data in place
+//	restore.go    restore a backup; restore_plan.go, restore_check.go and restore_replay.go have its parts
 //	backoff.go    pauses between clones and restarts
 //	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
 //	takeover.go   could this copy take over now?
@@ -114,7 +115,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		if in.state.Load().Released {
 			continue
 		}
-		if err := in.killPrimary(ctx); err != nil {
+		if err := errors.Join(in.killPrimary(ctx), in.tidyStaged(ctx)); err != nil {
 			return nil, err
 		}
 		in.removeScratch()
@@ -128,6 +129,11 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		}
 	}
 	a.settings.Store(a.local.with(a.document))
+	if cfg.RestoreFrom != nil {
+		if err := cfg.RestoreFrom.Install(cfg.restoreFromDir()); err != nil {
+			return nil, fmt.Errorf("restore_from: %w", err)
+		}
+	}
 	if cfg.Backup != nil {
 		if err := cfg.Backup.Install(cfg.backupDir()); err != nil {
 			return nil, fmt.Errorf("backup: %w", err)

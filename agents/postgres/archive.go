@@ -237,21 +237,6 @@ func (in *instance) archiveStatus() *shard.Archive {
 	return status
 }
 
-// awaitArchived returns when the archive has all WAL that the local primary has written so far, apart from known gaps.
-func (in *instance) awaitArchived(ctx context.Context) error {
-	lsn, err := in.switchSegment(ctx)
-	if err != nil {
-		return err
-	}
-	return poll(ctx, func() (bool, error) {
-		if in.primary.Load() == nil {
-			return false, errors.New("the server no longer leads")
-		}
-		p, _ := in.server.readProgress()
-		return p.Timeline == in.lastObserved().Held.Position.Epoch && p.Next >= lsn, nil
-	})
-}
-
 // switchSegment completes the current segment of a primary, and returns the end of its last record. That segment has a
 // commit, so a recovery to any earlier time can tell that it has reached its target.
 func (in *instance) switchSegment(ctx context.Context) (lsn uint64, _ error) {
@@ -260,6 +245,11 @@ func (in *instance) switchSegment(ctx context.Context) (lsn uint64, _ error) {
 		return 0, err
 	}
 	defer conn.Close(ctx)
+	return switchSegmentOn(ctx, conn)
+}
+
+// switchSegmentOn is switchSegment for the primary at the other end of a session.
+func switchSegmentOn(ctx context.Context, conn *pgx.Conn) (lsn uint64, err error) {
 	if _, err := conn.Exec(ctx, "select pg_logical_emit_message(true, 'cairn', 'archive')"); err != nil {
 		return 0, err
 	}

@@ -56,6 +56,9 @@ type Config struct {
 	Adopt map[shard.ID]string `yaml:"adopt"`
 	// Backup selects the tool for backups and the WAL archive. Optional.
 	Backup *backup.Config `yaml:"backup"`
+	// RestoreFrom is the repository of another group, for test restores. The agent only reads it, and its servers
+	// archive nothing. It excludes Backup.
+	RestoreFrom *backup.Config `yaml:"restore_from"`
 
 	Settings `yaml:",inline"`
 }
@@ -159,6 +162,11 @@ func (c *Config) Validate() error {
 		"replay_delay: %s is not between 0s and %s", c.ReplayDelay, maxReplayDelay)
 	for id, dir := range c.Adopt {
 		require(filepath.IsAbs(dir), "adopt: shard %d needs a data directory", id)
+	}
+	if c.RestoreFrom != nil {
+		err = c.RestoreFrom.Validate()
+		require(err == nil, "restore_from: %w", err)
+		require(c.Backup == nil, "restore_from: remove it, or remove backup until the restore has ended")
 	}
 	if c.Backup != nil {
 		err = c.Backup.Validate()

@@ -190,17 +190,20 @@ func passfileLine(host, port, password string) string {
 }
 
 // ensureAgentRole creates the role of the agents. It keeps an existing password, so that one node with a wrong file
-// does not lock out the others.
+// does not lock out the others, unless that password comes from a backup.
 func (in *instance) ensureAgentRole(ctx context.Context, conn *pgx.Conn) error {
 	var found bool
 	if err := conn.QueryRow(ctx, "select exists (select from pg_roles where rolname = $1)",
-		agentRole).Scan(&found); err != nil || found {
+		agentRole).Scan(&found); err != nil || found && !in.state.Load().Restored {
 		return err
+	}
+	statement := "create role %s login superuser replication password '%s'"
+	if found {
+		statement = "alter role %s login superuser replication password '%s' valid until 'infinity'"
 	}
 	verifier, err := scramVerifier(in.password()) // keeps the plain password out of the server's log
 	if err == nil {
-		_, err = conn.Exec(ctx,
-			fmt.Sprintf("create role %s login superuser replication password '%s'", agentRole, verifier))
+		_, err = conn.Exec(ctx, fmt.Sprintf(statement, agentRole, verifier))
 	}
 	return err
 }

@@ -169,6 +169,17 @@ const (
 	// clones cost an idle primary 16 MiB of WAL a minute.
 	minBackoff = 5 * time.Second
 	maxBackoff = 2 * time.Minute
+	// maxTimelineGap is the number of missing history files in a row after which a restore stops looking for a newer
+	// timeline. A timeline has no file if its leader failed before it had archived anything.
+	maxTimelineGap = 10
+	// planTimeout limits the choice of a backup and a timeline, which reads dozens of small files from the repository.
+	planTimeout = 2 * time.Minute
+	// flushArchiveTimeout is how long a restore waits for the primary's archiver. A broken archiver must not prevent a
+	// restore to an earlier target. After a failover, the inherited WAL may wait for stopTimeout.
+	flushArchiveTimeout = stopTimeout + 15*time.Second
+	// maxReplayRuns limits the starts of a server that replays the archive. It may need one each to meet a new
+	// tablespace, to find the end of the archive, to stop there, and to record its position.
+	maxReplayRuns = 4
 	// maxPathBytes is the limit of Linux for a path.
 	maxPathBytes = 4096
 	// maxSocketPath is the limit of Linux for the path of a Unix socket.

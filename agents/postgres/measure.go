@@ -72,9 +72,12 @@ func checkDisk(dir string) string {
 
 // diskWarning returns "" if enough bytes are free. The text has no changing numbers, because each new text is logged.
 func diskWarning(dir string, free, size uint64) string {
-	if limit := min(lowDiskBytes, size/lowDiskDivisor); free < limit {
+	if limit := diskReserve(size); free < limit {
 		return fmt.Sprintf("the disk of %s is almost full (less than %d MiB free): "+
 			"make room, but delete nothing in pg_wal", dir, limit>>20)
 	}
 	return ""
 }
+
+// diskReserve returns the free bytes below which a disk of the given size is almost full.
+func diskReserve(size uint64) uint64 { return min(lowDiskBytes, size/lowDiskDivisor) }

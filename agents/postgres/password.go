@@ -19,7 +19,8 @@ import (
 //
 // The password is in two places: password_file on each node, and the role in the database. A copy keeps using the
 // password that works, and switches to the file's password as soon as the role has that password too. So an operator
-// can change the two in any order, and nothing restarts. The agent never changes the role's password.
+// can change the two in any order, and nothing restarts. The agent changes the role's password only
+// after a restore.
 
 // passwordMatch caches whether a password matches a SCRAM verifier, because the comparison takes milliseconds.
 type passwordMatch struct {
@@ -99,7 +100,7 @@ func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, erro
 	case !role.Login || !role.Super: // a superuser needs no REPLICATION, and has no connection limit
 		return "role cairn has lost an attribute: ALTER ROLE cairn LOGIN SUPERUSER", nil
 	}
-	return "", nil
+	return "", i.update(func(s *state) { s.Restored = s.Restored && ctx.Err() != nil }) // a switch ends ctx first
 }
 
 // scramVerifier returns a password in the form in which PostgreSQL stores it (RFC 5803).

@@ -22,6 +22,8 @@ type staging struct {
 	Replacement uint64 // which has built the data
 	Complete    bool   `json:",omitempty"` // the data may become a whole copy
 	Discarded   bool   `json:",omitempty"` // the data is being deleted
+
+	Restore restorePlan `json:",omitzero"` // set when the files of the backup are complete
 }
 
 // replacer runs the steps of a copy's latest replacement, one at a time.
@@ -149,6 +151,8 @@ func (in *instance) runStep(ctx context.Context, s *step) (result shard.Progress
 		}
 	}
 	switch s.Kind {
+	case shard.Restore:
+		result, err = in.runRestore(ctx, s)
 	default:
 		err = fmt.Errorf("this agent does not know the operation %q: update it", s.Kind)
 	}

@@ -29,6 +29,14 @@ func (a *Agent) BackUp(ctx context.Context, id shard.ID, e shard.Epoch, incremen
 	if _, err := in.prepareRepository(ctx); err != nil {
 		return err
 	}
+	conn, err := in.connect(ctx)
+	if err != nil {
+		return err
+	}
+	// pgBackRest refuses a server whose control file still has the previous timeline.
+	if err := errors.Join(checkpointAfterPromotion(ctx, conn), conn.Close(ctx)); err != nil {
+		return err
+	}
 	in.log.Info("taking a backup", "incremental", incremental)
 	start := time.Now()
 	if err := in.repository().BackUp(ctx, incremental); err != nil {

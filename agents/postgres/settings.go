@@ -267,6 +267,9 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
 	in.setArchiveParameters(p, st)
+	if a.cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
+		p["archive_mode"], p["archive_command"], p["archive_cleanup_command"] = "off", "", ""
+	}
 	if in.wantsDelay() {
 		p["hot_standby_feedback"] = "off" // see startDelay
 	}

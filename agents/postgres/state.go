@@ -61,6 +61,9 @@ type state struct {
 	Lineage uint64  `json:",omitempty"` // shard.Lineage.ID of the data
 	Staged  staging `json:",omitzero"`
 	KeepAs  string  `json:",omitempty"` // during a switch of the lineage: the suffix for the former data
+	// Restored is set from a restore until the role of the agents has their present password. The backup may have an
+	// older one.
+	Restored bool `json:",omitempty"`
 
 	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see ownedDirs
 

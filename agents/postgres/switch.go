@@ -81,11 +81,20 @@ func (in *instance) switchLineage(ctx context.Context, e shard.Epoch, l shard.Li
 	in.log.Info("switching to new data", "lineage", l.ID, "prepared", install)
 	return in.update(func(s *state) {
 		next := state{
-			Epoch: e, Lineage: l.ID, Staged: s.Staged, Paused: s.Paused, Tablespaces: s.Tablespaces,
-			Adopted: s.Adopted, ConfigFile: s.ConfigFile, HBAFile: s.HBAFile, Addresses: s.Addresses, Sockets: s.Sockets,
+			Epoch:       e,
+			Lineage:     l.ID,
+			Staged:      s.Staged,
+			Paused:      s.Paused,
+			Tablespaces: s.Tablespaces,
+			Adopted:     s.Adopted,
+			ConfigFile:  s.ConfigFile,
+			HBAFile:     s.HBAFile,
+			Addresses:   s.Addresses,
+			Sockets:     s.Sockets,
 		}
 		if install {
 			next.Phase, next.SystemID, next.Staged = whole, in.server.systemID(), staging{}
+			next.Restored = s.Staged.Restore.Backup != ""
 		}
 		*s = next
 	})
@@ -184,6 +193,7 @@ func (in *instance) removeStaged(ctx context.Context) error {
 	if err := staged.kill(ctx); err != nil {
 		return err
 	}
+	_ = os.Chmod(staged.path("pg_tblspc"), 0o700) // an interrupted restore leaves it read-only
 	// A tablespace is staged directly in its location if the present data does not use that version directory.
 	present := append(in.server.tablespaceDirs(), in.state.Load().ownedDirs()...)
 	for _, dir := range staged.tablespaceDirs() {

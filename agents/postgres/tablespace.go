@@ -153,7 +153,6 @@ func (s *standby) placeTablespaces(ctx context.Context) ([]tablespace, error) {
 	all, err := queryAll[tablespace](ctx, s.leader.conn, `
 		select oid, spcname, pg_tablespace_location(oid), `+sqlVersionDir+` from pg_tablespace
 		where pg_tablespace_location(oid) like '/%' order by oid`)
-	owned := append(s.state.Load().ownedDirs(), s.server.tablespaceDirs()...)
 	for i := range all {
 		t := &all[i]
 		t.local = t.Location
@@ -162,19 +161,27 @@ func (s *standby) placeTablespaces(ctx context.Context) ([]tablespace, error) {
 				t.local = l.location
 			}
 		}
-		var location syscall.Stat_t
-		switch dir := filepath.Join(t.local, t.VersionDir); {
-		case syscall.Stat(t.local, &location) != nil || int(location.Uid) != os.Geteuid():
-			return nil, refuse("tablespace %s needs the directory %s on this machine: "+
-				"create or mount it, for the user %s",
-				t.Name, t.local, s.agent.superuser)
-		case s.server.sharesTablespace(dir):
-			return nil, refuse("tablespace %s needs %s, which another server on this machine uses", t.Name, dir)
-		case !isEmpty(dir) && !slices.Contains(owned, dir):
-			return nil, refuse("tablespace %s needs %s, which has files of another copy: move it away", t.Name, dir)
+		if err := s.checkPlace("tablespace "+t.Name, t.local, t.VersionDir); err != nil {
+			return nil, err
 		}
 	}
 	return all, err
+}
+
+// checkPlace refuses a location in which this copy cannot have a version directory. subject names the tablespace.
+func (in *instance) checkPlace(subject, location, version string) error {
+	owned := append(in.state.Load().ownedDirs(), in.server.tablespaceDirs()...)
+	var file syscall.Stat_t
+	switch dir := filepath.Join(location, version); {
+	case syscall.Stat(location, &file) != nil || int(file.Uid) != os.Geteuid():
+		return refuse("%s needs the directory %s on this machine: create or mount it, for the user %s",
+			subject, location, in.agent.superuser)
+	case in.server.sharesTablespace(dir):
+		return refuse("%s needs %s, which another server on this machine uses", subject, dir)
+	case !isEmpty(dir) && !slices.Contains(owned, dir):
+		return refuse("%s needs %s, which has files of another copy: move it away", subject, dir)
+	}
+	return nil
 }
 
 // sqlVersionDir is server.versionDir in SQL.

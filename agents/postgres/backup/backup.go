@@ -13,26 +13,34 @@ import (
 // time limit, and kill the tool when their context ends.
 type Repository interface {
 	Archive
-	// String names the repository for operators, without secrets.
-	String() string
+	Reader
 	// ArchiveCommand returns the archive_command of the server.
 	ArchiveCommand() string
-	// RestoreCommand returns the restore_command of the server. The command stops the server if the repository cannot
-	// be read, because PostgreSQL would take an ordinary failure for the end of the archive.
-	RestoreCommand() string
 	// Create prepares a repository that is Missing for the server's database.
 	Create(ctx context.Context) error
 	// Upgrade makes the repository accept the server's database instead of the previous one, as after pg_upgrade.
 	Upgrade(ctx context.Context) error
-	// Info reads the contents of the repository.
-	Info(ctx context.Context) (Info, error)
 	// BackUp takes a backup of the server, which must be a primary.
 	BackUp(ctx context.Context, incremental bool) error
+}
+
+// Reader is the part of a Repository that a restore needs. None of its methods changes the repository.
+type Reader interface {
+	// String names the repository for operators, without secrets.
+	String() string
+	// RestoreCommand returns the restore_command of the server. The command stops the server if the repository cannot
+	// be read, because PostgreSQL would take an ordinary failure for the end of the archive.
+	RestoreCommand() string
+	// Info reads the contents of the repository.
+	Info(ctx context.Context) (Info, error)
 	// Tablespaces returns the locations that the tablespaces of a backup had, by OID.
 	Tablespaces(ctx context.Context, name string) (map[uint32]string, error)
 	// Restore writes a backup to an empty or missing directory. tablespaces must have an empty directory for each of
 	// the backup's Tablespaces. The result has a backup_label, but no signal file.
 	Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string) error
+	// History returns the history file of a timeline of the database Info.SystemID, or ErrNotFound. Unlike Fetch, it
+	// needs no data directory of that database.
+	History(ctx context.Context, timeline uint32) (string, error)
 }
 
 // Archive stores WAL segments and timeline history files. All paths are absolute.

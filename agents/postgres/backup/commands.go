@@ -73,6 +73,20 @@ func (t commandTool) Fetch(ctx context.Context, name, path string) error {
 	return err
 }
 
+func (t commandTool) History(ctx context.Context, timeline uint32) (string, error) {
+	dir, err := os.MkdirTemp("", "cairn-postgres")
+	if err != nil {
+		return "", err
+	}
+	defer os.RemoveAll(dir)
+	name := fmt.Sprintf("%08X.history", timeline)
+	if err := t.Fetch(ctx, name, filepath.Join(dir, name)); err != nil {
+		return "", err
+	}
+	history, err := os.ReadFile(filepath.Join(dir, name))
+	return string(history), err
+}
+
 func (t commandTool) Create(context.Context) error { return nil }
 
 func (t commandTool) Upgrade(context.Context) error { return nil }

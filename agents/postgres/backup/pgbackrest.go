@@ -39,7 +39,7 @@ type stanzaInfo struct {
 	}
 	Archive []struct {
 		Database databaseKey
-		Max      string
+		ID, Max  string
 	}
 	Backup []struct {
 		Label, Type string
@@ -121,6 +121,28 @@ func (p pgBackRest) Fetch(ctx context.Context, name, path string) error {
 		return fmt.Errorf("%w %s", ErrNotFound, name)
 	}
 	return err
+}
+
+func (p pgBackRest) History(ctx context.Context, timeline uint32) (string, error) {
+	stanza, err := p.readInfo(ctx)
+	if err != nil {
+		return "", err
+	}
+	name, isCurrent := fmt.Sprintf("%08X.history", timeline), map[databaseKey]bool{}
+	for _, db := range stanza.DB {
+		isCurrent[db.databaseKey] = db.SystemID == stanza.DB[len(stanza.DB)-1].SystemID
+	}
+	for _, a := range stanza.Archive {
+		if !isCurrent[a.Database] {
+			continue
+		}
+		history, err := p.run(ctx, "repo-get", fmt.Sprint("--repo=", a.Database.Repo), "--ignore-missing",
+			filepath.Join("archive", p.stanza(), a.ID, name))
+		if exitCode(err) != exitNotFound {
+			return string(history), err
+		}
+	}
+	return "", fmt.Errorf("%w %s", ErrNotFound, name)
 }
 
 func (p pgBackRest) Create(ctx context.Context) error {

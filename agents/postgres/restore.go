@@ -1,0 +1,313 @@
+package postgres
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres/backup"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Restores
+//
+// Every copy restores the same backup, and replays the archive to the same position, while the shard serves. No server
+// on the staged data is ever promoted, so a restore writes no WAL, uses no timeline, and only reads the repository.
+// After the switch, the copies look like the standbys of a primary that died at the target, and an ordinary election
+// follows.
+
+// restore is one step of a restore on one copy.
+type restore struct {
+	*instance
+	step     *step
+	staged   server
+	target   restoreTarget
+	takeOver bool
+	plan     restorePlan
+}
+
+// runRestore runs a step of a restore.
+func (in *instance) runRestore(ctx context.Context, s *step) (result shard.Progress, err error) {
+	r := &restore{instance: in, step: s, staged: in.stagedData()}
+	if r.target, r.takeOver, err = parseRestoreOptions(s.Options); err != nil {
+		return result, err
+	}
+	if s.Result != "" {
+		if err := json.Unmarshal([]byte(s.Result), &r.plan); err != nil {
+			return result, fmt.Errorf("read the plan of the restore: %w", err)
+		}
+	}
+	switch s.Step {
+	case shard.StepCheck:
+		if r.origin(in.server) == nil && in.isObserver() {
+			return shard.Progress{Skipped: true}, nil
+		}
+		result.Notes, err = r.check(ctx)
+	case shard.StepPrepare:
+		err = r.prepare(ctx)
+	case shard.StepStop:
+		result.Notes, err = r.stopShard(ctx)
+		return result, err
+	case shard.StepComplete:
+		result.Notes, err = r.complete(ctx)
+	case shard.StepFinish:
+		if in.repository() != nil {
+			err = r.flushArchive(ctx)
+		}
+		return result, err
+	}
+	if err != nil || !s.isSource() {
+		return shard.Progress{}, err
+	}
+	plan, err := json.Marshal(r.plan)
+	result.Result, result.History = string(plan), uint64(r.plan.NewestTimeline)
+	return result, err
+}
+
+// restoreFromDir returns the directory for the files of the tool in Config.RestoreFrom.
+func (c *Config) restoreFromDir() string { return filepath.Join(c.Directory, "restore-from") }
+
+// origin returns the repository from which a server is restored, or nil. Nothing else opens Config.RestoreFrom,
+// and the result has no method that writes.
+func (r *restore) origin(s server) backup.Reader {
+	if cfg := &r.agent.cfg; cfg.RestoreFrom != nil {
+		return cfg.RestoreFrom.Open(cfg.restoreFromDir(), r.backupServer(s))
+	}
+	return r.repositoryFor(s)
+}
+
+// prepare restores the backup, and replays the WAL. After a restart of the agent, it continues the replay.
+func (r *restore) prepare(ctx context.Context) error {
+	saved := r.state.Load().Staged.Restore
+	if saved.Backup != "" && r.step.isSource() {
+		r.plan = saved
+	}
+	if saved.End != (shard.Position{}) {
+		return nil
+	}
+	if saved.Backup == "" {
+		if err := r.restoreBackup(ctx); err != nil {
+			return err
+		}
+	}
+	if err := r.watch(ctx, r.replay); err != nil {
+		return err
+	}
+	if err := r.tryStart(ctx); err != nil {
+		return err
+	}
+	return r.savePlan(r.plan)
+}
+
+func (r *restore) savePlan(plan restorePlan) error {
+	return r.update(func(s *state) { s.Staged.Restore = plan })
+}
+
+// restoreBackup writes the files of the backup to the staged directories.
+func (r *restore) restoreBackup(ctx context.Context) error {
+	if r.step.isSource() && r.plan.InPlace {
+		if err := r.flushArchive(ctx); err != nil { // the archive may have the target all the same
+			r.log.Warn("restoring without the primary's latest WAL", "reason", err)
+		}
+		if err := r.makePlan(ctx); err != nil {
+			return err
+		}
+	}
+	if err := r.removeStaged(ctx); err != nil {
+		return err
+	}
+	locations, err := r.tablespaceLocations(ctx)
+	if err != nil {
+		return err
+	}
+	dirs := map[uint32]string{}
+	for oid, location := range locations {
+		dirs[oid] = r.siblingDir(location, stagedSuffix)
+		if err := errors.Join(os.MkdirAll(dirs[oid], 0o700), r.recordOwnedDir(dirs[oid])); err != nil {
+			return err
+		}
+	}
+	r.log.Info("restoring a backup", "backup", r.plan.Backup, "target", r.target.String(), "path", r.staged.data)
+	err = r.watch(ctx, func(ctx context.Context) error {
+		return r.origin(r.server).Restore(ctx, r.plan.Backup, r.staged.data, dirs)
+	})
+	if err != nil {
+		return err
+	}
+	if len(dirs) > 0 { // with this file, the server would link to the original locations again
+		if err := os.RemoveAll(r.staged.path("tablespace_map")); err != nil {
+			return err
+		}
+	}
+	if _, err := r.agent.installed.find(r.staged.major()); err != nil {
+		return fmt.Errorf("backup %s needs other programs: %w", r.plan.Backup, err)
+	}
+	if err := errors.Join(r.checkOwner(r.staged.systemID()),
+		r.checkPlaces(slices.Sorted(maps.Values(locations)), r.staged.versionDir()), r.copyLocalFiles()); err != nil {
+		return err
+	}
+	unfinished := r.plan
+	unfinished.End = shard.Position{}
+	return r.savePlan(unfinished)
+}
+
+// copyLocalFiles gives the staged data the node's configuration files, so that a restore takes back no change of a rule
+// or a certificate. Another database keeps its own settings and rules, if its backup has them.
+func (r *restore) copyLocalFiles() error {
+	files := readFiles(r.server)
+	if r.staged.systemID() != r.server.systemID() {
+		maps.DeleteFunc(files, func(name, _ string) bool {
+			return filepath.Ext(name) == ".conf" && exists(r.staged.path(name))
+		})
+	}
+	if _, ok := files["postgresql.conf"]; !ok && !exists(r.staged.path("postgresql.conf")) {
+		files["postgresql.conf"] = "" // Debian keeps it outside the data directory, and so outside the backup
+	}
+	return writeFiles(r.staged, files)
+}
+
+// watch runs f, which writes to the staged data, and reports its progress. It cancels f before a disk is full, because
+// the running server needs the same disks.
+func (r *restore) watch(ctx context.Context, f func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- f(ctx) }()
+	for reported := (time.Time{}); ; {
+		dirs := []string{r.staged.data}
+		for _, l := range r.staged.tablespaceLinks() {
+			dirs = append(dirs, l.location)
+		}
+		if i := slices.IndexFunc(dirs, func(dir string) bool { return checkDisk(dir) != "" }); i >= 0 {
+			cancel()
+			<-done
+			return fmt.Errorf("the restore would fill the disk of %s: make room, and repeat the restore", dirs[i])
+		}
+		if time.Since(reported) >= upkeepInterval {
+			r.reportProgress(ctx, dirs)
+			reported = time.Now()
+		}
+		select {
+		case err := <-done:
+			return err
+		case <-time.After(tick):
+		}
+	}
+}
+
+func (r *restore) reportProgress(ctx context.Context, dirs []string) {
+	if r.state.Load().Staged.Restore.Backup != "" {
+		r.step.report("replaying WAL"+segmentInTitle.FindString(r.staged.startupProcess().title), 0, 0)
+		return
+	}
+	var restored int64
+	for _, dir := range dirs {
+		bytes, _ := walkFiles(ctx, dir)
+		restored += bytes
+	}
+	r.step.report("restoring backup "+r.plan.Backup, min(restored, r.plan.Bytes), r.plan.Bytes)
+}
+
+// connectPrimary opens a session on the shard's latest leader.
+func (r *restore) connectPrimary(ctx context.Context) (*pgx.Conn, error) {
+	c := r.latestCopy.Load()
+	if c == nil {
+		return nil, errors.New("the shard has no primary")
+	}
+	return r.connectPeer(ctx, c.Leader.Endpoint)
+}
+
+// flushArchive returns when the primary has archived all its WAL, including what it has inherited.
+func (r *restore) flushArchive(ctx context.Context) error {
+	r.step.report("waiting for the primary's archiver", 0, 0)
+	ctx, cancel := context.WithTimeout(ctx, flushArchiveTimeout)
+	defer cancel()
+	conn, err := r.connectPrimary(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	var timeline shard.Epoch
+	if err := conn.QueryRow(ctx, "select "+sqlTimeline).Scan(&timeline); err != nil {
+		return err
+	}
+	lsn, err := switchSegmentOn(ctx, conn)
+	if err != nil {
+		return err
+	}
+	err = poll(ctx, func() (bool, error) {
+		p, err := queryProgress(ctx, conn)
+		return p != nil && p.Timeline == timeline && p.Next >= lsn, err
+	})
+	if err != nil {
+		return fmt.Errorf("the primary has not archived its WAL up to %s (%w): see cairn status", formatLSN(lsn), err)
+	}
+	return nil
+}
+
+// stopShard shuts the primary down, which archives its last segment. A later restore can then undo this one.
+func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
+	if !r.plan.InPlace || !r.state.Load().Primary {
+		return nil, nil
+	}
+	err := r.runExclusive(ctx, func() error {
+		r.stopTask()
+		return errors.Join(r.server.stop(ctx), r.killPrimary(ctx))
+	})
+	if err != nil {
+		return nil, err
+	}
+	control, err := r.server.controlData(ctx)
+	switch {
+	case err == nil && control["Database cluster state"] == "shut down" && !r.server.archiving():
+		return nil, nil
+	case r.target.isLatest():
+		return nil, fmt.Errorf("the primary could not archive its last commits: repair the archive, "+
+			"or give those commits up with --to-lsn %s", formatLSN(r.plan.End.Offset))
+	}
+	return []string{"The former primary could not archive its last commits. Only the former data has them."}, nil
+}
+
+// complete finishes the staged data while the shard is stopped.
+func (r *restore) complete(ctx context.Context) (notes []string, _ error) {
+	if staged := r.state.Load().Staged; staged.Complete { // the agent has restarted
+		r.plan = staged.Restore
+	} else if err := r.completeOnce(ctx); err != nil {
+		return nil, err
+	}
+	return []string{
+		fmt.Sprintf("The restored data ends at %s on timeline %d.", formatLSN(r.plan.End.Offset), r.plan.End.Epoch),
+	}, nil
+}
+
+func (r *restore) completeOnce(ctx context.Context) error {
+	if r.state.Load().Staged.Restore.End == (shard.Position{}) || r.staged.systemID() == 0 {
+		return fmt.Errorf("%s has disappeared: repeat the restore", r.staged.data)
+	}
+	if r.target.isLatest() && r.plan.InPlace { // add what the shard has committed during the restore
+		if r.step.isSource() {
+			if err := r.makePlan(ctx); err != nil {
+				return err
+			}
+		}
+		if err := r.watch(ctx, r.replay); err != nil {
+			return err
+		}
+	}
+	for _, l := range r.staged.tablespaceLinks() { // the replay of DROP TABLESPACE could not remove the link
+		if !exists(filepath.Join(l.location, r.staged.versionDir())) {
+			if err := os.Remove(l.path); err != nil {
+				return err
+			}
+		}
+	}
+	return errors.Join(r.staged.markRestored(r.plan.End.Epoch, time.Now()), r.savePlan(r.plan))
+}

@@ -1,0 +1,333 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+const sqlAllRows = "select coalesce(string_agg(v, ',' order by v), '') from t"
+
+// present returns the present time as the target of a restore.
+func present() string { return time.Now().UTC().Format(time.RFC3339Nano) }
+
+// tryRestore restores shard 0, and waits for the result.
+func (c *cluster) tryRestore(flags ...string) (string, error) {
+	ctx, cancel := context.WithTimeout(c.Context(), 3*patience)
+	defer cancel()
+	args := []string{"shard", "restore", "pg/0", "--wait", "--host", c.primary().ip + ":7400"}
+	return run(exec.CommandContext(ctx, filepath.Join(tools, "cairn"), append(args, flags...)...))
+}
+
+func (c *cluster) restore(flags ...string) {
+	c.Helper()
+	if out, err := c.tryRestore(flags...); err != nil {
+		c.Fatalf("%v\n%s", err, out)
+	}
+}
+
+// wantFailedRestore checks that a restore fails for a reason, and leaves the primary and the disks as they were.
+func (c *cluster) wantFailedRestore(flags string, reasons ...string) {
+	c.Helper()
+	p := c.primary()
+	postmaster, rows := p.postmaster(), p.exec(sqlAllRows)
+	out, err := c.tryRestore(strings.Fields(flags)...)
+	if err == nil {
+		c.Fatalf("restore %s has succeeded:\n%s", flags, out)
+	}
+	c.Log(err)
+	c.must(contains(out+err.Error(), reasons...))
+	p.wantPrimary(postmaster, "after restore "+flags)
+	p.awaitValue(sqlAllRows, rows)
+	for _, m := range c.machines {
+		m.awaitFiles("*/*/*.cairn-staged", 0)
+	}
+}
+
+// awaitFiles waits until n files match a pattern, and returns them.
+func (m *machine) awaitFiles(pattern string, n int) (paths []string) {
+	m.cluster.Helper()
+	m.cluster.await(pattern+" on "+m.name, func() error {
+		if paths, _ = filepath.Glob(m.path(pattern)); len(paths) != n {
+			return fmt.Errorf("got %v, want %d", paths, n)
+		}
+		return nil
+	})
+	return paths
+}
+
+// listRepository returns the name, size and time of everything in the repository.
+func (c *cluster) listRepository() string {
+	var list strings.Builder
+	c.must(filepath.Walk(c.repository(), func(path string, info fs.FileInfo, err error) error {
+		if err == nil {
+			fmt.Fprintln(&list, path, info.Size(), info.ModTime())
+		}
+		return err
+	}))
+	return list.String()
+}
+
+func TestRestorePage(t *testing.T) {
+	c := startCluster(t, withRepository)
+	p := c.primary()
+	p.backUp()
+	p.exec("insert into t values ('a')")
+	// At the target, a lock prevents all logins, and the agents have another password.
+	locker := p.session()
+	_, err := query(locker, "alter role cairn password 'former'", "begin", "lock pg_class")
+	c.must(err)
+	early := present()
+	_, err = query(locker, "commit", "alter role cairn password $$"+password+"$$", "insert into t values ('b')")
+	c.must(err)
+	late := present()
+	p.exec("drop table t")
+	absent := c.others(c.healthy())[0]
+	absent.kill()
+	c.awaitOutput("node ls", "suspect")
+
+	page := c.openPage("how-to/postgres/restore.md", p, "2026-03-01T14:05:00Z", early, "2026-03-01T14:20:00Z", late)
+	page.next(nil, "Each copy restores backup")
+	p.awaitFiles("pg/0/data.*", 0)
+	page.next(nil)
+	c.primary().exec("insert into t values ('c')")
+	absent.start() // its WAL is longer than that of the restored copies
+	c.awaitRows("a,c")
+	for _, m := range c.machines {
+		m.awaitFiles("pg/0/data.cairn-kept-*/PG_VERSION", 1)
+	}
+	page.next(nil) // the target is on the branch that the first restore has abandoned
+	c.awaitRows("a,b")
+	page.next(nil)
+	c.machines[0].awaitFiles("pg/0/data.*", 0)
+}
+
+func TestDisasterPage(t *testing.T) {
+	lost := startCluster(t, withRepository)
+	p := lost.primary()
+	p.exec("insert into t values ('a')")
+	// An adopted server may have these lines, and so may its backups.
+	p.write("pg/0/data/postgresql.conf", p.read("pg/0/data/postgresql.conf")+"recovery_target_xid = ''\n"+
+		"archive_mode = on\narchive_command = 'cp %p "+lost.repository()+"'\n")
+	p.backUp()
+	p = lost.others(p)[0]
+	lost.transfer(p)
+	p.exec("insert into t values ('b')")
+	p.archiveAll()
+	for _, m := range lost.machines {
+		m.kill()
+		lost.must(os.RemoveAll(m.dir))
+	}
+	before := lost.listRepository()
+	wantUnchanged := func(by string) {
+		if after := lost.listRepository(); after != before {
+			t.Fatalf("%s has changed the repository from\n%s\nto\n%s", by, before, after)
+		}
+	}
+
+	trial := newCluster(t, 1)
+	m := trial.machines[0]
+	m.config["restore_from"] = lost.backupSection()
+	m.start()
+	trial.awaitOutput("node ls", "db1")
+	page := trial.openPage("how-to/postgres/test-restore.md", m)
+	page.next(nil)
+	m.awaitValue(sqlAllRows, "a,b")
+	m.exec("insert into t values ('trial')", "select pg_switch_wal()")
+	m.awaitValue("show archive_mode", "off")
+	page.next(nil)
+	m.awaitFiles("pg/0/data", 0)
+	m.kill()
+	wantUnchanged("a test restore")
+
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		m.config["backup"] = lost.backupSection()
+		m.write("password", "the former one was lost")
+	}
+	page = c.openPage("how-to/postgres/disaster.md", c.machines[0])
+	page.next(func(name, _ string) { c.machines[name[len("db")]-'1'].start() })
+	c.awaitOutput("node ls", "db1", "db2", "db3")
+	page.next(nil, "full")
+	c.wantRefusal("shard restore pg/0 --latest", "belongs to another database")
+	wantUnchanged("the empty database")
+	page.next(nil)
+	c.primary().exec("insert into t values ('c')")
+	c.awaitRows("a,b,c")
+	c.primary().archiveAll()
+	c.startPlain(c.primary()).awaitValue(sqlAllRows, "a,b,c") // the old backup leads to the new commits
+	page.next(nil)
+}
+
+func TestRestoreRefusesBadInput(t *testing.T) {
+	c := startCluster(t, withRepository)
+	p := c.primary()
+	c.wantFailedRestore("--latest", "has no backup")
+	p.backUp()
+	c.wantFailedRestore("--to-time 2020-01-01T00:00:00Z", "before the end of the first backup", "choose a target after")
+	c.wantFailedRestore("--to-lsn 0/1000", "before the end of the first backup")
+	c.wantFailedRestore("--to-time 2999-01-01T00:00:00Z", "in the future")
+	c.wantFailedRestore("--to-lsn 99/0", "after the end of the WAL")
+	c.wantFailedRestore("--latest --option fast=true", "unknown option")
+	c.must(os.Chmod(c.repository(), 0))
+	c.wantFailedRestore("--latest", "cannot read the repository")
+	c.must(os.Chmod(c.repository(), 0o777))
+
+	segment := p.exec("insert into t values ('a')", "select pg_walfile_name(pg_current_wal_lsn())")
+	p.archiveAll()
+	c.must(os.Remove(p.awaitFiles("../repository/archive/*/*/*/"+segment+"-*", 1)[0]))
+	c.wantFailedRestore("--latest", "the archive has a gap", "--to-lsn")
+	c.wantFailedRestore("--to-time "+present(), "the archive ends at", "choose an earlier target")
+}
+
+func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1)
+	m := c.machines[0]
+	disk := m.ownDir("pg")
+	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=300m,mode=700", "tmpfs", disk)); err != nil {
+		t.Skip("needs the right to mount:", err)
+	}
+	t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
+	c.must(exec.Command("chown", superuser(), disk).Run())
+	withRepository(m)
+	m.start()
+	c.create("--replicas", "1")
+	c.primary().exec("create table t (v text)")
+	m.backUp()
+	leaveFree := func(megabytes int64) {
+		var space syscall.Statfs_t
+		c.must(errors.Join(os.RemoveAll(m.path("pg/ballast")), syscall.Statfs(disk, &space)))
+		size := int64(space.Bavail)*int64(space.Bsize) - megabytes<<20
+		c.must(os.WriteFile(m.path("pg/ballast"), make([]byte, size), 0o600))
+	}
+	leaveFree(40)
+	c.wantFailedRestore("--latest", "the restore needs", "make room")
+	leaveFree(80) // enough for the backup, but not for its WAL
+	c.wantFailedRestore("--latest", "would fill the disk")
+	m.exec("insert into t values ('a')")
+}
+
+// The agents die during the replay, and the shard commits more before the switch.
+func TestRestoreResumesWithWitnessAndObserver(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 4)
+	c.machines[0].withoutAgent = true
+	gate, tool := filepath.Join(c.dir, "gate"), filepath.Join(c.dir, "pgbackrest")
+	c.must(os.WriteFile(tool, []byte(`#!/bin/sh
+		case $PWD in *.cairn-staged) while [ -e `+gate+` ]; do sleep 0.1; done; esac
+		exec pgbackrest "$@"`), 0o755))
+	for _, m := range c.machines {
+		section := c.backupSection()
+		section["pgbackrest"].(map[string]any)["cmd"] = tool
+		m.config["backup"] = section
+		m.start()
+	}
+	c.create("--replicas", "2", "--witnesses", "1", "--observers", "1")
+	copies := c.machines[1:]
+	awaitRows := func(want string) {
+		for _, m := range copies {
+			c.await(m.name, func() error { return m.check("/health") })
+			m.awaitValue(sqlAllRows, want)
+		}
+	}
+	c.primary().exec("create table t (v text)", "insert into t values ('a')")
+	awaitRows("a")
+	c.primary().backUp()
+	c.must(os.WriteFile(gate, nil, 0o644))
+	c.cairn("shard", "restore", "pg/0", "--latest")
+	c.machines[0].awaitFiles("../*/pg/0/data.cairn-staged/postmaster.pid", 1)
+	for _, m := range copies {
+		m.signal("cairn-postgres\x00run", syscall.SIGKILL)
+	}
+	c.primary().exec("insert into t values ('b')")
+	c.must(os.Remove(gate))
+	c.machines[0].awaitFiles("../*/pg/0/data.cairn-staged", 3) // the first copy has reached the end of the archive
+	c.primary().exec("insert into t values ('c')")
+	for _, m := range copies {
+		m.awaitFiles("pg/0/data.cairn-kept-*", 1)
+		m.wantLog("restoring a backup", 1)
+	}
+	c.primary().exec("insert into t values ('d')")
+	awaitRows("a,b,c,d")
+}
+
+func TestRestoreWithTablespaces(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1)
+	m := c.machines[0]
+	withRepository(m)
+	m.start()
+	c.create("--replicas", "1")
+	c.primary().backUp()
+	location := m.ownDir("volume") + "/fast"
+	m.byHand("mkdir", location)
+	before := m.exec("create table t (v text)", "select pg_current_wal_lsn()")
+	m.exec("create tablespace fast location '"+location+"'", "alter table t set tablespace fast",
+		"insert into t values ('a')")
+	after := present()
+	c.wantFailedRestore("--to-time "+after, "was created after backup")
+
+	// Once the location is free, the replay may create the tablespace.
+	c.restore("--to-lsn", before)
+	m.awaitValue(sqlAllRows, "")
+	c.restore("--to-time", after)
+	m.awaitValue(sqlAllRows, "a")
+
+	c.cairn("shard", "backup", "pg/0", "--wait") // before the first checkpoint of the new timeline
+	target := m.exec("insert into t values ('b')", "select pg_current_wal_lsn()")
+	m.exec("insert into t values ('c')")
+	c.restore("--to-lsn", target)
+	m.awaitValue(sqlAllRows, "a,b")
+	m.awaitValue("select pg_tablespace_location(oid) from pg_tablespace where spcname = 'fast'", location)
+
+	former := &machine{cluster: c, name: "former", ip: m.ip, port: 6500}
+	m.byHand("pg_ctl", "start", "-D", m.awaitFiles("pg/0/data.cairn-kept-*", 3)[2], "-l", os.DevNull, "-o", "-p 6500")
+	former.awaitValue(sqlAllRows, "a,b,c")
+}
+
+// The target is in the last segment of a timeline, which the archive has only under the name of the next one.
+func TestRestoreThroughCommandsToJustBeforeFailover(t *testing.T) {
+	c := startCluster(t, withCommands)
+	c.cairn("shard", "backup", "pg/0", "--wait")
+	p := c.primary()
+	target := p.exec("insert into t values ('a')", "select pg_current_wal_lsn()")
+	p.exec("insert into t values ('b')")
+	p.kill()
+	c.successor(p).exec("insert into t values ('c')")
+	p.start()
+	c.healthy()
+	c.restore("--to-lsn", target)
+	c.primary().exec("insert into t values ('d')")
+	c.awaitRows("a,d")
+	c.restore("--latest")
+	c.awaitRows("a,d")
+}
+
+func TestRestoreAfterAllCopiesLostTheirData(t *testing.T) {
+	c := startCluster(t, withRepository)
+	p := c.primary()
+	p.backUp()
+	p.exec("insert into t values ('a')")
+	p.archiveAll()
+	for _, m := range c.machines {
+		m.kill()
+	}
+	for _, m := range c.machines {
+		c.must(os.RemoveAll(m.path("pg/0/data")))
+		m.start()
+	}
+	c.awaitOutput("shard restore pg/0 --latest --dry-run", "would start")
+	c.cairn("shard", "restore", "pg/0", "--latest")
+	c.awaitRows("a")
+}
