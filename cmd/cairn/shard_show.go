@@ -178,7 +178,7 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 		v.State = "following"
 	case desc.IsStopped(d):
 		v.State = "stopped"
-	case c != nil && l.Closed && l.Position != nil:
+	case c != nil && l.Closed && !desc.BeginsLineage(d):
 		v.State = "handing over"
 	}
 	return v
