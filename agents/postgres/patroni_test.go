@@ -105,6 +105,33 @@ func TestAsynchronousPatroniPairGetsWitness(t *testing.T) {
 		runPage(" db3;", ";", ", 'db3'", "", "--storage postgres", "--storage postgres --replicas 2 --witnesses 1")
 }
 
+// Patroni's postgresql.conf has recovery targets, a rule for synchronous standbys, and absolute paths. On Debian, the
+// backup lacks that file.
+func TestRestoreBackupOfPatroni(t *testing.T) {
+	for name, dir := range map[string]string{"Debian": "etc", "plain": "old/main"} {
+		t.Run(name, func(t *testing.T) {
+			c := startPatroni(t, 2, "{sync}", "true", "{config}", dir)
+			p := c.members[0]
+			p.byHand("patronictl", "-c", p.path("patroni.yml"), "pause", "--wait")
+			for _, m := range c.members {
+				c.stopMember(m)
+			}
+			target := p.exec("insert into t values (1)", "select pg_current_wal_lsn()")
+			for _, m := range c.machines {
+				m.start()
+			}
+			c.create("--replicas", "2", "--witnesses", "1", "--wait")
+			p.exec("insert into t values (2)")
+			c.cairn("shard", "restore", "pg/0", "--to-lsn", target, "--wait")
+			c.primary().exec("insert into t values (3)")
+			for _, m := range c.members {
+				m.awaitValue("select array_agg(n order by n) from t", "{1,3}")
+				m.awaitValue("show hba_file", m.path(dir+"/pg_hba.conf"))
+			}
+		})
+	}
+}
+
 func TestCloneForgetsPatronisPaths(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
