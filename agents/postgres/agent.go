@@ -94,8 +94,9 @@ type Agent struct {
 	local, document Settings                 // from the configuration file and from Cairn; guarded by applying
 	settings        atomic.Pointer[Settings] // local.with(document)
 
-	copyRate atomic.Int64 // bytes per second; 0: new clones wait
-	logins   sync.Map     // by connection string: a semaphore for the logins that are in progress
+	copyRate    atomic.Int64 // bytes per second; 0: new clones wait
+	hasCopyRate atomic.Bool  // the node has set copyRate
+	logins      sync.Map     // by connection string: a semaphore for the logins that are in progress
 
 	stopDraining context.CancelFunc // ends drainSpools
 
@@ -312,6 +313,7 @@ func (a *Agent) Latency(context.Context) (time.Duration, error) { return 0, nil 
 // LimitCopying implements shard.Throttler. The limit applies to each clone that starts afterwards.
 func (a *Agent) LimitCopying(_ context.Context, bytesPerSecond int64) error {
 	a.copyRate.Store(bytesPerSecond)
+	a.hasCopyRate.Store(true)
 	return nil
 }
 

@@ -76,6 +76,9 @@ const (
 	// slowCloneRate is the bytes per second that a clone is assumed to reach, including the sync of its files and the
 	// replay of the WAL that was written meanwhile. It is low, because Cairn discards a clone that seems overdue.
 	slowCloneRate = 16 << 20
+	// copyRateWait is how long a clone waits for its limit. A node sends it within a second, but one of version 0.2 may
+	// not repeat it for an agent that has restarted.
+	copyRateWait = 3 * time.Second
 	// quickCheckpoint is the longest checkpoint after which a hand-over proceeds. Few buffers become dirty in that
 	// time, so the shutdown fits into the five seconds that Cairn allows. After maxCheckpoints, it proceeds in any
 	// case.

@@ -169,3 +169,20 @@ func TestPrimaryWithoutRoomForSlotHandsOver(t *testing.T) {
 	})
 	c.await("the new copy", func() error { return c.machines[3].check("/health") })
 }
+
+func TestCloneAfterRebootObeysSnapshotRate(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		m.start()
+	}
+	c.awaitOutput("policy set snapshot_rate=32MiB") // early, so that every node has stored it before the reboot
+	c.create()
+	m := c.others(c.healthy())[0]
+	m.kill()
+	m.write("pg/agent.log", "")
+	c.must(os.RemoveAll(m.path("pg/0/data")))
+	m.start()
+	m.awaitValue("select pg_is_in_recovery()", "t")
+	m.wantLog(fmt.Sprint("max_bytes_per_second=", 32<<20), 1)
+}

@@ -54,6 +54,15 @@ func (a *Agent) cloneTime(bytes int64) time.Duration {
 	return time.Duration(bytes/rate) * time.Second
 }
 
+// awaitCopyRate returns the limit for a clone, in bytes per second. An agent that has just started waits for its node
+// to send the limit, because pg_basebackup keeps the rate with which it has started.
+func (s *standby) awaitCopyRate(ctx context.Context) (int64, error) {
+	err := poll(ctx, func() (bool, error) {
+		return s.agent.hasCopyRate.Load() || time.Since(s.started) > copyRateWait, nil
+	})
+	return s.agent.copyRate.Load(), err
+}
+
 // repeatUntilQuick repeats a slow checkpoint, because the clients have dirtied many buffers again meanwhile. It stops
 // early if the next checkpoint might not end before the deadline of ctx.
 func repeatUntilQuick(ctx context.Context, checkpoint func() error) error {

@@ -63,8 +63,10 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 			return refusal{err}
 		}
 	}
-	rate := s.agent.copyRate.Load()
+	rate, err := s.awaitCopyRate(ctx)
 	switch {
+	case err != nil:
+		return err
 	case s.state.Load().Paused:
 		return errPaused
 	case rate == 0:
@@ -82,7 +84,7 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	if err != nil {
 		return err
 	}
-	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint)
+	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint, "max_bytes_per_second", rate)
 	s.updateObserved(func(o *observation) { o.activity = "cloning" })
 	next := s.newData()
 	next.bin = version.bin

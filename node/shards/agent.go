@@ -149,6 +149,7 @@ func (a *agent) serve(s *Shards, current *session) error {
 	s.applyFailoverAfter()
 	a.lender.OnAttached()
 	a.activateSession(s, current)
+	s.monitors[a.group].agentIsNew.Store(true)
 	s.cfg.Logger.Info("storage agent attached", "group", a.group.Name)
 	s.cfg.Events.Record(&eventpb.Event{
 		Kind:    eventpb.Kind_KIND_AGENT_ATTACHED,

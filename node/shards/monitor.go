@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -32,6 +33,8 @@ type monitor struct {
 	sweep     []*localCopy // the copies not yet read in the current round over all copies
 	pacer     scheduler.Pacer
 	limit     int64 // the limit for copying, in bytes per second, that the storage has accepted
+
+	agentIsNew atomic.Bool // an agent has attached since the limit was last sent
 
 	mu          sync.Mutex
 	stale       map[shard.ID]bool  // copies to read
@@ -156,6 +159,9 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 		if limit = 0; m.limit != 0 {
 			m.shards.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
 		}
+	}
+	if m.agentIsNew.Swap(false) { // it may need the limit before it starts to copy
+		m.limit = -1
 	}
 	if (len(copying) > 0 || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
 		m.limit = limit

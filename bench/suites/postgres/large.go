@@ -30,7 +30,8 @@ rows at a fixed rate. They retry until they succeed, for at most 10 s, so a paus
   switchover         until the former primary is in sync again
   rewind             a former primary with a discarded update of 128 MiB starts, until it is in sync
   backup             a full backup
-  restore            to a time after that backup, while the primary serves, and the standby is down
+  restore            to a time after that backup, while the primary serves; includes a wait of 15 s for the
+                     standby, which is down
   clone from backup  the empty standby starts again
 
 The rows compress well, and at most two copies of the data exist at a time. So the suite needs a little more than
