@@ -112,7 +112,8 @@ func TestRestoreBackupOfPatroni(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := startPatroni(t, 2, "{sync}", "true", "{config}", dir)
 			p := c.members[0]
-			p.byHand("patronictl", "-c", p.path("patroni.yml"), "pause", "--wait")
+			p.byHand("patronictl", "-c", p.path("patroni.yml"), "pause")
+			c.awaitPaused(true)
 			for _, m := range c.members {
 				c.stopMember(m)
 			}
@@ -156,7 +157,8 @@ func (c *patroniCluster) runPage(replacements ...string) {
 	}
 
 	c.undisturbed("the take-over", load, func() {
-		p.next(nil, "Success")
+		p.next(nil)
+		c.awaitPaused(true)
 		p.next(c.onMembers(func(m *machine) {
 			if m == c.members[len(c.members)-1] {
 				c.wantAdoptionRefused()
@@ -186,7 +188,8 @@ func (c *patroniCluster) runPage(replacements ...string) {
 		}))
 		p.next(c.onMembers(c.startMember))
 		p.next(c.onMembers(c.startMember))
-		p.next(nil, "Success")
+		p.next(nil)
+		c.awaitPaused(false)
 	})
 	for _, m := range c.members {
 		m.wantLog("cloning", 0)
@@ -269,6 +272,20 @@ func (c *patroniCluster) startMember(m *machine) {
 // stopMember signals only Patroni itself, as its unit does.
 func (c *patroniCluster) stopMember(m *machine) {
 	c.must(errors.Join(c.processes[m].Process.Signal(syscall.SIGTERM), c.processes[m].Wait()))
+}
+
+// awaitPaused asks the members, because patronictl waits for only one cycle.
+func (c *patroniCluster) awaitPaused(want bool) {
+	c.Helper()
+	for _, m := range c.members {
+		c.await(fmt.Sprintf("pause=%t on %s", want, m.name), func() error {
+			out, err := run(exec.Command("curl", "-fs", "--noproxy", "*", "http://"+m.ip+":8009/patroni"))
+			if strings.Contains(out, `"pause": true`) != want {
+				return errors.New(out)
+			}
+			return err
+		})
+	}
 }
 
 // onMembers returns a stand-in for systemctl.
