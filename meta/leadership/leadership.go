@@ -400,6 +400,9 @@ func (c *Copy) openEpoch(f Facts, own Held) Step {
 			heard = h.Heard
 		}
 	}
+	if last := f.Descriptor.GetShardLeader(); last != nil && last.Epoch>>termBits < f.Descriptor.Recovery {
+		l.History += lostLeaders
+	}
 	l.History++
 	c.chosen = true // a storage that restarts from now on may no longer hold what it answered
 	l.Heard = heard.Proto()

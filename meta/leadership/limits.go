@@ -18,6 +18,10 @@ const (
 	// comparePatience is how long a restarted copy waits for the positions of the other copies that are in sync. It
 	// allows for several attempts, and prolongs the outage if the database of such a copy is down while its node is up.
 	comparePatience = time.Second
+	// lostLeaders is how many numbers of ShardLeader.History a recovery skips. The lost nodes may have elected leaders
+	// that no survivor has heard of, and an archive still has their logs. It is small, because PostgreSQL needs a file
+	// for each skipped timeline.
+	lostLeaders = 50
 	// leaveTTL is how long the request of a copy to leave the set counts. The copy repeats it more often than that.
 	leaveTTL = 2 * base.RetryMax
 	// A copy that has left the set stays out for minRejoinDelay. Each of its failures interrupts the writes, so the
