@@ -120,6 +120,8 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 		if err := r.makePlan(ctx); err != nil {
 			return err
 		}
+		_, err := r.primaryPosition(ctx)
+		r.plan.Lossless = r.target.isLatest() && err == nil
 	}
 	if err := r.removeStaged(ctx); err != nil {
 		return err
@@ -253,21 +255,19 @@ func (r *restore) flushArchive(ctx context.Context) error {
 	return nil
 }
 
-// stopShard shuts the primary down, which archives its last segment. A later restore can then undo this one.
+// stopShard shuts the primary down, which archives its last segment. A later restore can then undo this one. A
+// damaged primary may be the reason for the restore, so the step fails only if the restore needs that segment.
 func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
-	if !r.plan.InPlace || !r.state.Load().Primary {
+	if !r.plan.Lossless && (!r.plan.InPlace || !r.state.Load().Primary) {
 		return nil, nil
 	}
-	err := r.runExclusive(ctx, func() error {
+	stopErr := r.runExclusive(ctx, func() error {
 		r.stopTask()
 		return errors.Join(r.server.stop(ctx), r.killPrimary(ctx))
 	})
-	if err != nil {
-		return nil, err
-	}
 	control, err := r.server.controlData(ctx)
 	switch {
-	case err == nil && control["Database cluster state"] == "shut down" && !r.server.archiving():
+	case errors.Join(stopErr, err) == nil && control["Database cluster state"] == "shut down" && !r.server.archiving():
 		return nil, nil
 	case r.target.isLatest():
 		return nil, fmt.Errorf("the primary could not archive its last commits: repair the archive, "+

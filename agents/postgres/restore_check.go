@@ -28,7 +28,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 		if err := r.makePlan(ctx); err != nil {
 			return nil, err
 		}
-		if err := r.checkTargetIsPast(ctx); err != nil {
+		if err := errors.Join(r.checkTargetIsPast(ctx), r.checkArchiver()); err != nil {
 			return nil, err
 		}
 	}
@@ -95,6 +95,16 @@ func (r *restore) checkTargetIsPast(ctx context.Context) error {
 	if end, err := r.primaryPosition(ctx); err == nil && end.Offset < r.target.lsn { // the shard may be down
 		return fmt.Errorf("%s is after the end of the WAL at %s: choose an earlier target, or use --latest",
 			r.target, formatLSN(end.Offset))
+	}
+	return nil
+}
+
+// checkArchiver refuses --latest on a primary that could not archive its last commits. stopShard would find that out
+// only after it has ended all sessions.
+func (r *restore) checkArchiver() error {
+	if failure := r.archiving.load().ready.failure; failure != "" && r.target.isLatest() && r.plan.InPlace {
+		return fmt.Errorf("the restore would lack the latest commits (%s): repair the archive, or use --to-time",
+			failure)
 	}
 	return nil
 }

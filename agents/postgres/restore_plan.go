@@ -43,6 +43,8 @@ type restorePlan struct {
 	Bytes    int64       // the size of the backup's data, or 0 if it is unknown
 	Timeline shard.Epoch // the replay follows the history of this timeline
 	InPlace  bool        // the shard's present data archives to the same repository
+	// Lossless is set for --latest if the shard has a primary. The result must then have all acknowledged commits.
+	Lossless bool
 
 	NewestTimeline shard.Epoch // in the archive, used or not
 	NewestSegment  string      // see backup.Info

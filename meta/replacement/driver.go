@@ -144,8 +144,8 @@ func (p *pass) onFailure(a Answer) {
 	r, id := p.r, a.Replica.ReplicaId
 	refuses := a.Progress != nil
 	switch {
-	case r.Kind == restore && r.Step == Stop && refuses: // a damaged leader may be the reason for the restore
-		p.note(a.String())
+	case r.Step == Stop && refuses: // the new data would lack writes that it must have
+		p.fail(a.String())
 	case r.Kind == restore && id == r.Source && !refuses:
 		p.retry(a.String())
 	case id == r.Source, desc.IsVotingCopy(p.Descriptor, id) && (r.Kind == upgrade || r.Step == Check && refuses):

@@ -38,7 +38,7 @@ func TestOutcomeDependsOnCopyAndStep(t *testing.T) {
 		{restore, Prepare, []uint64{2, 3}, fails, "failed [] too few copies"},
 		{restore, Prepare, []uint64{2, 3}, skips, "done [1 4]"},
 		{restore, Prepare, []uint64{1, 2, 3}, silent, "failed [] n3"},
-		{restore, Stop, []uint64{1}, fails, "done [1 2 3 4]"},
+		{restore, Stop, []uint64{1}, fails, "failed [] n1: disk full"},
 		{restore, Complete, []uint64{1}, fails, "failed []"},
 		{upgrade, Stop, []uint64{1}, fails, "failed []"},
 		{upgrade, Complete, []uint64{3}, silent, "failed []"},
