@@ -74,3 +74,12 @@ func TestRestoreCommandCannotOverwriteTablespaces(t *testing.T) {
 		t.Errorf("got %v, want a refusal", err)
 	}
 }
+
+// The replay of a restore deletes and overwrites files in pg_wal.
+func TestRestoredDataDoesNotShareWAL(t *testing.T) {
+	live, restored := t.TempDir(), t.TempDir()
+	tool := commandTool{commands: Commands{Restore: "touch $PGDATA/backup_label; ln -s " + live + " $PGDATA/pg_wal"}}
+	if err := tool.Restore(t.Context(), "a", restored, nil); !strings.Contains(fmt.Sprint(err), "symbolic link") {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}

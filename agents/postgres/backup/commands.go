@@ -151,6 +151,10 @@ func (t commandTool) Restore(ctx context.Context, name, dir string, _ map[uint32
 	if _, err := os.Stat(filepath.Join(dir, "backup_label")); err != nil {
 		return fmt.Errorf("the restore command has written no backup: %w", err)
 	}
+	if wal, err := os.Readlink(filepath.Join(dir, "pg_wal")); err == nil {
+		return fmt.Errorf("the restore command has made pg_wal a symbolic link to %s, which the server may be using: "+
+			"make it create a directory", wal)
+	}
 	if err := removeSignalFiles(dir); err != nil {
 		return err
 	}
