@@ -22,8 +22,9 @@ type archiveKeeper struct {
 	*instance
 	started time.Time
 
-	backups   []backup.Backup
-	checkedAt time.Time // when backups was read; zero after a failure
+	backups       []backup.Backup
+	newestSegment string    // see backup.Info
+	checkedAt     time.Time // when both were read; zero after a failure
 
 	branch   branch // zero until resume has succeeded
 	progress archiveProgress
@@ -73,7 +74,7 @@ func (k *archiveKeeper) step(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		k.backups = info.Backups
+		k.backups, k.newestSegment = info.Backups, info.NewestSegment
 	}
 	if recheck {
 		k.checkedAt = time.Now()
@@ -97,7 +98,7 @@ func (k *archiveKeeper) step(ctx context.Context) error {
 	if ctx.Err() != nil { // the data directory may have been replaced
 		return ctx.Err()
 	}
-	return errors.Join(err, k.server.writeProgress(k.progress), k.gapError())
+	return errors.Join(err, k.server.writeProgress(k.progress), k.gapError(), k.secondWriterError())
 }
 
 // resume continues from the progress that the server has copied from its former primary. If there is none, all local
@@ -293,6 +294,18 @@ func (k *archiveKeeper) gapError() error {
 		}
 	}
 	return nil
+}
+
+// secondWriterError describes an archived timeline above the primary's own, such as that of a backup that was started
+// by hand. Cairn cannot fence such a server.
+func (k *archiveKeeper) secondWriterError() error {
+	var newest shard.Epoch
+	_, _ = fmt.Sscanf(k.newestSegment, "%8X", &newest) // not every tool reports it
+	if newest <= k.branch.timeline {
+		return nil
+	}
+	return fmt.Errorf("another server has archived timeline %d, which a restore would follow instead of timeline %d: "+
+		"move to a new stanza, and take a backup", newest, k.branch.timeline)
 }
 
 func (k *archiveKeeper) inheritedBacklog() backlog {
