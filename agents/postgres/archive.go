@@ -52,6 +52,8 @@ type archiveProgress struct {
 	Next  uint64
 	Until time.Time    `json:",omitzero"` // when the segment before Next was completed
 	Gaps  []archiveGap `json:",omitempty"`
+	// InRepository is set if the archive is that of the section backup, and not that of a plain archive_command.
+	InRepository bool `json:",omitempty"`
 }
 
 // archiveGap is the range [From, To) of LSNs, which neither the archive nor the primary had.

@@ -93,7 +93,7 @@ func (k *archiveKeeper) step(ctx context.Context) error {
 		k.followArchiver()
 	}
 	if err == nil && recheck {
-		err = k.reviewGaps(ctx, archive)
+		err = errors.Join(k.reviewGaps(ctx, archive), k.reviewHistory(ctx, archive))
 	}
 	if ctx.Err() != nil { // the data directory may have been replaced
 		return ctx.Err()
@@ -121,6 +121,7 @@ func (k *archiveKeeper) resume() error {
 			p.Next -= b.segmentBytes
 		}
 	}
+	p.InRepository = k.repository() != nil
 	k.branch, k.progress = b, p
 	return nil
 }
@@ -278,6 +279,15 @@ func (k *archiveKeeper) reviewGaps(ctx context.Context, archive backup.Archive) 
 		precedes := func(b backup.Backup) bool { return uint64(b.StartLSN) < g.To }
 		return g.From >= g.To || time.Since(g.Found) > eventWarningTTL && !slices.ContainsFunc(k.backups, precedes)
 	})
+	return nil
+}
+
+// reviewHistory archives the history of the primary's timeline again if the repository lacks it, as one does that the
+// operator has created since the promotion. A restore needs that file.
+func (k *archiveKeeper) reviewHistory(ctx context.Context, archive backup.Archive) error {
+	if t := k.branch.timeline; t > 1 && t == k.progress.Timeline && k.repository() != nil {
+		return k.pushUnlessArchived(ctx, archive, k.server.path("pg_wal", historyName(t)))
+	}
 	return nil
 }
 

@@ -111,8 +111,8 @@ func (in *instance) readRepository(ctx context.Context) (backup.Info, error) {
 	return in.repository().Info(ctx)
 }
 
-// prepareRepository returns an error unless the repository accepts this copy's database. On a primary, it creates a
-// repository that is missing.
+// prepareRepository returns an error unless the repository accepts this copy's database. On a primary, it creates the
+// database's first repository.
 func (in *instance) prepareRepository(ctx context.Context) (backup.Info, error) {
 	ctx, cancel := context.WithTimeout(ctx, repositoryTimeout)
 	defer cancel()
@@ -132,6 +132,11 @@ func (in *instance) prepareRepository(ctx context.Context) (backup.Info, error) 
 		return info, in.acceptRepository(ctx, info)
 	case in.primary.Load() == nil:
 		return info, fmt.Errorf("this node does not find %s: all nodes must share one repository", repository)
+	}
+	// A new repository in an empty mount point, or at a mistyped path, would take WAL that the real one then lacks.
+	if progress, _ := in.server.readProgress(); progress.InRepository {
+		return info, fmt.Errorf("%s is missing, although the database has archived before: check the mount and the "+
+			"agent's file, or start a new repository with pgbackrest stanza-create", repository)
 	}
 	if err := repository.Create(ctx); err != nil {
 		return info, fmt.Errorf("cannot create the repository: %w", err)

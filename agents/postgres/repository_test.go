@@ -123,3 +123,31 @@ func TestBackupStartsAsPlainPostgreSQL(t *testing.T) {
 	p.wantLog("reverted ALTER SYSTEM", 0)
 	p.wantLog("applied when the server restarts", 0)
 }
+
+// An empty directory takes the place of the repository, as when its file system is not mounted.
+func TestMissingRepositoryIsNotCreatedAgain(t *testing.T) {
+	c := startCluster(t, withRepository)
+	old := c.primary()
+	old.backUp()
+	dir := c.repository()
+	c.must(os.Rename(dir, dir+".unmounted"))
+	c.repository()
+	old.writeSegments(1)
+	c.awaitProblem("is missing, although")
+	p := c.others(old)[0]
+	c.transfer(p)
+	p.writeSegments(1)
+	c.wantRefusal("shard backup pg/0 --wait", "is missing, although")
+	c.must(errors.Join(os.Remove(dir), os.Rename(dir+".unmounted", dir))) // Remove fails unless it is still empty
+	p.wantRestorable(2)
+
+	// Now the repository is really lost, and the operator starts a new one.
+	c.must(os.Rename(dir, dir+".lost"))
+	c.repository()
+	p.writeSegments(1)
+	c.awaitProblem("is missing, although")
+	_, err := p.pgbackrest("stanza-create", "--no-online", "--pg1-path="+p.path("pg/0/data"))
+	c.must(err)
+	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.awaitOutput("shard restore pg/0 --latest --dry-run", "would start")
+}
