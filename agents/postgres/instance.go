@@ -119,6 +119,7 @@ const (
 	topicUnreadable
 	topicPassword
 	topicArchive
+	topicBackupOptions
 	topicPeers
 	topicDifferences
 	topicDelay

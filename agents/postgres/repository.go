@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/backup"
@@ -122,6 +123,12 @@ func (in *instance) prepareRepository(ctx context.Context) (backup.Info, error) 
 	defer in.preparing.Release(1)
 	repository, ours := in.repository(), in.state.Load().SystemID
 	info, err := repository.Info(ctx)
+	if len(info.IgnoredOptions) > 0 {
+		in.warn(topicBackupOptions, "the backup tool ignores unknown options (%s): correct them, and restart the agent",
+			strings.Join(info.IgnoredOptions, ", "))
+	} else {
+		in.clearWarning(topicBackupOptions)
+	}
 	switch {
 	case err != nil:
 		return info, fmt.Errorf("cannot read the repository: %w", err)

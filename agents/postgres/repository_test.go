@@ -151,3 +151,14 @@ func TestMissingRepositoryIsNotCreatedAgain(t *testing.T) {
 	c.cairn("shard", "backup", "pg/0", "--wait")
 	c.awaitOutput("shard restore pg/0 --latest --dry-run", "would start")
 }
+
+func TestMisspelledBackupOptionCausesWarning(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1)
+	m, section := c.machines[0], c.backupSection()
+	section["pgbackrest"].(map[string]any)["repo1-retension-diff"] = 2
+	m.config["backup"] = section
+	m.start()
+	c.create("--replicas", "1")
+	c.awaitOutput("shard show pg/0", "ignores unknown options (repo1-retension-diff)")
+}

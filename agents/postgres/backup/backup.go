@@ -68,10 +68,11 @@ type Server struct {
 
 // Info is the contents of a repository.
 type Info struct {
-	Missing       bool     // the repository needs Create
-	SystemID      uint64   // of the database that the repository accepts; 0 if unknown
-	NewestSegment string   // the highest name among that database's archived segments; empty if unknown
-	Backups       []Backup // oldest first; includes those from before an Upgrade
+	Missing        bool     // the repository needs Create
+	SystemID       uint64   // of the database that the repository accepts; 0 if unknown
+	NewestSegment  string   // the highest name among that database's archived segments; empty if unknown
+	Backups        []Backup // oldest first; includes those from before an Upgrade
+	IgnoredOptions []string // options in the configuration that the tool does not know
 }
 
 // Backup is a complete backup. Its JSON form is the output of Commands.List.

@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -56,6 +57,8 @@ type stanzaInfo struct {
 			Destination string
 		}
 	}
+
+	warnings string // the standard error
 }
 
 type databaseKey struct {
@@ -71,8 +74,11 @@ const (
 )
 
 var (
-	optionName   = regexp.MustCompile(`^[a-z][a-z0-9-]*$`)
-	serverOption = regexp.MustCompile(`^pg1?-(path|port|socket-path|user)$`)
+	optionName    = regexp.MustCompile(`^[a-z][a-z0-9-]*$`)
+	serverOption  = regexp.MustCompile(`^pg1?-(path|port|socket-path|user)$`)
+	ignoredOption = regexp.MustCompile(`contains invalid option '(.+)'`)
+	// logOptions keep messages out of the standard output.
+	logOptions = []string{"--log-level-console=off", "--log-level-stderr=warn"}
 	// invocationOptions select the program, its file and the stanza, so they cannot be in that file.
 	invocationOptions = []string{"cmd", "config", "stanza"}
 )
@@ -162,6 +168,9 @@ func (p pgBackRest) Info(ctx context.Context) (info Info, err error) {
 	}
 	for _, r := range stanza.Repo {
 		info.Missing = info.Missing || r.Status.Code == statusMissingPath || r.Status.Code == statusMissingData
+	}
+	for _, match := range ignoredOption.FindAllStringSubmatch(stanza.warnings, -1) {
+		info.IgnoredOptions = append(info.IgnoredOptions, match[1])
 	}
 	systemIDs := map[databaseKey]uint64{}
 	for _, db := range stanza.DB {
@@ -258,7 +267,9 @@ func (p pgBackRest) install() error {
 }
 
 func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, error) {
-	out, err := p.run(ctx, "info", append(args, "--output=json")...)
+	var stderr bytes.Buffer
+	args = append(slices.Concat(logOptions, args), "--output=json")
+	out, err := runWithStderr(ctx, &stderr, "pgbackrest info", "/", p.argv("info", args...)...)
 	if err != nil {
 		return stanzaInfo{}, err
 	}
@@ -271,11 +282,12 @@ func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, e
 			return stanzaInfo{}, fmt.Errorf("pgbackrest info: %s", Summarize(r.Status.Message))
 		}
 	}
+	stanzas[0].warnings = stderr.String()
 	return stanzas[0], nil
 }
 
 func (p pgBackRest) run(ctx context.Context, command string, args ...string) ([]byte, error) {
-	args = append([]string{"--log-level-console=off", "--log-level-stderr=warn"}, args...)
+	args = slices.Concat(logOptions, args)
 	return run(ctx, "pgbackrest "+command, "/", p.argv(command, args...)...)
 }
 

@@ -29,9 +29,13 @@ var (
 // run runs a program, and returns its standard output. An error starts with title, and never has the arguments, which
 // may be secret.
 func run(ctx context.Context, title, dir string, argv ...string) ([]byte, error) {
+	return runWithStderr(ctx, new(bytes.Buffer), title, dir, argv...)
+}
+
+// runWithStderr is like run, and leaves the program's standard error in a buffer.
+func runWithStderr(ctx context.Context, stderr *bytes.Buffer, title, dir string, argv ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
-	var stderr bytes.Buffer
-	cmd.Dir, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = dir, &stderr, platform.DependentChild(), outputWait
+	cmd.Dir, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = dir, stderr, platform.DependentChild(), outputWait
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	out, err := cmd.Output()
 	switch {
