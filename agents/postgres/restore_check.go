@@ -42,6 +42,12 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	}
 	notes = []string{fmt.Sprintf("Each copy restores backup %s from %s, and replays the WAL up to %s.",
 		r.plan.Backup, origin, r.target)}
+	if r.plan.InPlace && !r.target.time.IsZero() { // the duration reveals a wrong date or time zone
+		notes = append(notes, fmt.Sprintf("The database goes back by %s, and loses all commits after the target.",
+			time.Since(r.target.time).Round(time.Second)))
+	} else if r.plan.InPlace && r.target.lsn != 0 {
+		notes = append(notes, "The database loses all commits after the target.")
+	}
 	if r.agent.cfg.RestoreFrom != nil {
 		notes = append(notes, "The repository is only read. The restored database will not archive its WAL.")
 	} else if !r.plan.InPlace {

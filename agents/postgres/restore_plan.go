@@ -71,7 +71,9 @@ func parseRestoreOptions(options map[string]string) (target restoreTarget, takeO
 		case "latest":
 			targets++
 		case takeOverOption:
-			takeOver, err = strconv.ParseBool(value)
+			if takeOver, err = strconv.ParseBool(value); err != nil {
+				err = fmt.Errorf("%q is neither true nor false", value)
+			}
 		default:
 			err = fmt.Errorf("unknown option (valid option: %s)", takeOverOption)
 		}
@@ -112,6 +114,12 @@ func planRestore(ctx context.Context, info backup.Info, read historyReader, targ
 	b, err := chooseBackup(info.Backups, branch, target)
 	plan.Backup, plan.Bytes, plan.Timeline, plan.NewestTimeline = b.Name, b.Bytes, branch.Timeline, newest
 	return plan, err
+}
+
+// continuesAfter reports whether the archive is known to have later WAL than a segment, on the branch of a target. The
+// newest segment says nothing about a branch that a restore has abandoned.
+func (p restorePlan) continuesAfter(segment string, target restoreTarget) bool {
+	return segment < p.NewestSegment && (target.isLatest() || p.Timeline == p.NewestTimeline)
 }
 
 // newestTimeline returns the highest timeline of which the archive has a segment or a history file.

@@ -105,7 +105,7 @@ func (r *restore) replayTo(ctx context.Context, target restoreTarget) (end shard
 		return end, err
 	}
 	defer os.Chmod(links, 0o700)
-	lastSegment := ""
+	lastSegment, atGap := "", false
 	for range maxReplayRuns {
 		log, exact, err := r.runToTarget(ctx, stop)
 		if err != nil {
@@ -118,12 +118,14 @@ func (r *restore) replayTo(ctx context.Context, target restoreTarget) (end shard
 		switch atArchiveEnd := strings.Contains(log, loggedArchiveEnd) && lastRecord != nil; {
 		case strings.Contains(log, loggedTarget):
 			end, err = r.staged.minRecoveryPoint(ctx)
-			if err == nil && exact && target.isLatest() && lastSegment < r.plan.NewestSegment {
+			if err == nil && exact && atGap && (target.lsn == 0 || end.Offset < target.lsn) {
 				err = gapError(end.Offset, "segment "+r.plan.NewestSegment)
 			}
 			if err != nil || exact || end.Offset == target.lsn {
 				return end, err
 			}
+		case atArchiveEnd && r.plan.continuesAfter(lastSegment, target): // the next run finds where the gap starts
+			stop, atGap = stopAtLSN(parseLSN(lastRecord[1]), true /* inclusive */), true
 		case atArchiveEnd && !target.time.IsZero():
 			where := lastRecord[1]
 			if commit := loggedLastCommit.FindStringSubmatch(log); commit != nil {

@@ -97,7 +97,7 @@ func TestRestorePage(t *testing.T) {
 	c.awaitOutput("node ls", "suspect")
 
 	page := c.openPage("how-to/postgres/restore.md", p, "2026-03-01T14:05:00Z", early, "2026-03-01T14:20:00Z", late)
-	page.next(nil, "Each copy restores backup")
+	page.next(nil, "Each copy restores backup", "goes back by")
 	p.awaitFiles("pg/0/data.*", 0)
 	page.next(nil)
 	c.primary().exec("insert into t values ('c')")
@@ -145,6 +145,7 @@ func TestDisasterPage(t *testing.T) {
 	m.awaitValue(sqlAllRows, "a,b")
 	m.exec("insert into t values ('trial')", "select pg_switch_wal()")
 	m.awaitValue("show archive_mode", "off")
+	trial.wantFailedRestore("--to-time "+present(), "the archive ends at", "choose an earlier target")
 	page.next(nil)
 	m.awaitFiles("pg/0/data", 0)
 	m.kill()
@@ -187,7 +188,8 @@ func TestRestoreRefusesBadInput(t *testing.T) {
 	p.archiveAll()
 	c.must(os.Remove(p.awaitFiles("../repository/archive/*/*/*/"+segment+"-*", 1)[0]))
 	c.wantFailedRestore("--latest", "the archive has a gap", "--to-lsn")
-	c.wantFailedRestore("--to-time "+present(), "the archive ends at", "choose an earlier target")
+	c.wantFailedRestore("--to-time "+present(), "the archive has a gap", "--to-lsn")
+	c.wantFailedRestore("--to-lsn "+p.exec("select pg_current_wal_lsn()"), "the archive has a gap")
 }
 
 func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
