@@ -8,12 +8,14 @@ import (
 	"io/fs"
 	"path/filepath"
 	"syscall"
+	"time"
 )
 
 // measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and
 // processes, and rotates the server's log.
 func (in *instance) measure(ctx context.Context) {
 	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
+		hadData := in.state.Load().hasData()
 		bytes, unreadable, full := int64(0), "", ""
 		for _, dir := range append([]string{in.server.realPath()}, in.server.tablespaceDirs()...) {
 			n, path := walkFiles(ctx, dir)
@@ -35,8 +37,11 @@ func (in *instance) measure(ctx context.Context) {
 		if err := in.server.rotateLog(); err != nil {
 			in.log.Warn("cannot rotate the server's log", "error", err)
 		}
-		if wait(ctx, interval) != nil {
-			return
+		// The end of a clone ends the pause, so that a new standby does not report the size of an empty directory.
+		for start := time.Now(); time.Since(start) < interval && in.state.Load().hasData() == hadData; {
+			if wait(ctx, tick) != nil {
+				return
+			}
 		}
 	}
 }
