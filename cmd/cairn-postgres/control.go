@@ -138,7 +138,7 @@ restarts at its next hand-over, which you can start with "cairn shard transfer".
 		if err := control(ctx, cfg, "/settings", cfg.Settings, nil); err != nil {
 			return err
 		}
-		fmt.Println("reloaded the servers of", cfg.Group)
+		fmt.Printf("reloaded parameters and pg_hba for %s; other keys need a restart of the agent\n", cfg.Group)
 		return nil
 	})
 }

@@ -160,6 +160,8 @@ type opView struct {
 	Verdict    string   `json:"verdict,omitempty"` // result of the checks on a rollout's last batch
 	Failure    string   `json:"failure,omitempty"` // why a rollout is paused or rolling back
 	Notes      []string `json:"notes,omitempty"`   // from the copies, about a restore or an upgrade
+
+	Replacement *replacementView `json:"replacement,omitempty"` // only for the kind "replace"
 }
 
 func toOpView(op *metapb.Operation) opView {
@@ -185,6 +187,8 @@ func toOpView(op *metapb.Operation) opView {
 		Verdict:    op.Rollout.GetVerdict(),
 		Failure:    cmp.Or(op.Rollout.GetFailure(), op.Replacement.GetFailure()),
 		Notes:      op.Replacement.GetNotes(),
+
+		Replacement: toReplacementView(op.Replacement),
 	}
 }
 

@@ -9,11 +9,26 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/shard"
 )
 
 // replaceCheckTimeout limits the checks before a restore or an upgrade, which may read the schema of a large database.
 const replaceCheckTimeout = time.Hour
+
+// replacementView is the request for a restore or an upgrade. Scripts rely on its JSON: fields may only be added.
+type replacementView struct {
+	Kind    string            `json:"kind"` // "restore" or "upgrade"
+	Shard   string            `json:"shard"`
+	Options map[string]string `json:"options"`
+}
+
+func toReplacementView(r *metapb.Replacement) *replacementView {
+	if r == nil {
+		return nil
+	}
+	return &replacementView{Kind: r.Kind, Shard: shardName(r.Group, r.Shard), Options: r.Options}
+}
 
 func newShardRestore(e env) *cobra.Command {
 	c := &cobra.Command{
@@ -107,14 +122,15 @@ func asReplacement(
 }
 
 // parseTargetTime converts a time to RFC 3339. It also accepts the format that PostgreSQL prints. It never guesses the
-// time zone, because a wrong guess would discard hours of writes.
+// time zone, because a wrong guess would discard hours of writes. Abbreviations such as CST are ambiguous too.
 func parseTargetTime(s string) (string, error) {
-	for _, layout := range []string{
-		time.RFC3339, time.DateTime + "Z07:00", time.DateTime + "Z07", time.DateTime + " UTC",
-	} {
-		if t, err := time.Parse(layout, s); err == nil {
-			return t.UTC().Format(time.RFC3339Nano), nil
+	for _, clock := range []string{"T15:04:05", " 15:04:05", "T15:04", " 15:04"} {
+		for _, zone := range []string{"Z07:00", "Z0700", "Z07", " Z07:00", " Z0700", " Z07", " UTC", " GMT"} {
+			if t, err := time.Parse(time.DateOnly+clock+zone, s); err == nil {
+				return t.UTC().Format(time.RFC3339Nano), nil
+			}
 		}
 	}
-	return "", usageErrorf("--to-time: %q is not a time with a time zone, such as 2026-03-01T14:05:00Z", s)
+	return "", usageErrorf("--to-time: invalid time %q: want a date, a time, and the time zone as UTC or an offset, "+
+		"such as 2026-03-01T14:05:00Z or '2026-03-01 15:05:00+01'", s)
 }
