@@ -73,6 +73,7 @@ func TestStandbyIsHealthyOnlyWhileItsReplayAdvances(t *testing.T) {
 func TestLargeCopyReportsLongCopyTime(t *testing.T) {
 	in := &instance{agent: &Agent{}, server: server{data: t.TempDir()}, warnings: map[topic]string{}}
 	in.log = slog.New(slog.DiscardHandler)
+	in.state.Store(&state{Phase: whole})
 	sparse := in.server.path("table")
 	if err := errors.Join(os.WriteFile(sparse, nil, 0o600), os.Truncate(sparse, 100<<30)); err != nil {
 		t.Fatal(err)
@@ -83,6 +84,24 @@ func TestLargeCopyReportsLongCopyTime(t *testing.T) {
 	})
 	if got := in.lastObserved().CopyTime; got < time.Hour {
 		t.Errorf("got %s for 100 GiB, want more than an hour", got)
+	}
+}
+
+func TestCopyIsMeasuredWhenItsCloneEnds(t *testing.T) {
+	in := &instance{agent: &Agent{}, server: server{data: t.TempDir()}, warnings: map[topic]string{}}
+	in.log = slog.New(slog.DiscardHandler)
+	in.state.Store(&state{Phase: partial})
+	synctest.Test(t, func(t *testing.T) {
+		go in.measure(t.Context())
+		time.Sleep(time.Minute)
+		if err := os.WriteFile(in.server.path("table"), make([]byte, 100), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		in.state.Store(&state{Phase: recovering})
+		time.Sleep(2 * tick)
+	})
+	if got := in.lastObserved().Bytes; got != 100 {
+		t.Errorf("got %d bytes, want 100", got)
 	}
 }
 
