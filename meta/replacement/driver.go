@@ -33,10 +33,21 @@ type Answer struct {
 	Error    string                      // why it has not
 }
 
-// Driver decides the passes of one operation. It only remembers since when copies have been silent, so a new Driver can
-// take over at any time. The zero value is ready for use. It is not safe for concurrent use.
+// Driver decides the passes of one operation. It only remembers since when copies have kept it waiting, so a new
+// Driver can take over at any time. The zero value is ready for use. It is not safe for concurrent use.
 type Driver struct {
 	silentSince map[uint64]base.Instant // by replica
+
+	// During the step Complete:
+	reportedSince map[report]base.Instant
+	votersDoneAt  base.Instant
+}
+
+// report is what a copy has said about an unfinished step.
+type report struct {
+	replica   uint64
+	activity  string
+	bytesDone int64
 }
 
 // pass changes a private copy of the operation.
@@ -49,6 +60,7 @@ type pass struct {
 
 // Next returns the next record of a running operation, or nil if the present one is recent enough.
 func (d *Driver) Next(op *metapb.Operation, f Facts) *metapb.Operation {
+	f.Answers = d.limitOutage(op.Replacement, f)
 	next := operation.Changed(op, f.NowMicros, func(op *metapb.Operation) {
 		op.Waiting, op.BytesTotal, op.BytesLeft = "", 0, 0
 		p := &pass{Facts: f, op: op, r: op.Replacement, lost: d.observe(op.Replacement.Step, f)}
@@ -60,6 +72,37 @@ func (d *Driver) Next(op *metapb.Operation, f Facts) *metapb.Operation {
 		return next
 	}
 	return nil
+}
+
+// limitOutage returns the answers, with a failure for each copy that the stopped shard should no longer wait for.
+func (d *Driver) limitOutage(r *metapb.Replacement, f Facts) []Answer {
+	reportedSince, votersDoneAt := d.reportedSince, d.votersDoneAt
+	d.reportedSince, d.votersDoneAt = map[report]base.Instant{}, 0
+	if r.Step != Complete || len(f.Answers) == 0 {
+		return f.Answers
+	}
+	votersDone := r.SourceDone && !slices.ContainsFunc(f.Answers, func(a Answer) bool {
+		return desc.IsVotingCopy(f.Descriptor, a.Replica.ReplicaId) && !a.Progress.GetDone()
+	})
+	if votersDone {
+		d.votersDoneAt = cmp.Or(votersDoneAt, f.Now)
+	}
+	answers := slices.Clone(f.Answers)
+	for i, a := range answers {
+		if a.Progress.GetDone() || a.Progress.GetFailure() != "" {
+			continue
+		}
+		last := report{a.Replica.ReplicaId, cmp.Or(a.Progress.GetActivity(), "working"), a.Progress.GetBytesDone()}
+		d.reportedSince[last] = cmp.Or(reportedSince[last], f.Now)
+		switch {
+		case votersDone && f.Now.Sub(d.votersDoneAt) >= observerGrace:
+			answers[i].Progress = &metapb.ReplacementProgress{Failure: "the copy is slower than the voting copies"}
+		case r.Kind == restore && f.Now.Sub(d.reportedSince[last]) >= stallTimeout:
+			failure := fmt.Sprintf("no progress for %s (%s)", stallTimeout, last.activity)
+			answers[i].Progress = &metapb.ReplacementProgress{Failure: failure}
+		}
+	}
+	return answers
 }
 
 // observe returns the replicas that have given no answer in any pass for the patience of the step.
@@ -148,6 +191,8 @@ func (p *pass) onFailure(a Answer) {
 		p.fail(a.String())
 	case r.Kind == restore && id == r.Source && !refuses:
 		p.retry(a.String())
+	case r.Step == Stop && wantsLatest(r) && !slices.Contains(r.FormerSources, id): // elected during the restore
+		p.fail(a.String() + "; that leader's last writes may not be in the archive: repeat the restore")
 	case id == r.Source, desc.IsVotingCopy(p.Descriptor, id) && (r.Kind == upgrade || r.Step == Check && refuses):
 		p.fail(a.String())
 	default:

@@ -152,7 +152,7 @@ func Asked(r *metapb.Replacement, d *metapb.RangeDescriptor) []*metapb.Replica {
 	var ids []uint64
 	switch leader := d.ShardLeader.GetReplicaId(); {
 	case !IsMarked(r, d), r.Step == Switch, r.Step == Discard:
-	case r.Step == Stop && slices.Contains(r.Failed, leader):
+	case r.Step == Stop && slices.Contains(r.Failed, leader) && !wantsLatest(r):
 	case r.Step == Stop, r.Step == Finish:
 		ids = []uint64{leader}
 	case r.SourceDone:
@@ -213,6 +213,10 @@ func newAttempt(d *metapb.RangeDescriptor, last *metapb.Replacement) *metapb.Rep
 	}
 	return r
 }
+
+// wantsLatest reports whether a restore must keep the leader's last writes. Only that leader knows whether they are
+// archived.
+func wantsLatest(r *metapb.Replacement) bool { return r.Options["latest"] == "true" }
 
 func refuse(reason, instead string) error {
 	return &base.Refused{For: base.RefusedState, Reason: reason, Instead: instead}
