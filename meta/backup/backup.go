@@ -33,6 +33,7 @@ type Planner struct {
 	requests          map[bool]time.Time // Job.Since of the latest open request, by Job.Incremental
 
 	backups     []*metapb.ShardBackup // those that count, oldest first
+	allOutdated bool                  // the repository has backups, but all are outdated
 	listedAt    time.Time             // zero until the repository has been read
 	listFailure *failure              // of the latest attempt to read it
 
@@ -130,6 +131,8 @@ func (p *Planner) OnListed(now time.Time, backups []*metapb.ShardBackup, cause s
 		return
 	}
 	p.listedAt, p.listFailure = now, nil
+	p.allOutdated = len(backups) > 0 &&
+		!slices.ContainsFunc(backups, func(b *metapb.ShardBackup) bool { return !b.Outdated })
 	p.backups = slices.DeleteFunc(backups, func(b *metapb.ShardBackup) bool {
 		return b.Outdated || finished(b).After(now.Add(maxClockSkew))
 	})
@@ -185,6 +188,9 @@ func (p *Planner) find(now time.Time, job Job) *metapb.ShardBackup {
 func (p *Planner) listAt() time.Time {
 	if p.listFailure != nil {
 		return p.listFailure.Since.Add(listRetry)
+	}
+	if p.allOutdated { // a gap in the archive may soon be filled
+		return p.listedAt.Add(listRetry)
 	}
 	return p.listedAt.Add(listInterval)
 }

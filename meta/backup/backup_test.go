@@ -138,6 +138,19 @@ func TestOneBackupMakesUpForAllMissingOnes(t *testing.T) {
 	}
 }
 
+func TestOutdatedBackupsAreReportedWithoutSchedule(t *testing.T) {
+	l := newLeader(nil /* policy */)
+	l.run(time.Hour)
+	l.want(t, "")
+	l.store(sunday, false /* incremental */)
+	l.repository[0].Outdated = true
+	l.run(time.Hour)
+	l.want(t, "", Overdue)
+	l.Request(l.now, Job{})
+	l.run(time.Hour)
+	l.want(t, "Sun 02:00 full")
+}
+
 func TestFailedBackupIsRetriedLessAndLessOften(t *testing.T) {
 	for _, cause := range []string{"disk full", ""} {
 		l := newLeader(weekly)

@@ -8,7 +8,7 @@ const (
 	// the former leader has either been abandoned or appeared in the repository.
 	settleTime = 15 * time.Second
 	// listInterval is how often a leader reads the repository, which others may change. An object store charges for
-	// each request. listRetry is the interval while the repository cannot be read.
+	// each request. listRetry is the interval while the repository cannot be read, or has only outdated backups.
 	listInterval = 5 * time.Minute
 	listRetry    = 30 * time.Second
 	// The pause after a failed backup doubles from minRetry to maxRetry. It is never shorter than the attempt, so that

@@ -77,6 +77,10 @@ func (p *Planner) Problems(now time.Time) (problems []*clusterpb.BackupProblem) 
 	if f := cmp.Or(p.listFailure, p.failure); f != nil {
 		problems = append(problems, &clusterpb.BackupProblem{Kind: Failed, Cause: f.cause})
 	}
+	if p.allOutdated && len(p.scheduled()) == 0 { // a schedule starts a backup at once
+		const cause = "all backups are outdated, so the present data cannot be restored: run cairn shard backup"
+		return append(problems, &clusterpb.BackupProblem{Kind: Overdue, Cause: cause})
+	}
 	last := p.newest(false /* anyKind */)
 	duration := time.Duration(last.GetFinishedUnixMicros()-last.GetStartedUnixMicros()) * time.Microsecond
 	for _, job := range p.scheduled() {
