@@ -68,6 +68,8 @@ type archiveState struct {
 	// accepted is the system identifier for which prepareRepository has succeeded. A primary archives nothing before
 	// that, because some tools would overwrite the WAL of another database.
 	accepted uint64
+	// unusedSince is the time since when a standby has seen that its primary archives to no repository, or zero.
+	unusedSince time.Time
 
 	until          time.Time
 	ready, missing backlog // for the server's archiver, and for the primary's agent
@@ -231,6 +233,10 @@ func (in *instance) archiveStatus() *shard.Archive {
 	}
 	if in.agent.cfg.Backup == nil && !a.archiver.Runs && all.bytes == 0 {
 		return nil
+	}
+	if in.primary.Load() == nil && !a.unusedSince.IsZero() && time.Since(a.unusedSince) > unusedRepositoryAfter {
+		all.add(backlog{failure: fmt.Sprintf("the primary does not archive to %s: "+
+			"check that its agent's file has the section backup", in.repository())})
 	}
 	status := &shard.Archive{Until: a.until, PendingBytes: all.bytes, PendingSince: all.since, Failure: all.failure}
 	if in.agent.cfg.Backup.TakesBackups() {

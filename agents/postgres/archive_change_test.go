@@ -60,6 +60,17 @@ func TestBackupsAreEnabledOnRunningGroup(t *testing.T) {
 	c.successor(p).wantRestorable(2)
 }
 
+func TestPrimaryWithoutBackupSectionIsReported(t *testing.T) {
+	c := startWithWitness(t)
+	p, standby := c.awaitPair()
+	withRepository(standby)
+	standby.restartAgent()
+	c.awaitProblem("the primary does not archive to", "section backup")
+	withRepository(p)
+	p.restartAgent()
+	c.awaitProblem("No problems found")
+}
+
 // The lost machines have archived timelines of which the survivor has never heard.
 func TestArchiveContinuesAfterRecovery(t *testing.T) {
 	c := startCluster(t, withRepository)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -166,7 +167,10 @@ func (s *standby) restoreBackup(ctx context.Context, b backup.Backup, to server,
 	if err != nil {
 		return err
 	}
-	if err := s.repository().Restore(ctx, b.Name, to.data, locations); err != nil {
+	err = whileGrowing(ctx, append(slices.Collect(maps.Values(locations)), to.data), func(ctx context.Context) error {
+		return s.repository().Restore(ctx, b.Name, to.data, locations)
+	})
+	if err != nil {
 		return err
 	} else if to.systemID() != s.source.SystemID {
 		return fmt.Errorf("backup %s belongs to another database", b.Name)

@@ -34,7 +34,7 @@ type archiveKeeper struct {
 // keepArchive runs until ctx ends.
 func (in *instance) keepArchive(ctx context.Context, c shard.Copy) {
 	defer in.archiving.update(func(a *archiveState) {
-		a.ready, a.missing, a.archiver.Runs = backlog{}, backlog{}, false
+		a.ready, a.missing, a.archiver.Runs, a.unusedSince = backlog{}, backlog{}, false, time.Time{}
 	})
 	k := &archiveKeeper{instance: in, started: time.Now()}
 	for interval, failures := tick, 0; wait(ctx, interval) == nil; {

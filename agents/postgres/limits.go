@@ -145,6 +145,11 @@ const (
 	archiveOverdue = 30 * time.Second
 	// repositoryTimeout limits reading the list of backups, and creating the repository. Both move a few small files.
 	repositoryTimeout = 30 * time.Second
+	// unusedRepositoryAfter is how long a primary may take to set up the repository before its standbys report that.
+	unusedRepositoryAfter = 3 * archiveRetryInterval
+	// cloneStallTimeout is how long the backup tool may write nothing before the copy is cloned from the primary
+	// instead. It leaves time for the tool's own retries, and for the final sync of the files.
+	cloneStallTimeout = 10 * time.Minute
 	// transferTimeout limits the transfer of one segment to or from the archive. It is above pgBackRest's io-timeout.
 	transferTimeout = 2 * time.Minute
 	// repositoryCheckInterval is how often each copy reads a healthy repository, which may charge for each request.

@@ -3,6 +3,8 @@ package postgres
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"regexp"
 	"time"
 )
@@ -61,6 +63,35 @@ func (s *standby) awaitCopyRate(ctx context.Context) (int64, error) {
 		return s.agent.hasCopyRate.Load() || time.Since(s.started) > copyRateWait, nil
 	})
 	return s.agent.copyRate.Load(), err
+}
+
+// whileGrowing runs f, and cancels it if the size of the directories is the same after a cloneStallTimeout.
+func whileGrowing(ctx context.Context, dirs []string, f func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- f(ctx) }()
+	for before := int64(0); ; {
+		select {
+		case err := <-done:
+			return err
+		case <-time.After(cloneStallTimeout):
+		}
+		size := totalSize(ctx, dirs)
+		if size == before {
+			cancel()
+			return errors.Join(fmt.Errorf("nothing was written for %s", cloneStallTimeout), <-done)
+		}
+		before = size
+	}
+}
+
+func totalSize(ctx context.Context, dirs []string) (total int64) {
+	for _, dir := range dirs {
+		bytes, _ := walkFiles(ctx, dir)
+		total += bytes
+	}
+	return total
 }
 
 // repeatUntilQuick repeats a slow checkpoint, because the clients have dirtied many buffers again meanwhile. It stops

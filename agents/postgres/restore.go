@@ -210,12 +210,7 @@ func (r *restore) reportProgress(ctx context.Context, dirs []string) {
 		r.step.report("replaying WAL"+segmentInTitle.FindString(r.staged.startupProcess().title), 0, 0)
 		return
 	}
-	var restored int64
-	for _, dir := range dirs {
-		bytes, _ := walkFiles(ctx, dir)
-		restored += bytes
-	}
-	r.step.report("restoring backup "+r.plan.Backup, min(restored, r.plan.Bytes), r.plan.Bytes)
+	r.step.report("restoring backup "+r.plan.Backup, min(totalSize(ctx, dirs), r.plan.Bytes), r.plan.Bytes)
 }
 
 // connectPrimary opens a session on the shard's latest leader.

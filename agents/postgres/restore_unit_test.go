@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/backup"
@@ -130,4 +131,22 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestBackupToolIsCancelledOnlyWhenItStalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dirs, start := []string{t.TempDir(), t.TempDir()}, time.Now()
+		err := whileGrowing(t.Context(), dirs, func(ctx context.Context) error {
+			for size := 1; size <= 7 && wait(ctx, 7*time.Minute) == nil; size++ { // never during a measurement
+				if err := os.WriteFile(filepath.Join(dirs[1], "table"), make([]byte, size), 0o600); err != nil {
+					return err
+				}
+			}
+			return wait(ctx, 24*time.Hour)
+		})
+		idle := time.Since(start) - 49*time.Minute
+		if err == nil || idle < cloneStallTimeout || idle > 2*cloneStallTimeout {
+			t.Errorf("got %v at %s after the last write, want a cancellation after one or two time-outs", err, idle)
+		}
+	})
 }

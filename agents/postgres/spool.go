@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -42,8 +43,18 @@ func (s *standby) copyProgress(ctx context.Context) error {
 		return err
 	}
 	p, err := queryProgress(ctx, leader)
-	if p == nil || err != nil {
+	if err != nil {
 		return err
+	}
+	s.archiving.update(func(a *archiveState) { // a primary without the section cannot know that it should have one
+		if s.repository() == nil || p != nil && p.InRepository {
+			a.unusedSince = time.Time{}
+		} else if a.unusedSince.IsZero() {
+			a.unusedSince = time.Now()
+		}
+	})
+	if p == nil {
+		return nil
 	}
 	if p.Timeline != s.source.Timeline || len(p.Gaps) > 0 {
 		if err := s.spoolMissing(ctx, leader, *p); err != nil {
