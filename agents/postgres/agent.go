@@ -38,6 +38,7 @@
 //	rebuild.go    initdb, clone, rewind
 //	replace.go    run the steps of a restore or an upgrade; switch.go puts their data in place
 //	restore.go    restore a backup; restore_plan.go, restore_check.go and restore_replay.go have its parts
+//	upgrade.go    major upgrades; upgrade_check.go comes first, and upgrade_tools.go runs pg_upgrade
 //	backoff.go    pauses between clones and restarts
 //	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
 //	takeover.go   could this copy take over now?

@@ -27,13 +27,14 @@ func withCommands(m *machine) {
 		"restore": "cp -aT DIR/$CAIRN_BACKUP $PGDATA",
 		"list":    "find DIR -maxdepth 1 -name '*.json' -exec cat {} +",
 		"backup": `set -e; started=$(date -Is); name=base$(date +%s)
-			BIN/pg_basebackup -D DIR/$name -X none -c fast --no-sync
+			bin=$(dirname "$(cut -d ' ' -f 1 $PGDATA/postmaster.opts)")
+			$bin/pg_basebackup -D DIR/$name -X none -c fast --no-sync
 			sed -n 's/"Timeline"/"timeline"/; s/Start-LSN/start_lsn/; s/End-LSN/stop_lsn/p' DIR/$name/backup_manifest |
 			sed "s/}/, \"name\": \"$name\", \"started\": \"$started\", \"finished\": \"$(date -Is)\"}/" \
 				> DIR/$name.json`,
 	}
 	for key, command := range commands {
-		commands[key] = strings.NewReplacer("DIR", m.cluster.repository(), "BIN", *binDir).Replace(command)
+		commands[key] = strings.ReplaceAll(command, "DIR", m.cluster.repository())
 	}
 	m.config["backup"] = map[string]any{"commands": commands}
 }

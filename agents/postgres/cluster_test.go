@@ -138,7 +138,9 @@ func newCluster(t *testing.T, n int) *cluster {
 func (c *cluster) keepLogs() {
 	var logs bytes.Buffer
 	for _, m := range c.machines {
-		for _, name := range []string{"cairn.log", "pg/agent.log", "old/log", "pg/0/server.log"} {
+		for _, name := range []string{
+			"cairn.log", "pg/agent.log", "old/log", "pg/0/server.log", "pg/0/pg_upgrade.log",
+		} {
 			fmt.Fprintf(&logs, "== %s: %s\n%s\n", m.name, name, m.read(name))
 		}
 	}

@@ -68,9 +68,7 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 		return nil, errors.New("the server has no Unix socket yet")
 	}
 	extra := " " + strings.Join(options, " ")
-	conn, err := in.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s dbname=postgres %s%s",
-		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName,
-		in.sessionOptions(), extra))
+	conn, err := in.agent.login(ctx, in.localConninfo(p)+extra)
 	if errors.Is(err, syscall.ENOENT) || hasCode(err, invalidAuthorization) {
 		// The socket was deleted, or the superuser may not log in. A login over TCP, as other agents use it, may still
 		// work.
@@ -79,6 +77,12 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 		}
 	}
 	return conn, err
+}
+
+// localConninfo returns the connection string for the Unix socket of a running server.
+func (in *instance) localConninfo(p pidFile) string {
+	return fmt.Sprintf("host=%s port=%d user=%s application_name=%s dbname=postgres %s",
+		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName, in.sessionOptions())
 }
 
 // awaitSession waits until the local server accepts a session, or has exited.

@@ -188,6 +188,18 @@ const (
 	// maxReplayRuns limits the starts of a server that replays the archive. It may need one each to meet a new
 	// tablespace, to find the end of the archive, to stop there, and to record its position.
 	maxReplayRuns = 4
+	// upgradeReplayIdle is how long an upgrade waits for a standby whose replay stands still. Writes may be waiting
+	// too.
+	upgradeReplayIdle = 10 * time.Second
+	// trialTimeout limits the start of a new version, which has no WAL to replay.
+	trialTimeout = time.Minute
+	// remoteReadBytes is how much of a file one query fetches. At 1 Mbit/s, that takes less than inspectTimeout.
+	remoteReadBytes = 1 << 20
+	// An upgrade needs upgradeSpareBytes + catalogCopies * (size of the catalogs) of free space. The copies are the
+	// dump, the new catalogs, their WAL and the skeleton. The spare bytes are for an empty database and its first
+	// segments.
+	upgradeSpareBytes = 256 << 20
+	catalogCopies     = 4
 	// maxPathBytes is the limit of Linux for a path.
 	maxPathBytes = 4096
 	// maxSocketPath is the limit of Linux for the path of a Unix socket.

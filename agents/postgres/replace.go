@@ -2,8 +2,10 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
+	"time"
 
 	"github.com/cairndb/cairn/shard"
 )
@@ -21,6 +23,7 @@ const stagedSuffix = ".cairn-staged"
 type staging struct {
 	Replacement uint64 // which has built the data
 	Complete    bool   `json:",omitempty"` // the data may become a whole copy
+	Linked      bool   `json:",omitempty"` // the data shares files with the present data; see upgrade.go
 	Discarded   bool   `json:",omitempty"` // the data is being deleted
 
 	Restore restorePlan `json:",omitzero"` // set when the files of the backup are complete
@@ -153,6 +156,8 @@ func (in *instance) runStep(ctx context.Context, s *step) (result shard.Progress
 	switch s.Kind {
 	case shard.Restore:
 		result, err = in.runRestore(ctx, s)
+	case shard.Upgrade:
+		result, err = in.upgradeStep(ctx, s)
 	default:
 		err = fmt.Errorf("this agent does not know the operation %q: update it", s.Kind)
 	}
@@ -160,6 +165,15 @@ func (in *instance) runStep(ctx context.Context, s *step) (result shard.Progress
 		err = in.update(func(st *state) { st.Staged.Complete = true })
 	}
 	return result, err
+}
+
+// stopServer stops the copy's task, and shuts its server down. Only the next Fence or Follow starts them again.
+func (in *instance) stopServer(ctx context.Context) error {
+	return in.runExclusive(ctx, func() error {
+		in.stopTask()
+		in.lastStart = time.Time{}
+		return errors.Join(in.server.stop(ctx), in.killPrimary(ctx))
+	})
 }
 
 // isSource reports whether the local copy is the one that builds the new data first.

@@ -132,6 +132,14 @@ func (in *instance) prepareRepository(ctx context.Context) (backup.Info, error) 
 	switch {
 	case err != nil:
 		return info, fmt.Errorf("cannot read the repository: %w", err)
+	case in.server.wasUpgradedFrom(info.SystemID):
+		if in.primary.Load() != nil {
+			if err := repository.Upgrade(ctx); err != nil {
+				return info, fmt.Errorf("cannot prepare the repository for the new version: %w", err)
+			}
+		}
+		info.SystemID, info.NewestSegment = ours, ""
+		return info, in.acceptRepository(ctx, info)
 	case info.SystemID != 0 && info.SystemID != ours:
 		return info, fmt.Errorf("%s belongs to another database (system identifier %d, not %d): "+
 			"restore that database, or name another repository under backup", repository, info.SystemID, ours)
@@ -182,7 +190,9 @@ func (in *instance) checkArchiveOwner(ctx context.Context, backups []backup.Back
 	if n := len(backups); n > 0 {
 		b.timeline, lsn = shard.Epoch(backups[n-1].Timeline), uint64(backups[n-1].StartLSN)
 	}
-	if err := in.findArchived(ctx, in.repository(), b.segment(lsn)); err != nil && !isAbsent(err) {
+	err = in.findArchived(ctx, in.repository(), b.segment(lsn))
+	other, _ := errors.AsType[otherDatabase](err)
+	if err != nil && !isAbsent(err) && !in.server.wasUpgradedFrom(other.found) {
 		return fmt.Errorf("%w: correct the commands under backup", err)
 	}
 	return nil

@@ -256,10 +256,7 @@ func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
 	if !r.plan.Lossless && (!r.plan.InPlace || !r.state.Load().Primary) {
 		return nil, nil
 	}
-	stopErr := r.runExclusive(ctx, func() error {
-		r.stopTask()
-		return errors.Join(r.server.stop(ctx), r.killPrimary(ctx))
-	})
+	stopErr := r.stopServer(ctx)
 	control, err := r.server.controlData(ctx)
 	switch {
 	case errors.Join(stopErr, err) == nil && control["Database cluster state"] == "shut down" && !r.server.archiving():

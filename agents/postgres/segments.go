@@ -111,6 +111,13 @@ func (s server) completeSegments() (map[string]shard.Position, error) {
 	return complete, err
 }
 
+// otherDatabase is the error for a segment with an unexpected system identifier.
+type otherDatabase struct{ found, want uint64 }
+
+func (e otherDatabase) Error() string {
+	return fmt.Sprintf("the archive belongs to another database (system identifier %d, not %d)", e.found, e.want)
+}
+
 // checkSegment returns an error unless a file has the length and the header of the segment that its name implies.
 func checkSegment(path string, systemID uint64) error {
 	f, err := os.Open(path)
@@ -128,8 +135,7 @@ func checkSegment(path string, systemID uint64) error {
 		info.Size() != int64(header.SegmentBytes) {
 		return fmt.Errorf("%w %s", errDamagedSegment, filepath.Base(path))
 	} else if header.SystemID != systemID {
-		return fmt.Errorf("the archive belongs to another database (system identifier %d, not %d)",
-			header.SystemID, systemID)
+		return otherDatabase{found: header.SystemID, want: systemID}
 	}
 	return nil
 }

@@ -260,9 +260,14 @@ func stderrOf(err error) string {
 // run runs one of PostgreSQL's programs, and returns its output, also if it fails. The program is killed when ctx ends
 // or the agent exits.
 func (s server) run(ctx context.Context, program string, args ...string) (string, error) {
+	return s.runIn(ctx, "/", program, args...)
+}
+
+// runIn is run with a working directory.
+func (s server) runIn(ctx context.Context, dir, program string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, s.program(program), args...)
 	var stderr bytes.Buffer
-	cmd.Dir, cmd.Env, cmd.Stderr, cmd.SysProcAttr = "/", environment(), &stderr, platform.DependentChild()
+	cmd.Dir, cmd.Env, cmd.Stderr, cmd.SysProcAttr = dir, environment(), &stderr, platform.DependentChild()
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = queryTimeout
 	out, err := cmd.Output()

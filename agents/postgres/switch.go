@@ -63,8 +63,12 @@ func (in *instance) switchLineage(ctx context.Context, e shard.Epoch, l shard.Li
 		in.server.systemID() != 0
 	install := l.Prepared && st.Staged.Replacement == l.ID && st.Staged.Complete &&
 		(installed || staged.systemID() != 0)
+	linked := install && st.Staged.Linked
+	if err := in.reclaimData(ctx); err != nil {
+		return err
+	}
 	if st.Phase != absent && st.Phase != empty || installed && !install {
-		if err := in.setDataAside(ctx, e); err != nil {
+		if err := in.setDataAside(ctx, e, linked); err != nil {
 			return err
 		}
 	}
@@ -74,6 +78,11 @@ func (in *instance) switchLineage(ctx context.Context, e shard.Epoch, l shard.Li
 		}
 	} else if !install && st.Staged.Replacement != 0 {
 		if err := in.discardStaged(ctx); err != nil {
+			return err
+		}
+	}
+	if linked {
+		if err := in.removeLinkedData(); err != nil {
 			return err
 		}
 	}
@@ -100,14 +109,17 @@ func (in *instance) switchLineage(ctx context.Context, e shard.Epoch, l shard.Li
 	})
 }
 
-// setDataAside stops the server, and renames its data directory and tablespaces. Only an operator deletes them.
-func (in *instance) setDataAside(ctx context.Context, e shard.Epoch) error {
+// setDataAside stops the server, and renames its data directory and tablespaces. Only an operator deletes them,
+// unless they are linked with the staged data.
+func (in *instance) setDataAside(ctx context.Context, e shard.Epoch, linked bool) error {
 	// The shard is down until the switch has ended, so it does not wait for the last checkpoint of a standby.
 	if err := errors.Join(in.killPrimary(ctx), in.server.kill(ctx)); err != nil {
 		return err
 	}
 	err := in.update(func(s *state) {
-		if s.Phase != partial || s.KeepAs == "" {
+		if linked {
+			s.KeepAs = oldSuffix
+		} else if s.Phase != partial || s.KeepAs == "" {
 			s.KeepAs = keptSuffix()
 		}
 		s.Phase, s.Epoch = partial, e
@@ -163,7 +175,7 @@ func (in *instance) forgetServer() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.observed, in.warnings = observation{healthyAt: time.Now()}, map[topic]string{}
-	if suffix := in.state.Load().KeepAs; suffix != "" && exists(in.server.realPath()+suffix) {
+	if suffix := in.state.Load().KeepAs; suffix != "" && suffix != oldSuffix && exists(in.server.realPath()+suffix) {
 		in.observed.SetAside = "the former data is in " + in.server.realPath() + suffix
 	}
 }
@@ -171,6 +183,9 @@ func (in *instance) forgetServer() {
 // discardStaged gives up the staged data. It deletes the files in the background, because the shard may be waiting for
 // this copy. in.replacer.mu is held.
 func (in *instance) discardStaged(ctx context.Context) error {
+	if err := in.reclaimData(ctx); err != nil {
+		return err
+	}
 	err := in.update(func(s *state) { s.Staged = staging{Replacement: s.Staged.Replacement, Discarded: true} })
 	if err != nil { // the staged data may have filled the disk
 		return errors.Join(err, in.removeStaged(ctx))
@@ -211,11 +226,14 @@ func (in *instance) removeStaged(ctx context.Context) error {
 func (in *instance) tidyStaged(ctx context.Context) error {
 	in.replacer.mu.Lock()
 	defer in.replacer.mu.Unlock()
+	if err := in.removeCheckData(ctx); err != nil {
+		return err
+	}
 	switch staged := in.state.Load().Staged; {
 	case staged.Discarded:
 		return in.discardStaged(ctx)
 	case staged.Replacement != 0:
-		return in.stagedData().kill(ctx)
+		return errors.Join(in.stagedData().kill(ctx), in.reclaimData(ctx))
 	}
 	return nil
 }

@@ -12,11 +12,14 @@ import (
 )
 
 // startWithWitness returns a cluster with two copies whose table t is empty. Its first machine is the witness.
-func startWithWitness(t *testing.T) *cluster {
+func startWithWitness(t *testing.T, configure ...func(*machine)) *cluster {
 	t.Parallel()
 	c := newCluster(t, 3)
 	c.machines[0].withoutAgent = true
 	for _, m := range c.machines {
+		for _, f := range configure {
+			f(m)
+		}
 		m.start()
 	}
 	c.create("--replicas", "2", "--witnesses", "1")

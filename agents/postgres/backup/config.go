@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -43,6 +44,20 @@ func (c *Config) Open(dir string, s Server) Repository {
 		return commandTool{commands: *c.Commands, server: s}
 	}
 	return pgBackRest{options: c.PgBackRest, dir: dir, server: s}
+}
+
+// CheckVersion returns an error if the tool does not know the version of a data directory. It does not touch the
+// repository, and creates its files in the directory scratch. Commands cannot be checked. c may be nil.
+func (c *Config) CheckVersion(ctx context.Context, scratch string, s Server) error {
+	if c == nil || c.Commands != nil {
+		return nil
+	}
+	options := map[string]string{"cmd": c.PgBackRest["cmd"], "repo1-path": scratch}
+	trial := pgBackRest{options: options, dir: scratch, server: s}
+	if err := trial.install(); err != nil {
+		return err
+	}
+	return trial.Create(ctx)
 }
 
 // TakesBackups reports whether the tool does more than archive WAL. c may be nil.

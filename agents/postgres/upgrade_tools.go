@@ -1,0 +1,186 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cairndb/cairn/agents/postgres/skeleton"
+)
+
+// This file runs the programs of the new version, for the check of an upgrade and for the upgrade itself.
+
+var (
+	// transientFile matches the entries of a data directory that are neither data nor configuration.
+	transientFile = regexp.MustCompile(
+		`^(postmaster\.|backup_|tablespace_map|pgsql_tmp|\.)|\.signal$|^(promote|current_logfiles|log|pg_log)$`)
+	// upgradeFailure matches the explanation that follows the last successful step in the output of pg_upgrade.
+	upgradeFailure = regexp.MustCompile(`(?s)^(?:.* ok\s*\n)?(.*?)(?:Failure, exiting.*)?$`)
+	// upgradeReport matches the path of a file to which that explanation refers.
+	upgradeReport = regexp.MustCompile(`pg_upgrade_output\.d/\S+\.(?:txt|log)`)
+	// reportedError matches the cause of the failure in such a file.
+	reportedError = regexp.MustCompile(`(?:ERROR|FATAL|error): .*`)
+)
+
+// initdb creates the empty database cluster that pg_upgrade fills. That program sets the locale and the encoding.
+func (u *upgrade) initdb(ctx context.Context, target server) error {
+	u.step.report("creating an empty database", 0, 0)
+	control, err := u.server.controlData(ctx)
+	if err != nil {
+		return err
+	}
+	segmentBytes, _ := strconv.Atoi(control["Bytes per WAL segment"]) // initdb refuses 0
+	args := []string{"-D", target.data, "--no-sync", "--auth=reject", fmt.Sprint("--wal-segsize=", segmentBytes>>20)}
+	if control["Data page checksum version"] != "0" {
+		args = append(args, "--data-checksums")
+	} else if u.to.major >= 18 {
+		args = append(args, "--no-data-checksums")
+	}
+	if _, err := (server{bin: u.to.bin}).run(ctx, "initdb", args...); err != nil {
+		return err
+	}
+	return u.copyConfiguration(target)
+}
+
+// copyConfiguration gives target the copy's configuration files and certificates, and the settings of a fenced standby.
+func (u *upgrade) copyConfiguration(target server) error {
+	err := fs.WalkDir(os.DirFS(u.server.data), ".", func(name string, e fs.DirEntry, err error) error {
+		if err != nil || name == "." {
+			return err
+		}
+		skip := name == e.Name() && (skeleton.IsData(e) || transientFile.MatchString(name))
+		switch from, to := u.server.path(name), target.path(name); {
+		case skip && e.IsDir():
+			return fs.SkipDir
+		case skip:
+		case e.IsDir():
+			return os.MkdirAll(to, 0o700)
+		case e.Type().IsRegular():
+			return errors.Join(os.RemoveAll(to), skeleton.Copy(from, to))
+		case e.Type() == fs.ModeSymlink:
+			destination, err := os.Readlink(from)
+			return errors.Join(err, os.RemoveAll(to), os.Symlink(destination, to))
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	old, err := u.server.readAutoFile()
+	if err != nil {
+		return err
+	}
+	p := u.parameters(role{}, u.state.Load())
+	if u.to.module != "" {
+		p["shared_preload_libraries"] = u.to.withModule(u.agent.settings.Load().Parameters["shared_preload_libraries"])
+	}
+	others, _ := stripParameters(old, p)
+	if _, err := writeFile(target.path(autoFile), others+formatParameters(p)); err != nil {
+		return err
+	}
+	_, err = writeFile(target.path(predecessorFile), u.server.predecessors()+fmt.Sprintln(u.server.systemID()))
+	return err
+}
+
+// isolated returns the options for a server that must have no effect on the shard, its archive or its log files. An
+// adopted server's configuration file may name the data directory.
+func (u *upgrade) isolated(s server, more ...string) []string {
+	return slices.Concat(u.configOption(), []string{
+		"--data_directory=" + s.data, "--external_pid_file=" + s.path("postmaster.external"), "--archive_mode=off",
+		"--restore_command=", "--synchronous_standby_names=", "--logging_collector=off", "--log_destination=stderr",
+	}, more)
+}
+
+// startTrial starts the staged data as a standby without a primary. The module keeps clients out.
+func (u *upgrade) startTrial(ctx context.Context, staged server) error {
+	control, err := staged.controlData(ctx)
+	if err := errors.Join(err, staged.markStandby()); err != nil {
+		return err
+	}
+	limits, err := u.standbyOptions(ctx, control)
+	if err != nil {
+		return err
+	}
+	return u.startNewVersion(ctx, staged, append(u.isolated(staged, "--cairn.unverified=on"), limits...))
+}
+
+// startNewVersion returns when the server accepts connections.
+func (u *upgrade) startNewVersion(ctx context.Context, s server, options []string) error {
+	u.step.report(fmt.Sprint("starting PostgreSQL ", u.to.major), 0, 0)
+	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
+	defer cancel()
+	// A start would report only that the files have errors.
+	_, err := s.run(ctx, "postgres", append([]string{"-C", "port", "-D", s.data}, options...)...)
+	if m := rejectedParameter.FindStringSubmatch(stderrOf(err)); m != nil {
+		return fmt.Errorf("PostgreSQL %d rejects a setting: %s: remove it from postgresql.conf, or with ALTER SYSTEM",
+			u.to.major, m[1])
+	}
+	if err = s.start(ctx, options); err == nil {
+		err = poll(ctx, func() (bool, error) {
+			if !s.running() {
+				return false, s.exitError(startFailure)
+			}
+			return s.readPIDFile().status == "ready", nil
+		})
+	}
+	if err != nil {
+		return fmt.Errorf("PostgreSQL %d does not start with the present settings: %w", u.to.major, err)
+	}
+	return nil
+}
+
+// pgUpgrade runs pg_upgrade from the present data to target. Its servers listen only on a socket in a private
+// directory. They outlive a cancelled call.
+func (u *upgrade) pgUpgrade(ctx context.Context, target server, args ...string) error {
+	dir := filepath.Join(u.dir, "upgrade")
+	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)); err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir) // it has a script that would delete the data directory
+	const withoutLease = "--cairn.lease_file="
+	oldOptions := u.isolated(u.server, withoutLease, "--wal_keep_size=1TB")      // the way back may need a rewind
+	newOptions := u.isolated(target, withoutLease, "--"+tablespaceParameter+"=") // no standby replays its WAL
+	if u.server.running() {
+		newOptions = append(newOptions, littleMemory...)
+	} else { // otherwise pg_upgrade has to use the socket of the running server
+		args = append(args, "--socketdir", dir)
+	}
+	out, err := server{bin: u.to.bin}.runIn(ctx, dir, "pg_upgrade", append(args, "--link",
+		"--old-bindir", u.server.programs().bin, "--old-datadir", u.server.data, fmt.Sprint("--old-port=", u.port),
+		"--new-bindir", u.to.bin, "--new-datadir", target.data,
+		"--old-options", quoteForUpgrade(oldOptions), "--new-options", quoteForUpgrade(newOptions))...)
+	if err != nil && ctx.Err() == nil {
+		return u.explainFailure(target, out+err.Error())
+	}
+	return err
+}
+
+// quoteForUpgrade quotes the options of a server for two shells: that of pg_ctl, and before it that of pg_upgrade,
+// which puts them between double quotes.
+func quoteForUpgrade(options []string) string {
+	var words []string
+	for _, option := range options {
+		words = append(words, "'"+strings.ReplaceAll(option, `'`, `'\''`)+"'")
+	}
+	return strings.NewReplacer(`\`, `\\`, `"`, `\"`, `$`, `\$`, "`", "\\`").Replace(strings.Join(words, " "))
+}
+
+// explainFailure saves the output of pg_upgrade and the reports that it names, which are deleted with target.
+func (u *upgrade) explainFailure(target server, output string) error {
+	path := filepath.Join(u.dir, "pg_upgrade.log")
+	reason := upgradeFailure.FindStringSubmatch(output)[1]
+	for _, name := range upgradeReport.FindAllString(reason, -1) {
+		report, _ := os.ReadFile(target.path(name)) // the reason is useful even without it
+		output += fmt.Sprintf("\n== %s\n%s", name, report)
+		reason = strings.ReplaceAll(reason, target.path(name), path) + string(reportedError.Find(report))
+	}
+	_, err := writeFile(path, output)
+	return errors.Join(fmt.Errorf("pg_upgrade has failed: %s", strings.Join(strings.Fields(reason), " ")), err)
+}
