@@ -109,7 +109,9 @@ func (in *instance) backupServer(s server) backup.Server {
 func (in *instance) readRepository(ctx context.Context) (backup.Info, error) {
 	ctx, cancel := context.WithTimeout(ctx, repositoryTimeout)
 	defer cancel()
-	return in.repository().Info(ctx)
+	info, err := in.repository().Info(ctx)
+	in.server.markFormerBackups(info.Backups)
+	return info, err
 }
 
 // prepareRepository returns an error unless the repository accepts this copy's database. On a primary, it creates the

@@ -70,6 +70,9 @@ func (r *restore) makePlan(ctx context.Context) error {
 	if err := r.checkOwner(info.SystemID); err != nil {
 		return err
 	}
+	if r.agent.cfg.RestoreFrom == nil && !r.takeOver {
+		r.server.markFormerBackups(info.Backups)
+	}
 	r.plan, err = planRestore(ctx, info, origin.History, r.target)
 	r.plan.InPlace = r.agent.cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.state.Load().SystemID)
 	return err

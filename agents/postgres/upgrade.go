@@ -16,6 +16,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/cairndb/cairn/agents/postgres/backup"
 	"github.com/cairndb/cairn/agents/postgres/skeleton"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
@@ -330,6 +331,22 @@ func (in *instance) removeLinkedData() error {
 // wasUpgradedFrom reports whether the data had a system identifier before one of its upgrades.
 func (s server) wasUpgradedFrom(systemID uint64) bool {
 	return slices.Contains(strings.Fields(s.predecessors()), fmt.Sprint(systemID))
+}
+
+// markFormerBackups gives the backups from before an upgrade a former system identifier, if the tool reports none.
+// They would otherwise seem to belong to the new timeline 1.
+func (s server) markFormerBackups(backups []backup.Backup) {
+	var former uint64
+	if _, err := fmt.Sscan(s.predecessors(), &former); err != nil {
+		return
+	}
+	// The upper half of an identifier is the time of initdb. Cairn starts no backup between then and the switch.
+	created := int64(s.systemID() >> 32)
+	for i, b := range backups {
+		if b.SystemID == 0 && b.Started.Unix() <= created {
+			backups[i].SystemID = former
+		}
+	}
 }
 
 func (s server) predecessors() string {

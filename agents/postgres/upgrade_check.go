@@ -282,6 +282,10 @@ func (u *upgrade) describe(found inventory, outdated []string) []string {
 		former = fmt.Sprintf("each standby copies %d MiB to keep its former data", found.totalBytes>>20)
 	}
 	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.server.major(), u.to.major, former)}
+	if u.repository() != nil {
+		notes = append(notes,
+			"afterwards, nothing can be restored until the next backup: run cairn shard backup "+u.name())
+	}
 	if found.unlogged > 0 {
 		notes = append(notes, fmt.Sprintf("unlogged tables (%d) are emptied, as by a switchover", found.unlogged))
 	}

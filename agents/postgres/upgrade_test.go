@@ -465,10 +465,14 @@ func TestNewerDefaultVersionDoesNoHarm(t *testing.T) {
 func TestBackupsContinueAfterUpgrade(t *testing.T) {
 	needLaterVersion(t)
 	c := startCluster(t, func(m *machine) { withOldVersion(m); withCommands(m) })
+	c.cairn("shard", "backup", "pg/0", "--wait") // on timeline 1, with which the upgraded data starts too
 	c.transfer(c.others(c.primary())[0])
 	c.cairn("shard", "backup", "pg/0", "--wait")
 	c.primary().exec("insert into t values ('a')")
-	c.cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
+	out := c.cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
+	c.awaitProblem("all backups are outdated")
+	c.must(contains(out, "nothing can be restored until the next backup"))
+	c.wantRefusal("shard restore pg/0 --latest --dry-run", "no backup that leads to")
 	c.cairn("shard", "backup", "pg/0", "--wait")
 	c.healthy().exec("insert into t values ('b')")
 	c.primary().archiveAll()
