@@ -361,7 +361,7 @@ func TestUpgradeGoesBackFromEachStep(t *testing.T) {
 	wentBack("lost primary")
 
 	// After the switch, a failure is only reported.
-	op, release = v.startAndHold("vacuumdb*", "program=false")
+	op, release = v.startAndHold("vacuumdb?--all*", "program=false")
 	c.wantRefusal("op cancel "+op, "cannot go back")
 	release()
 	c.awaitOutput("op show "+op, "serves the new data, but", "run vacuumdb")
