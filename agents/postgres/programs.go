@@ -71,7 +71,8 @@ func (all *installations) inspectRemote(ctx context.Context, bin string) (progra
 	for _, path := range []string{bin, filepath.Join(bin, "postgres")} {
 		var file syscall.Stat_t
 		if !filepath.IsAbs(path) || syscall.Stat(path, &file) != nil {
-			return programs{}, fmt.Errorf("%s has no PostgreSQL: install it there, or name another absolute path", bin)
+			return programs{}, fmt.Errorf(
+				"%s has no PostgreSQL: name the absolute path of the directory that contains the program postgres", bin)
 		}
 		if file.Uid != 0 && file.Uid != configured.Uid || file.Mode&0o002 != 0 {
 			return programs{}, fmt.Errorf("%s must belong to root or to the owner of %s, and not be writable by others",

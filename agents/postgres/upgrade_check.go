@@ -284,17 +284,17 @@ func (u *upgrade) describe(found inventory, outdated []string) []string {
 	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.server.major(), u.to.major, former)}
 	if u.repository() != nil {
 		notes = append(notes,
-			"afterwards, nothing can be restored until the next backup: run cairn shard backup "+u.name())
+			"after the switch, nothing can be restored until the next backup: run cairn shard backup "+u.name())
 	}
 	if found.unlogged > 0 {
 		notes = append(notes, fmt.Sprintf("unlogged tables (%d) are emptied, as by a switchover", found.unlogged))
 	}
 	if len(found.subscriptions) > 0 {
 		notes = append(notes,
-			"afterwards, enable and refresh the subscriptions "+strings.Join(found.subscriptions, ", "))
+			"after the switch, enable and refresh the subscriptions "+strings.Join(found.subscriptions, ", "))
 	}
 	if len(outdated) > 0 {
-		notes = append(notes, "afterwards, run ALTER EXTENSION … UPDATE for "+strings.Join(outdated, ", "))
+		notes = append(notes, "after the switch, run ALTER EXTENSION … UPDATE for "+strings.Join(outdated, ", "))
 	}
 	return notes
 }

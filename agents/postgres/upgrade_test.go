@@ -486,13 +486,18 @@ func TestBackupsContinueAfterUpgrade(t *testing.T) {
 func TestUpgradeWithPgBackRest(t *testing.T) {
 	needLaterVersion(t)
 	c := startCluster(t, func(m *machine) { withOldVersion(m); withRepository(m) })
-	p := c.primary()
-	p.archiveAll()
+	c.cairn("shard", "backup", "pg/0", "--wait")
 	if _, err := c.try("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait"); err != nil {
 		c.must(contains(err.Error(), "the backup tool cannot handle PostgreSQL", "unexpected control version"))
 		wantVersion(*upgradeFrom, c.machines...)
+	} else {
+		wantVersion(targetBinDir(), c.machines...)
 	}
 	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.healthy().exec("insert into t values ('a')")
+	c.cairn("shard", "restore", "pg/0", "--latest", "--wait")
+	c.awaitRows("a")
+	t.Log("backed up and restored version", c.primary().exec(selectMajor))
 }
 
 // pg_upgrade changes the system identifier. Here, the repository gets another one instead, so that the test does not
