@@ -51,6 +51,13 @@ var leaderChanges = []struct {
 		c.successor(p)
 		p.start()
 	}},
+	{"isolation from all but the repository", func(c *cluster, p *machine) {
+		p.diverge("select pg_switch_wal()")
+		c.must(p.cairn.Process.Signal(syscall.SIGSTOP)) // the server, its archiver and the agent keep running
+		c.successor(p).archiveAll()
+		p.signal("", syscall.SIGCONT)
+		c.must(p.cairn.Process.Signal(syscall.SIGCONT))
+	}},
 	{"loss of the data", func(c *cluster, p *machine) {
 		p.kill()
 		c.must(os.RemoveAll(p.path("pg/0/data")))
