@@ -313,7 +313,7 @@ func (f *remoteFile) Read(p []byte) (int, error) {
 }
 
 // removeLinkedData deletes the former data after a switch, because the new server is about to change its tables. The
-// control file goes first, so that nobody can start what a crash leaves behind. in.replacer.mu is held.
+// control file goes first, so that no server can start on what a crash leaves behind. in.replacer.mu is held.
 func (in *instance) removeLinkedData() error {
 	former := in.server.at(in.server.realPath() + oldSuffix)
 	err := errors.Join(os.RemoveAll(former.path("global", "pg_control")), os.RemoveAll(in.server.path(skeletonFile)))
