@@ -192,6 +192,7 @@ func (t *GRPC) receive(
 	if err != nil {
 		return err
 	}
+	p.resetBackoff()
 	for {
 		if len(payload) > 0 {
 			p.received.Add(uint64(len(payload)))

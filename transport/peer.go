@@ -48,6 +48,7 @@ type queue struct {
 	frames [][]byte
 	bytes  int
 	signal chan struct{} // capacity 1
+	retry  chan struct{} // capacity 1; see resetBackoff
 
 	sentBefore uint64 // peer.sent at the last check for idleness
 }
@@ -64,7 +65,7 @@ func (p *peer) send(class Class, frame []byte) error {
 		return fmt.Errorf("%w: %s: %w", ErrUnreachable, p.id, p.err)
 	}
 	if q == nil {
-		q = &queue{class: class, signal: make(chan struct{}, 1)}
+		q = &queue{class: class, signal: make(chan struct{}, 1), retry: make(chan struct{}, 1)}
 		p.queues[class] = q
 		p.transport.wg.Go(func() { p.run(q) })
 	}
@@ -98,13 +99,38 @@ func (p *peer) run(q *queue) {
 		if time.Since(began) > base.ReconnectMax {
 			pause = base.ReconnectMin // the stream lasted for a while, so this is a new failure
 		}
-		timer := time.NewTimer(pause/2 + rand.N(pause/2+1))
+		pause = p.backOff(q, pause)
+	}
+}
+
+// backOff waits for half to all of pause, and returns the next pause. A reset shortens the wait without ending it, so
+// that two nodes whose streams break at once do not reconnect in a busy loop.
+func (p *peer) backOff(q *queue, pause time.Duration) time.Duration {
+	retry := q.retry
+	for {
 		select {
-		case <-timer.C:
+		case <-retry:
+			pause, retry = base.ReconnectMin, nil
+		case <-time.After(pause/2 + rand.N(pause/2+1)):
+			return min(2*pause, base.ReconnectMax)
 		case <-p.transport.ctx.Done():
-			timer.Stop()
+			return pause
 		}
-		pause = min(2*pause, base.ReconnectMax)
+	}
+}
+
+// resetBackoff makes the senders reconnect soon, because the node has just opened a stream to this one. A node that has
+// restarted would otherwise hear nothing for up to ReconnectMax, and tell its clients that it is cut off.
+func (p *peer) resetBackoff() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, q := range p.queues {
+		if q != nil {
+			select {
+			case q.retry <- struct{}{}:
+			default:
+			}
+		}
 	}
 }
 

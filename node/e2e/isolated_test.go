@@ -277,3 +277,24 @@ func TestNodeWithoutReplicaFillsItsAnswers(t *testing.T) {
 		}
 	}
 }
+
+// Until its peers have connected to it, a restarted node hears nothing, considers itself cut off, and refuses requests.
+func TestRestartedNodeDoesNotWaitForBackoffOfPeers(t *testing.T) {
+	c, _ := startOnMachines(t, 3)
+	for _, p := range slices.Repeat(c.procs, 3) {
+		p.kill()
+		<-time.After(10 * time.Second) // lets the backoff reach its maximum
+		p.start()
+		started := time.Now()
+		c.eventually(10*time.Second, func() error {
+			code, body, err := probe(p, "/readyz")
+			if code != http.StatusOK {
+				return errors.Join(err, errors.New(body))
+			}
+			return nil
+		})
+		if took := time.Since(started); took > 500*time.Millisecond {
+			t.Errorf("%s was ready after %s, want at most 500ms", p.addr, took)
+		}
+	}
+}
