@@ -9,6 +9,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -113,7 +114,7 @@ func newCluster(t *testing.T, n int) *cluster {
 		T:        t,
 		dir:      dir,
 		founders: n,
-		subnet:   fmt.Sprintf("127.%d.%d.", 100+os.Getpid()%100, clusters.Add(1)%250),
+		subnet:   reserveSubnet(t),
 	}
 	c.must(err)
 	t.Cleanup(func() {
@@ -132,6 +133,20 @@ func newCluster(t *testing.T, n int) *cluster {
 		c.add()
 	}
 	return c
+}
+
+// reserveSubnet returns the prefix of loopback addresses that no other running test has, not even in another process.
+func reserveSubnet(t *testing.T) string {
+	for {
+		subnet := fmt.Sprintf("127.%d.%d.", 100+os.Getpid()%100, clusters.Add(1)%250)
+		lock, err := net.Listen("tcp", subnet+"254:7399")
+		if err == nil {
+			t.Cleanup(func() { _ = lock.Close() })
+			return subnet
+		} else if !errors.Is(err, syscall.EADDRINUSE) {
+			t.Fatal(err)
+		}
+	}
 }
 
 // keepLogs writes the logs of all machines to a file. In the test's output, they would bury the reason of the failure.
