@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"os"
@@ -81,5 +82,20 @@ func TestRestoredDataDoesNotShareWAL(t *testing.T) {
 	tool := commandTool{commands: Commands{Restore: "touch $PGDATA/backup_label; ln -s " + live + " $PGDATA/pg_wal"}}
 	if err := tool.Restore(t.Context(), "a", restored, nil); !strings.Contains(fmt.Sprint(err), "symbolic link") {
 		t.Errorf("got %v, want a refusal", err)
+	}
+}
+
+// The messages are those of pgBackRest 2.55.
+func TestEarlyMessagesAreNotOutput(t *testing.T) {
+	const warning = "P00   WARN: configuration file contains invalid option 'foo'"
+	var stderr bytes.Buffer
+	out, err := runWithStderr(t.Context(), &stderr, "info", "/", "printf", `%s\n`, warning, warning, "[]")
+	if err != nil || string(out) != "[]\n" || strings.Count(stderr.String(), warning) != 2 {
+		t.Errorf("got the output %q, the messages %q and %v, want the warnings among the messages", out, &stderr, err)
+	}
+	const failure = "P00  ERROR: [037]: backup command requires option: pg1-path"
+	_, err = run(t.Context(), "backup", "/", "sh", "-c", `echo "$0"; exit 37`, failure)
+	if !strings.Contains(fmt.Sprint(err), "requires option") {
+		t.Errorf("got %v, want the tool's message", err)
 	}
 }

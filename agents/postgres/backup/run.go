@@ -24,6 +24,9 @@ const (
 var (
 	plainWord = regexp.MustCompile(`^[\w./=-]+$`)
 	hintLine  = regexp.MustCompile(`(?m)^\s*HINT: .*$`) // pgBackRest's hints assume a set-up without the agent
+	// earlyMessages matches what pgBackRest logs while it reads its options. Newer versions write that to the standard
+	// output, whatever those options say.
+	earlyMessages = regexp.MustCompile(`^(P00 +(WARN|ERROR): .*\n)+`)
 )
 
 // run runs a program, and returns its standard output. An error starts with title, and never has the arguments, which
@@ -32,15 +35,17 @@ func run(ctx context.Context, title, dir string, argv ...string) ([]byte, error)
 	return runWithStderr(ctx, new(bytes.Buffer), title, dir, argv...)
 }
 
-// runWithStderr is like run, and leaves the program's standard error in a buffer.
+// runWithStderr is like run, and leaves the program's messages in a buffer.
 func runWithStderr(ctx context.Context, stderr *bytes.Buffer, title, dir string, argv ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
 	cmd.Dir, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = dir, stderr, platform.DependentChild(), outputWait
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	out, err := cmd.Output()
+	messages := earlyMessages.Find(out)
+	stderr.Write(messages)
 	switch {
 	case err == nil || errors.Is(err, exec.ErrWaitDelay):
-		return out, nil
+		return out[len(messages):], nil
 	case ctx.Err() != nil:
 		return nil, fmt.Errorf("%s has not finished: %w", title, ctx.Err())
 	case stderr.Len() == 0:
