@@ -571,6 +571,12 @@ func (m *machine) stallReplication() {
 	}
 }
 
+// nextTimeline returns the number after the primary's timeline. A database need not start on timeline 1, because its
+// first election may be repeated.
+func (m *machine) nextTimeline() string {
+	return m.exec("select ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int + 1")
+}
+
 // diverge gives the primary a row that no standby has.
 func (m *machine) diverge(more ...string) {
 	m.cluster.Helper()

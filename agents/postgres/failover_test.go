@@ -49,7 +49,7 @@ func TestHandOverAndFailover(t *testing.T) {
 	}
 
 	// A busy machine may have caused a failover during the start, so the timeline is not always 1.
-	next := first.exec("select ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int + 1")
+	next := first.nextTimeline()
 	c.transfer(second)
 	libpq("insert into t values ('b')")
 	first.wantLog("rewinding", 0)
@@ -416,6 +416,7 @@ func TestTimelinesWithGaps(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
 	c.awaitRows("")
+	unused := fmt.Sprintf("pg/0/data/pg_wal/%08s.history", old.nextTimeline())
 	for _, m := range c.others(old) {
 		m.write("pg/0/data/postgresql.conf", "wrok_mem = 8MB\n") // a promotion is refused
 	}
@@ -428,8 +429,8 @@ func TestTimelinesWithGaps(t *testing.T) {
 	old.start()
 	p := c.healthy()
 	p.exec("insert into t values ('a')")
-	if history := p.read("pg/0/data/pg_wal/00000002.history"); !strings.Contains(history, "unused timeline") {
-		t.Errorf("the history of timeline 2 is %q, want a placeholder", history)
+	if history := p.read(unused); !strings.Contains(history, "unused timeline") {
+		t.Errorf("%s has %q, want a placeholder", unused, history)
 	}
 	p.killPostmaster()
 	c.successor(p).exec("insert into t values ('b')")

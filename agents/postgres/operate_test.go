@@ -115,10 +115,11 @@ func TestPausedShardIsLeftAlone(t *testing.T) {
 		t.Error("the agent has started the standby")
 	}
 
+	next := p.nextTimeline()
 	p.byHand("pg_ctl", "restart", "-D", p.path("pg/0/data"), "-l", p.path("pg/0/server.log"), "--no-wait")
 	c.await("a new epoch on the same node", func() error {
 		out, err := p.get("/primary")
-		return errors.Join(err, contains(out, `"timeline":2`))
+		return errors.Join(err, contains(out, `"timeline":`+next))
 	})
 	p.exec("insert into t values ('a')")
 	c.cairn("shard", "resume", "pg/0")
