@@ -48,7 +48,6 @@ func TestHandOverAndFailover(t *testing.T) {
 		t.Error("a check passes for the wrong role or shard")
 	}
 
-	// A busy machine may have caused a failover during the start, so the timeline is not always 1.
 	next := first.nextTimeline()
 	c.transfer(second)
 	libpq("insert into t values ('b')")
