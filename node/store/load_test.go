@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/apply"
@@ -177,5 +178,19 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	}
 	if len(n.store.loads.byRange) != 0 {
 		t.Fatal("after one read of a hibernated replica: the store keeps its statistics")
+	}
+}
+
+func TestBusyShardKeepsItsRateWhenItsRangeHibernates(t *testing.T) {
+	n := newSplitNode(t, func(engine.Writer) {})
+	n.sendLoad(leftRange, 50, 0, "a")
+	r, want := n.store.replica(leftRange), n.store.Rate(leftRange)
+	view := *r.view.Load()
+	view.Descriptor = proto.CloneOf(view.Descriptor)
+	view.Descriptor.Shard = &metapb.ShardSettings{}
+	r.view.Store(&view)
+	n.store.hibernate(leftRange)
+	if got := n.store.Rate(leftRange); got != want || got == 0 {
+		t.Errorf("got %.1f requests/s, want %.1f as before", got, want)
 	}
 }

@@ -158,7 +158,9 @@ func (s *Store) hibernate(id base.RangeID) {
 	if r.machine != nil {
 		r.machine, r.versions = nil, r.machine.Cache()
 	}
-	r.load.Store(nil)
+	if v == nil || v.Descriptor.GetShard() == nil { // the range of a shard hibernates even while the database is busy
+		r.load.Store(nil)
+	}
 	s.hibernated.Add(1)
 	s.mu.Lock()
 	if st, ok := s.statuses[id]; ok {
