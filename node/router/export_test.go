@@ -2,6 +2,7 @@ package router
 
 import (
 	"context"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -67,3 +68,6 @@ func (r *Router) Draining() bool {
 	defer r.mu.Unlock()
 	return r.draining
 }
+
+// ReverseNodes reverses the list of nodes, which all routers of a test share.
+func (r *Router) ReverseNodes() { slices.Reverse(r.nodes.Nodes()) }

@@ -97,6 +97,17 @@ func TestRangeOfLostNodesIsLookedUp(t *testing.T) {
 	}
 }
 
+// A node whose replica of root was removed remembers a descriptor that still lists it. It may never need a newer one.
+func TestRootIsFoundDespiteStaleAnswerOfFirstNode(t *testing.T) {
+	c := routertest.New(t, 3, nil)
+	for id := base.NodeID(2); id <= 3; id++ {
+		c.Nodes[id].Forget(routertest.FirstRange(base.RangeRoot))
+		c.Nodes[id].Learn(routertest.RangeOn(base.RangeRoot, 1, 3, 1))
+	}
+	c.Nodes[2].ReverseNodes()
+	put(t, c, c.Nodes[2], base.KeyspaceDefault, "a", "1")
+}
+
 // A node that joined early knows only the first replica of `sys` and of the index. When the node of that replica stops,
 // requests must not wait for a second round of refreshes.
 func TestRefreshContinuesAfterIndexIsFound(t *testing.T) {

@@ -64,6 +64,7 @@ type Router struct {
 	outages     outages
 	changeSlots chan struct{} // limits concurrent reads of change pages
 	nextReplica atomic.Uint64 // round-robin counter for the node that is asked for changes
+	nextForRoot atomic.Int64  // index of the node that askRoot asks first
 	nextID      atomic.Uint64 // last ID given to a write barrier or a transaction
 	attempts    sync.Map      // sequence number → *txnExecutor, for the transaction attempts coordinated here
 

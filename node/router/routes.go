@@ -238,12 +238,17 @@ func (r *Router) runLookup(ctx context.Context, lookup *route.Lookup) (*metapb.R
 }
 
 // askRoot asks the other nodes for the descriptor of the root range. A node without a replica of root refuses the
-// request, but its error includes the descriptor that it has cached.
+// request, but its error includes the descriptor that it has cached. That one may stay stale for ever, so each call
+// continues after the node that was asked last.
 func (r *Router) askRoot(ctx context.Context) ([]*metapb.RangeDescriptor, error) {
-	for _, n := range r.nodes.Nodes() {
+	nodes, first := r.nodes.Nodes(), int(r.nextForRoot.Load())
+	for i := range nodes {
+		at := (first + i) % len(nodes)
+		n := nodes[at]
 		if base.NodeID(n.NodeId) == r.cfg.Node || liveness.IsFinal(n.State) {
 			continue
 		}
+		r.nextForRoot.Store(int64(at + 1))
 		root := &metapb.RangeDescriptor{}
 		err := r.stream(base.NodeID(n.NodeId)).call(ctx, base.RangeRoot,
 			rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, root)
