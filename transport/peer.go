@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
@@ -124,6 +125,12 @@ func (p *peer) backOff(q *queue, pause time.Duration) time.Duration {
 func (p *peer) resetBackoff() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	for i, c := range p.conns { // gRPC's ResetConnectBackoff is not safe for concurrent use
+		if c.ClientConn != nil && c.GetState() == connectivity.TransientFailure {
+			_ = c.Close() // it has no streams, and the next one dials again
+			p.conns[i] = connection{}
+		}
+	}
 	for _, q := range p.queues {
 		if q != nil {
 			select {

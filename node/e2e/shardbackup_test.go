@@ -238,6 +238,7 @@ func TestRequestedBackupOutlastsPlacementAndFailover(t *testing.T) {
 	wantOutput("backed up orders/0: b2 (full")
 
 	c.procs[1].start()
+	c.awaitOutput("led +db2", "shard ls orders") // the scheduler learns of a backup only with the next report
 	c.wantOutput("(?s)the backup is running on db.*exit 5", "shard backup orders/0 --incremental --wait --timeout 5s")
 	c.wantOutput("exit 0", "node drain --wait "+c.awaitAttempt().node.name)
 	c.awaitOutput("backup was interrupted", "events --kind backup")
