@@ -16,6 +16,7 @@ type Request struct {
 
 	retry   Retry
 	used    *metapb.RangeDescriptor // the descriptor of the last attempt; nil if the range was not known
+	leader  base.NodeID             // the leader that the local replica knew at the last attempt, or 0
 	suspect bool                    // an earlier attempt suggested that the cached descriptor is stale
 }
 
@@ -32,7 +33,10 @@ type Next struct {
 
 // Node returns the node to try. d is the range that holds the key, and local its replica on this node.
 func (q *Request) Node(d *metapb.RangeDescriptor, local LocalReplica) base.NodeID {
-	q.used = d
+	elected := local.Initialized && local.Leader != 0 && local.Leader != q.leader
+	if q.used, q.leader = d, local.Leader; elected { // another node would refuse, and the request would back off again
+		return local.Leader
+	}
 	return q.retry.Target(d, local)
 }
 

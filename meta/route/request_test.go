@@ -3,6 +3,7 @@ package route_test
 import (
 	"testing"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/route"
@@ -26,6 +27,23 @@ func TestEarlyDescriptorOfSysIsRefreshedAtOnce(t *testing.T) {
 		}
 		if first, second := refreshes(), refreshes(); first != want || second {
 			t.Errorf("%s: got the refreshes %t and %t, want %t and false", text, first, second, want)
+		}
+	}
+}
+
+// The election wakes the request. If it then tried the node whose turn it is, it would back off again.
+func TestRequestTriesNewLeaderFirst(t *testing.T) {
+	d := &metapb.RangeDescriptor{Replicas: []*metapb.Replica{{NodeId: 1}, {NodeId: 2}, {NodeId: 3}}}
+	for failures := range 8 {
+		var q route.Request
+		local := route.LocalReplica{Node: 3, Initialized: true, Leader: 1}
+		for range failures {
+			q.Node(d, local)
+			q.Failed(route.NewCache(1), &base.NotLeader{}, 0 /* now */)
+		}
+		local.Leader = 2
+		if got := q.Node(d, local); got != 2 {
+			t.Errorf("after %d failures: got %s, want the new leader n2", failures, got)
 		}
 	}
 }
