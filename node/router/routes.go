@@ -238,7 +238,7 @@ func (r *Router) runLookup(ctx context.Context, lookup *route.Lookup) (*metapb.R
 }
 
 // askRoot asks the other nodes for the descriptor of the root range. A node without a replica of root refuses the
-// request, but its error includes the descriptor that it has cached. That one may stay stale for ever, so each call
+// request, but its error includes the descriptor that it has cached. That one may stay stale permanently, so each call
 // continues after the node that was asked last.
 func (r *Router) askRoot(ctx context.Context) ([]*metapb.RangeDescriptor, error) {
 	nodes, first := r.nodes.Nodes(), int(r.nextForRoot.Load())
