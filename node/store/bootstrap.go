@@ -103,6 +103,8 @@ func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) e
 func (s *Store) writeNewReplicas(ds []*metapb.RangeDescriptor) (created []*metapb.RangeDescriptor, err error) {
 	s.lifecycleMu.Lock()
 	defer s.lifecycleMu.Unlock()
+	ds = s.snapshots.reserveSpans(ds)
+	defer s.snapshots.releaseSpans()
 	b := s.eng.NewBatch()
 	for _, d := range ds {
 		isNew, err := s.writeIfNew(b, d)

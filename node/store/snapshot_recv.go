@@ -166,6 +166,11 @@ func (sn *snapshots) stage(o *rangepb.SnapshotOffer) (*staged, error) {
 			sn.removeDir(old.dir)
 		}
 	}
+	for _, d := range sn.creating {
+		if d.RangeId != o.RangeId && desc.Overlap(d, o.Range) {
+			return nil, &refusedError{fmt.Sprintf("r%d, which overlaps the range, is being created", d.RangeId)}
+		}
+	}
 	// Check the replicas after the staged snapshots, because a snapshot may have become a replica in the meantime.
 	if _, err := sn.store.subsumedReplicas(o.Range); err != nil {
 		return nil, err
@@ -179,6 +184,37 @@ func (sn *snapshots) stage(o *rangepb.SnapshotOffer) (*staged, error) {
 	}
 	sn.staged[token] = st
 	return st, nil
+}
+
+// reserveSpans keeps the snapshots of other ranges out of the spans of new replicas, until releaseSpans. The caller
+// holds lifecycleMu for that time.
+//
+// It returns the replicas that may be created. The others are too late: their range has split on other nodes, and this
+// node has or receives another part of it. They will get a snapshot too.
+func (sn *snapshots) reserveSpans(ds []*metapb.RangeDescriptor) []*metapb.RangeDescriptor {
+	sn.mu.Lock()
+	defer sn.mu.Unlock()
+	var present []*metapb.RangeDescriptor
+	for _, st := range sn.staged {
+		present = append(present, st.desc)
+	}
+	for _, v := range sn.store.Views() {
+		present = append(present, v.Descriptor)
+	}
+	for _, d := range ds {
+		if !slices.ContainsFunc(present, func(other *metapb.RangeDescriptor) bool {
+			return other.Generation > d.Generation && other.RangeId != d.RangeId && desc.Overlap(other, d)
+		}) {
+			sn.creating = append(sn.creating, d)
+		}
+	}
+	return sn.creating
+}
+
+func (sn *snapshots) releaseSpans() {
+	sn.mu.Lock()
+	defer sn.mu.Unlock()
+	sn.creating = nil
 }
 
 // receive writes chunks to the staged files until the sender is done.

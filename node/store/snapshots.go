@@ -40,6 +40,8 @@ type snapshots struct {
 	failed  map[sendKey]sendFailure            // recent failures after an export
 	formats map[base.NodeID]engine.TableFormat // newest format that each node reads, from its last response to an offer
 	stats   SnapshotStats
+
+	creating []*metapb.RangeDescriptor // see reserveSpans
 }
 
 // SnapshotStats counts snapshots since the start.
