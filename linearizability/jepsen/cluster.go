@@ -265,6 +265,10 @@ func (c *Cluster) waitReady(ctx context.Context) error {
 		if err == nil {
 			err = checkReplicated(st, want)
 		}
+		// A node whose clock was corrected takes a few seconds to replace a certificate that is not valid yet.
+		for i := 1; i < len(c.Nodes) && err == nil && c.config.Secure && c.clocksWereWrong.Load(); i++ {
+			_, err = c.status(ctx, i)
+		}
 		if err == nil {
 			return nil
 		}
