@@ -7,7 +7,8 @@ import (
 	"go.etcd.io/raft/v3/quorum"
 )
 
-// ID is the number of a shard in its group, from 0.
+// ID is the number of a shard in its group, from 0. In a partitioned group an ID is never reused, and its Span never
+// changes: a split ends one shard, and creates two with new IDs.
 type ID uint32
 
 // Epoch numbers the leaders of a shard. Each epoch has one leader, and a later leader has a higher epoch.
@@ -54,6 +55,12 @@ type Copy struct {
 	Epoch   Epoch
 	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
 	Leader  Member
+	// Partition is the way in which the group assigns keys to shards. Unless it is Modulo, the shard owns each key for
+	// which Span contains Partition.RoutingKey(key).
+	Partition Partition
+	Span      Span
+	// Slot is the index of the copy's lease in the lease file of an agent. In a Modulo group it equals ID.
+	Slot uint32
 	// Members lists all copies, including the local one. A member's Endpoint is empty until this node has learned it.
 	// Leader.Endpoint is always set.
 	Members []Member

@@ -856,6 +856,7 @@ type Split struct {
 	Key                []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"` // first key of the right part
 	RightRangeId       uint64                 `protobuf:"varint,3,opt,name=right_range_id,json=rightRangeId,proto3" json:"right_range_id,omitempty"`
 	Sticky             bool                   `protobuf:"varint,4,opt,name=sticky,proto3" json:"sticky,omitempty"` // the right part is never merged back automatically
+	Stop               *ShardStop             `protobuf:"bytes,5,opt,name=stop,proto3" json:"stop,omitempty"`      // required if the range stands for a shard
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -918,6 +919,82 @@ func (x *Split) GetSticky() bool {
 	return false
 }
 
+func (x *Split) GetStop() *ShardStop {
+	if x != nil {
+		return x.Stop
+	}
+	return nil
+}
+
+// ShardStop closes the epoch of a shard, as a part of a Split, a Freeze or a Merge.
+type ShardStop struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                                 // the command is rejected unless this epoch is open
+	Position      *metapb.ShardPosition  `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`                            // at which the leader has stopped
+	NewShards     []uint32               `protobuf:"varint,3,rep,packed,name=new_shards,json=newShards,proto3" json:"new_shards,omitempty"` // unused ids in key order: two for a Split, one for a Merge
+	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`                                // see ShardCut.reason
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardStop) Reset() {
+	*x = ShardStop{}
+	mi := &file_api_kvpb_command_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardStop) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardStop) ProtoMessage() {}
+
+func (x *ShardStop) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardStop.ProtoReflect.Descriptor instead.
+func (*ShardStop) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *ShardStop) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ShardStop) GetPosition() *metapb.ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *ShardStop) GetNewShards() []uint32 {
+	if x != nil {
+		return x.NewShards
+	}
+	return nil
+}
+
+func (x *ShardStop) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 type SplitResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Left          *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=left,proto3" json:"left,omitempty"`
@@ -928,7 +1005,7 @@ type SplitResponse struct {
 
 func (x *SplitResponse) Reset() {
 	*x = SplitResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[6]
+	mi := &file_api_kvpb_command_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +1017,7 @@ func (x *SplitResponse) String() string {
 func (*SplitResponse) ProtoMessage() {}
 
 func (x *SplitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[6]
+	mi := &file_api_kvpb_command_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1030,7 @@ func (x *SplitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitResponse.ProtoReflect.Descriptor instead.
 func (*SplitResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{6}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SplitResponse) GetLeft() *metapb.RangeDescriptor {
@@ -976,13 +1053,14 @@ type Freeze struct {
 	state              protoimpl.MessageState  `protogen:"open.v1"`
 	ExpectedGeneration uint64                  `protobuf:"varint,1,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
 	Left               *metapb.RangeDescriptor `protobuf:"bytes,2,opt,name=left,proto3" json:"left,omitempty"` // current descriptor of the left range
+	Stop               *ShardStop              `protobuf:"bytes,3,opt,name=stop,proto3" json:"stop,omitempty"` // required if the range stands for a shard
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Freeze) Reset() {
 	*x = Freeze{}
-	mi := &file_api_kvpb_command_proto_msgTypes[7]
+	mi := &file_api_kvpb_command_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -994,7 +1072,7 @@ func (x *Freeze) String() string {
 func (*Freeze) ProtoMessage() {}
 
 func (x *Freeze) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[7]
+	mi := &file_api_kvpb_command_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1007,7 +1085,7 @@ func (x *Freeze) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Freeze.ProtoReflect.Descriptor instead.
 func (*Freeze) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{7}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Freeze) GetExpectedGeneration() uint64 {
@@ -1024,6 +1102,13 @@ func (x *Freeze) GetLeft() *metapb.RangeDescriptor {
 	return nil
 }
 
+func (x *Freeze) GetStop() *ShardStop {
+	if x != nil {
+		return x.Stop
+	}
+	return nil
+}
+
 type FreezeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Right         *FrozenRange           `protobuf:"bytes,1,opt,name=right,proto3" json:"right,omitempty"`
@@ -1033,7 +1118,7 @@ type FreezeResponse struct {
 
 func (x *FreezeResponse) Reset() {
 	*x = FreezeResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[8]
+	mi := &file_api_kvpb_command_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1045,7 +1130,7 @@ func (x *FreezeResponse) String() string {
 func (*FreezeResponse) ProtoMessage() {}
 
 func (x *FreezeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[8]
+	mi := &file_api_kvpb_command_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1058,7 +1143,7 @@ func (x *FreezeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeResponse.ProtoReflect.Descriptor instead.
 func (*FreezeResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{8}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *FreezeResponse) GetRight() *FrozenRange {
@@ -1081,7 +1166,7 @@ type FrozenRange struct {
 
 func (x *FrozenRange) Reset() {
 	*x = FrozenRange{}
-	mi := &file_api_kvpb_command_proto_msgTypes[9]
+	mi := &file_api_kvpb_command_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1093,7 +1178,7 @@ func (x *FrozenRange) String() string {
 func (*FrozenRange) ProtoMessage() {}
 
 func (x *FrozenRange) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[9]
+	mi := &file_api_kvpb_command_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1106,7 +1191,7 @@ func (x *FrozenRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FrozenRange.ProtoReflect.Descriptor instead.
 func (*FrozenRange) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{9}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FrozenRange) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1143,13 +1228,14 @@ type Merge struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	ExpectedGeneration uint64                 `protobuf:"varint,1,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
 	Right              *FrozenRange           `protobuf:"bytes,2,opt,name=right,proto3" json:"right,omitempty"`
+	Stop               *ShardStop             `protobuf:"bytes,3,opt,name=stop,proto3" json:"stop,omitempty"` // required if the range stands for a shard
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Merge) Reset() {
 	*x = Merge{}
-	mi := &file_api_kvpb_command_proto_msgTypes[10]
+	mi := &file_api_kvpb_command_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1247,7 @@ func (x *Merge) String() string {
 func (*Merge) ProtoMessage() {}
 
 func (x *Merge) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[10]
+	mi := &file_api_kvpb_command_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1260,7 @@ func (x *Merge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Merge.ProtoReflect.Descriptor instead.
 func (*Merge) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{10}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Merge) GetExpectedGeneration() uint64 {
@@ -1191,6 +1277,13 @@ func (x *Merge) GetRight() *FrozenRange {
 	return nil
 }
 
+func (x *Merge) GetStop() *ShardStop {
+	if x != nil {
+		return x.Stop
+	}
+	return nil
+}
+
 type MergeResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
@@ -1200,7 +1293,7 @@ type MergeResponse struct {
 
 func (x *MergeResponse) Reset() {
 	*x = MergeResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[11]
+	mi := &file_api_kvpb_command_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1305,7 @@ func (x *MergeResponse) String() string {
 func (*MergeResponse) ProtoMessage() {}
 
 func (x *MergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[11]
+	mi := &file_api_kvpb_command_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1318,7 @@ func (x *MergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeResponse.ProtoReflect.Descriptor instead.
 func (*MergeResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{11}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *MergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1246,7 +1339,7 @@ type AbortMerge struct {
 
 func (x *AbortMerge) Reset() {
 	*x = AbortMerge{}
-	mi := &file_api_kvpb_command_proto_msgTypes[12]
+	mi := &file_api_kvpb_command_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1351,7 @@ func (x *AbortMerge) String() string {
 func (*AbortMerge) ProtoMessage() {}
 
 func (x *AbortMerge) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[12]
+	mi := &file_api_kvpb_command_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1364,7 @@ func (x *AbortMerge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMerge.ProtoReflect.Descriptor instead.
 func (*AbortMerge) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{12}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AbortMerge) GetExpectedGeneration() uint64 {
@@ -1290,7 +1383,7 @@ type AbortMergeResponse struct {
 
 func (x *AbortMergeResponse) Reset() {
 	*x = AbortMergeResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[13]
+	mi := &file_api_kvpb_command_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1302,7 +1395,7 @@ func (x *AbortMergeResponse) String() string {
 func (*AbortMergeResponse) ProtoMessage() {}
 
 func (x *AbortMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[13]
+	mi := &file_api_kvpb_command_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1315,7 +1408,7 @@ func (x *AbortMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMergeResponse.ProtoReflect.Descriptor instead.
 func (*AbortMergeResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{13}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AbortMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1336,7 +1429,7 @@ type Unfreeze struct {
 
 func (x *Unfreeze) Reset() {
 	*x = Unfreeze{}
-	mi := &file_api_kvpb_command_proto_msgTypes[14]
+	mi := &file_api_kvpb_command_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1441,7 @@ func (x *Unfreeze) String() string {
 func (*Unfreeze) ProtoMessage() {}
 
 func (x *Unfreeze) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[14]
+	mi := &file_api_kvpb_command_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1454,7 @@ func (x *Unfreeze) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfreeze.ProtoReflect.Descriptor instead.
 func (*Unfreeze) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{14}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Unfreeze) GetExpectedGeneration() uint64 {
@@ -1387,7 +1480,7 @@ type UnfreezeResponse struct {
 
 func (x *UnfreezeResponse) Reset() {
 	*x = UnfreezeResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[15]
+	mi := &file_api_kvpb_command_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1399,7 +1492,7 @@ func (x *UnfreezeResponse) String() string {
 func (*UnfreezeResponse) ProtoMessage() {}
 
 func (x *UnfreezeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[15]
+	mi := &file_api_kvpb_command_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1412,7 +1505,7 @@ func (x *UnfreezeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnfreezeResponse.ProtoReflect.Descriptor instead.
 func (*UnfreezeResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{15}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UnfreezeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1433,7 +1526,7 @@ type Subsumed struct {
 
 func (x *Subsumed) Reset() {
 	*x = Subsumed{}
-	mi := &file_api_kvpb_command_proto_msgTypes[16]
+	mi := &file_api_kvpb_command_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1538,7 @@ func (x *Subsumed) String() string {
 func (*Subsumed) ProtoMessage() {}
 
 func (x *Subsumed) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[16]
+	mi := &file_api_kvpb_command_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1551,7 @@ func (x *Subsumed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subsumed.ProtoReflect.Descriptor instead.
 func (*Subsumed) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{16}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Subsumed) GetExpectedGeneration() uint64 {
@@ -1477,7 +1570,7 @@ type SubsumedResponse struct {
 
 func (x *SubsumedResponse) Reset() {
 	*x = SubsumedResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[17]
+	mi := &file_api_kvpb_command_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1489,7 +1582,7 @@ func (x *SubsumedResponse) String() string {
 func (*SubsumedResponse) ProtoMessage() {}
 
 func (x *SubsumedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[17]
+	mi := &file_api_kvpb_command_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1502,7 +1595,7 @@ func (x *SubsumedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubsumedResponse.ProtoReflect.Descriptor instead.
 func (*SubsumedResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{17}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SubsumedResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1524,7 +1617,7 @@ type BumpRevision struct {
 
 func (x *BumpRevision) Reset() {
 	*x = BumpRevision{}
-	mi := &file_api_kvpb_command_proto_msgTypes[18]
+	mi := &file_api_kvpb_command_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1536,7 +1629,7 @@ func (x *BumpRevision) String() string {
 func (*BumpRevision) ProtoMessage() {}
 
 func (x *BumpRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[18]
+	mi := &file_api_kvpb_command_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1549,7 +1642,7 @@ func (x *BumpRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BumpRevision.ProtoReflect.Descriptor instead.
 func (*BumpRevision) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{18}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BumpRevision) GetKey() []byte {
@@ -1575,7 +1668,7 @@ type BumpRevisionResponse struct {
 
 func (x *BumpRevisionResponse) Reset() {
 	*x = BumpRevisionResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[19]
+	mi := &file_api_kvpb_command_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1587,7 +1680,7 @@ func (x *BumpRevisionResponse) String() string {
 func (*BumpRevisionResponse) ProtoMessage() {}
 
 func (x *BumpRevisionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[19]
+	mi := &file_api_kvpb_command_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1600,7 +1693,7 @@ func (x *BumpRevisionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BumpRevisionResponse.ProtoReflect.Descriptor instead.
 func (*BumpRevisionResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{19}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BumpRevisionResponse) GetRevision() int64 {
@@ -1621,7 +1714,7 @@ type PublishDescriptor struct {
 
 func (x *PublishDescriptor) Reset() {
 	*x = PublishDescriptor{}
-	mi := &file_api_kvpb_command_proto_msgTypes[20]
+	mi := &file_api_kvpb_command_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1633,7 +1726,7 @@ func (x *PublishDescriptor) String() string {
 func (*PublishDescriptor) ProtoMessage() {}
 
 func (x *PublishDescriptor) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[20]
+	mi := &file_api_kvpb_command_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1646,7 +1739,7 @@ func (x *PublishDescriptor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishDescriptor.ProtoReflect.Descriptor instead.
 func (*PublishDescriptor) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{20}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PublishDescriptor) GetKey() []byte {
@@ -1673,7 +1766,7 @@ type PublishDescriptorResponse struct {
 
 func (x *PublishDescriptorResponse) Reset() {
 	*x = PublishDescriptorResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[21]
+	mi := &file_api_kvpb_command_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1685,7 +1778,7 @@ func (x *PublishDescriptorResponse) String() string {
 func (*PublishDescriptorResponse) ProtoMessage() {}
 
 func (x *PublishDescriptorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[21]
+	mi := &file_api_kvpb_command_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1698,7 +1791,7 @@ func (x *PublishDescriptorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishDescriptorResponse.ProtoReflect.Descriptor instead.
 func (*PublishDescriptorResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{21}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PublishDescriptorResponse) GetStored() bool {
@@ -1726,7 +1819,7 @@ type PublishDescriptors struct {
 
 func (x *PublishDescriptors) Reset() {
 	*x = PublishDescriptors{}
-	mi := &file_api_kvpb_command_proto_msgTypes[22]
+	mi := &file_api_kvpb_command_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1738,7 +1831,7 @@ func (x *PublishDescriptors) String() string {
 func (*PublishDescriptors) ProtoMessage() {}
 
 func (x *PublishDescriptors) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[22]
+	mi := &file_api_kvpb_command_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1751,7 +1844,7 @@ func (x *PublishDescriptors) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishDescriptors.ProtoReflect.Descriptor instead.
 func (*PublishDescriptors) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{22}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PublishDescriptors) GetDescriptors() []*metapb.RangeDescriptor {
@@ -1770,7 +1863,7 @@ type PublishDescriptorsResponse struct {
 
 func (x *PublishDescriptorsResponse) Reset() {
 	*x = PublishDescriptorsResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[23]
+	mi := &file_api_kvpb_command_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +1875,7 @@ func (x *PublishDescriptorsResponse) String() string {
 func (*PublishDescriptorsResponse) ProtoMessage() {}
 
 func (x *PublishDescriptorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[23]
+	mi := &file_api_kvpb_command_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +1888,7 @@ func (x *PublishDescriptorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishDescriptorsResponse.ProtoReflect.Descriptor instead.
 func (*PublishDescriptorsResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{23}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PublishDescriptorsResponse) GetHandled() uint32 {
@@ -1816,7 +1909,7 @@ type UnpublishDescriptor struct {
 
 func (x *UnpublishDescriptor) Reset() {
 	*x = UnpublishDescriptor{}
-	mi := &file_api_kvpb_command_proto_msgTypes[24]
+	mi := &file_api_kvpb_command_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1828,7 +1921,7 @@ func (x *UnpublishDescriptor) String() string {
 func (*UnpublishDescriptor) ProtoMessage() {}
 
 func (x *UnpublishDescriptor) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[24]
+	mi := &file_api_kvpb_command_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1841,7 +1934,7 @@ func (x *UnpublishDescriptor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnpublishDescriptor.ProtoReflect.Descriptor instead.
 func (*UnpublishDescriptor) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{24}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UnpublishDescriptor) GetKey() []byte {
@@ -1867,7 +1960,7 @@ type UnpublishDescriptorResponse struct {
 
 func (x *UnpublishDescriptorResponse) Reset() {
 	*x = UnpublishDescriptorResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[25]
+	mi := &file_api_kvpb_command_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1879,7 +1972,7 @@ func (x *UnpublishDescriptorResponse) String() string {
 func (*UnpublishDescriptorResponse) ProtoMessage() {}
 
 func (x *UnpublishDescriptorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[25]
+	mi := &file_api_kvpb_command_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1892,7 +1985,7 @@ func (x *UnpublishDescriptorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnpublishDescriptorResponse.ProtoReflect.Descriptor instead.
 func (*UnpublishDescriptorResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{25}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *UnpublishDescriptorResponse) GetDeleted() bool {
@@ -1911,7 +2004,7 @@ type ChangeReplicasResponse struct {
 
 func (x *ChangeReplicasResponse) Reset() {
 	*x = ChangeReplicasResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[26]
+	mi := &file_api_kvpb_command_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1923,7 +2016,7 @@ func (x *ChangeReplicasResponse) String() string {
 func (*ChangeReplicasResponse) ProtoMessage() {}
 
 func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[26]
+	mi := &file_api_kvpb_command_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1936,7 +2029,7 @@ func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicasResponse.ProtoReflect.Descriptor instead.
 func (*ChangeReplicasResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{26}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ChangeReplicasResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1957,7 +2050,7 @@ type LeaseGrant struct {
 
 func (x *LeaseGrant) Reset() {
 	*x = LeaseGrant{}
-	mi := &file_api_kvpb_command_proto_msgTypes[27]
+	mi := &file_api_kvpb_command_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1969,7 +2062,7 @@ func (x *LeaseGrant) String() string {
 func (*LeaseGrant) ProtoMessage() {}
 
 func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[27]
+	mi := &file_api_kvpb_command_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1982,7 +2075,7 @@ func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrant.ProtoReflect.Descriptor instead.
 func (*LeaseGrant) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{27}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LeaseGrant) GetId() int64 {
@@ -2009,7 +2102,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[28]
+	mi := &file_api_kvpb_command_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2114,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[28]
+	mi := &file_api_kvpb_command_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2127,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{28}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LeaseGrantResponse) GetLease() *LeaseRecord {
@@ -2067,7 +2160,7 @@ type LeaseRecord struct {
 
 func (x *LeaseRecord) Reset() {
 	*x = LeaseRecord{}
-	mi := &file_api_kvpb_command_proto_msgTypes[29]
+	mi := &file_api_kvpb_command_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2172,7 @@ func (x *LeaseRecord) String() string {
 func (*LeaseRecord) ProtoMessage() {}
 
 func (x *LeaseRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[29]
+	mi := &file_api_kvpb_command_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2185,7 @@ func (x *LeaseRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRecord.ProtoReflect.Descriptor instead.
 func (*LeaseRecord) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{29}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LeaseRecord) GetId() int64 {
@@ -2140,7 +2233,7 @@ type LeaseSpan struct {
 
 func (x *LeaseSpan) Reset() {
 	*x = LeaseSpan{}
-	mi := &file_api_kvpb_command_proto_msgTypes[30]
+	mi := &file_api_kvpb_command_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2152,7 +2245,7 @@ func (x *LeaseSpan) String() string {
 func (*LeaseSpan) ProtoMessage() {}
 
 func (x *LeaseSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[30]
+	mi := &file_api_kvpb_command_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2165,7 +2258,7 @@ func (x *LeaseSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSpan.ProtoReflect.Descriptor instead.
 func (*LeaseSpan) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{30}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LeaseSpan) GetStart() []byte {
@@ -2193,7 +2286,7 @@ type LeaseAttachment struct {
 
 func (x *LeaseAttachment) Reset() {
 	*x = LeaseAttachment{}
-	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	mi := &file_api_kvpb_command_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2205,7 +2298,7 @@ func (x *LeaseAttachment) String() string {
 func (*LeaseAttachment) ProtoMessage() {}
 
 func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	mi := &file_api_kvpb_command_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2218,7 +2311,7 @@ func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachment.ProtoReflect.Descriptor instead.
 func (*LeaseAttachment) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{31}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LeaseAttachment) GetGrantedRevision() int64 {
@@ -2252,7 +2345,7 @@ type LeaseRevoke struct {
 
 func (x *LeaseRevoke) Reset() {
 	*x = LeaseRevoke{}
-	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	mi := &file_api_kvpb_command_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2264,7 +2357,7 @@ func (x *LeaseRevoke) String() string {
 func (*LeaseRevoke) ProtoMessage() {}
 
 func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	mi := &file_api_kvpb_command_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2277,7 +2370,7 @@ func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevoke.ProtoReflect.Descriptor instead.
 func (*LeaseRevoke) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{32}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LeaseRevoke) GetId() int64 {
@@ -2321,7 +2414,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	mi := &file_api_kvpb_command_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2333,7 +2426,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	mi := &file_api_kvpb_command_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2346,7 +2439,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{33}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *LeaseRevokeResponse) GetRevision() int64 {
@@ -2395,7 +2488,7 @@ type LeaseAddSpan struct {
 
 func (x *LeaseAddSpan) Reset() {
 	*x = LeaseAddSpan{}
-	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	mi := &file_api_kvpb_command_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2407,7 +2500,7 @@ func (x *LeaseAddSpan) String() string {
 func (*LeaseAddSpan) ProtoMessage() {}
 
 func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	mi := &file_api_kvpb_command_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2420,7 +2513,7 @@ func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpan.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpan) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{34}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *LeaseAddSpan) GetId() int64 {
@@ -2446,7 +2539,7 @@ type LeaseAddSpanResponse struct {
 
 func (x *LeaseAddSpanResponse) Reset() {
 	*x = LeaseAddSpanResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	mi := &file_api_kvpb_command_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2458,7 +2551,7 @@ func (x *LeaseAddSpanResponse) String() string {
 func (*LeaseAddSpanResponse) ProtoMessage() {}
 
 func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	mi := &file_api_kvpb_command_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2471,7 +2564,7 @@ func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpanResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpanResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{35}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *LeaseAddSpanResponse) GetLease() *LeaseRecord {
@@ -2496,7 +2589,7 @@ type LeaseAttach struct {
 
 func (x *LeaseAttach) Reset() {
 	*x = LeaseAttach{}
-	mi := &file_api_kvpb_command_proto_msgTypes[36]
+	mi := &file_api_kvpb_command_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2508,7 +2601,7 @@ func (x *LeaseAttach) String() string {
 func (*LeaseAttach) ProtoMessage() {}
 
 func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[36]
+	mi := &file_api_kvpb_command_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2521,7 +2614,7 @@ func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttach.ProtoReflect.Descriptor instead.
 func (*LeaseAttach) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{36}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LeaseAttach) GetKey() []byte {
@@ -2568,7 +2661,7 @@ type LeaseAttachResponse struct {
 
 func (x *LeaseAttachResponse) Reset() {
 	*x = LeaseAttachResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[37]
+	mi := &file_api_kvpb_command_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2580,7 +2673,7 @@ func (x *LeaseAttachResponse) String() string {
 func (*LeaseAttachResponse) ProtoMessage() {}
 
 func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[37]
+	mi := &file_api_kvpb_command_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2593,7 +2686,7 @@ func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAttachResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{37}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LeaseAttachResponse) GetAttached() bool {
@@ -2617,7 +2710,7 @@ type LeaseDetach struct {
 
 func (x *LeaseDetach) Reset() {
 	*x = LeaseDetach{}
-	mi := &file_api_kvpb_command_proto_msgTypes[38]
+	mi := &file_api_kvpb_command_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2629,7 +2722,7 @@ func (x *LeaseDetach) String() string {
 func (*LeaseDetach) ProtoMessage() {}
 
 func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[38]
+	mi := &file_api_kvpb_command_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2642,7 +2735,7 @@ func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetach.ProtoReflect.Descriptor instead.
 func (*LeaseDetach) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{38}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseDetach) GetKey() []byte {
@@ -2684,7 +2777,7 @@ type LeaseDetachResponse struct {
 
 func (x *LeaseDetachResponse) Reset() {
 	*x = LeaseDetachResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[39]
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2696,7 +2789,7 @@ func (x *LeaseDetachResponse) String() string {
 func (*LeaseDetachResponse) ProtoMessage() {}
 
 func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[39]
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2709,7 +2802,7 @@ func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseDetachResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{39}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LeaseDetachResponse) GetRevision() int64 {
@@ -2746,7 +2839,7 @@ type SetShardLeader struct {
 
 func (x *SetShardLeader) Reset() {
 	*x = SetShardLeader{}
-	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2758,7 +2851,7 @@ func (x *SetShardLeader) String() string {
 func (*SetShardLeader) ProtoMessage() {}
 
 func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2771,7 +2864,7 @@ func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeader.ProtoReflect.Descriptor instead.
 func (*SetShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{40}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SetShardLeader) GetLeader() *metapb.ShardLeader {
@@ -2804,7 +2897,7 @@ type SetShardLeaderResponse struct {
 
 func (x *SetShardLeaderResponse) Reset() {
 	*x = SetShardLeaderResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2816,7 +2909,7 @@ func (x *SetShardLeaderResponse) String() string {
 func (*SetShardLeaderResponse) ProtoMessage() {}
 
 func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2829,7 +2922,7 @@ func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeaderResponse.ProtoReflect.Descriptor instead.
 func (*SetShardLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{41}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SetShardLeaderResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2854,7 +2947,7 @@ type ChangeCopies struct {
 
 func (x *ChangeCopies) Reset() {
 	*x = ChangeCopies{}
-	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2866,7 +2959,7 @@ func (x *ChangeCopies) String() string {
 func (*ChangeCopies) ProtoMessage() {}
 
 func (x *ChangeCopies) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2879,7 +2972,7 @@ func (x *ChangeCopies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeCopies.ProtoReflect.Descriptor instead.
 func (*ChangeCopies) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{42}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ChangeCopies) GetExpectedGeneration() uint64 {
@@ -2930,7 +3023,7 @@ type ChangeShard struct {
 
 func (x *ChangeShard) Reset() {
 	*x = ChangeShard{}
-	mi := &file_api_kvpb_command_proto_msgTypes[43]
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2942,7 +3035,7 @@ func (x *ChangeShard) String() string {
 func (*ChangeShard) ProtoMessage() {}
 
 func (x *ChangeShard) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[43]
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2955,7 +3048,7 @@ func (x *ChangeShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShard.ProtoReflect.Descriptor instead.
 func (*ChangeShard) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{43}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ChangeShard) GetPaused() bool {
@@ -2999,7 +3092,7 @@ type MarkReplacement struct {
 
 func (x *MarkReplacement) Reset() {
 	*x = MarkReplacement{}
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3011,7 +3104,7 @@ func (x *MarkReplacement) String() string {
 func (*MarkReplacement) ProtoMessage() {}
 
 func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3024,7 +3117,7 @@ func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkReplacement.ProtoReflect.Descriptor instead.
 func (*MarkReplacement) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *MarkReplacement) GetMark() *metapb.ReplacementMark {
@@ -3064,7 +3157,7 @@ type ChangeShardResponse struct {
 
 func (x *ChangeShardResponse) Reset() {
 	*x = ChangeShardResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3076,7 +3169,7 @@ func (x *ChangeShardResponse) String() string {
 func (*ChangeShardResponse) ProtoMessage() {}
 
 func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3089,7 +3182,7 @@ func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
 func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3110,7 +3203,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3122,7 +3215,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3135,7 +3228,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *TxnID) GetNode() uint64 {
@@ -3173,7 +3266,7 @@ type TxnPrepare struct {
 
 func (x *TxnPrepare) Reset() {
 	*x = TxnPrepare{}
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3185,7 +3278,7 @@ func (x *TxnPrepare) String() string {
 func (*TxnPrepare) ProtoMessage() {}
 
 func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3198,7 +3291,7 @@ func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepare.ProtoReflect.Descriptor instead.
 func (*TxnPrepare) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TxnPrepare) GetId() *TxnID {
@@ -3270,7 +3363,7 @@ type TxnPrepareResponse struct {
 
 func (x *TxnPrepareResponse) Reset() {
 	*x = TxnPrepareResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3282,7 +3375,7 @@ func (x *TxnPrepareResponse) String() string {
 func (*TxnPrepareResponse) ProtoMessage() {}
 
 func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3295,7 +3388,7 @@ func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepareResponse.ProtoReflect.Descriptor instead.
 func (*TxnPrepareResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *TxnPrepareResponse) GetCeiling() int64 {
@@ -3343,7 +3436,7 @@ type TxnRefusal struct {
 
 func (x *TxnRefusal) Reset() {
 	*x = TxnRefusal{}
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3355,7 +3448,7 @@ func (x *TxnRefusal) String() string {
 func (*TxnRefusal) ProtoMessage() {}
 
 func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3368,7 +3461,7 @@ func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRefusal.ProtoReflect.Descriptor instead.
 func (*TxnRefusal) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TxnRefusal) GetOp() uint32 {
@@ -3398,7 +3491,7 @@ type TxnIntent struct {
 
 func (x *TxnIntent) Reset() {
 	*x = TxnIntent{}
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3410,7 +3503,7 @@ func (x *TxnIntent) String() string {
 func (*TxnIntent) ProtoMessage() {}
 
 func (x *TxnIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3423,7 +3516,7 @@ func (x *TxnIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnIntent.ProtoReflect.Descriptor instead.
 func (*TxnIntent) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TxnIntent) GetPrepare() *TxnPrepare {
@@ -3465,7 +3558,7 @@ type TxnLock struct {
 
 func (x *TxnLock) Reset() {
 	*x = TxnLock{}
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3477,7 +3570,7 @@ func (x *TxnLock) String() string {
 func (*TxnLock) ProtoMessage() {}
 
 func (x *TxnLock) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3490,7 +3583,7 @@ func (x *TxnLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnLock.ProtoReflect.Descriptor instead.
 func (*TxnLock) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TxnLock) GetStart() []byte {
@@ -3525,7 +3618,7 @@ type TxnOutcome struct {
 
 func (x *TxnOutcome) Reset() {
 	*x = TxnOutcome{}
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3537,7 +3630,7 @@ func (x *TxnOutcome) String() string {
 func (*TxnOutcome) ProtoMessage() {}
 
 func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3550,7 +3643,7 @@ func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOutcome.ProtoReflect.Descriptor instead.
 func (*TxnOutcome) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TxnOutcome) GetRevision() int64 {
@@ -3580,7 +3673,7 @@ type TxnResolve struct {
 
 func (x *TxnResolve) Reset() {
 	*x = TxnResolve{}
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3592,7 +3685,7 @@ func (x *TxnResolve) String() string {
 func (*TxnResolve) ProtoMessage() {}
 
 func (x *TxnResolve) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3605,7 +3698,7 @@ func (x *TxnResolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolve.ProtoReflect.Descriptor instead.
 func (*TxnResolve) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TxnResolve) GetId() *TxnID {
@@ -3647,7 +3740,7 @@ type TxnResolveResponse struct {
 
 func (x *TxnResolveResponse) Reset() {
 	*x = TxnResolveResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3659,7 +3752,7 @@ func (x *TxnResolveResponse) String() string {
 func (*TxnResolveResponse) ProtoMessage() {}
 
 func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3672,7 +3765,7 @@ func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolveResponse.ProtoReflect.Descriptor instead.
 func (*TxnResolveResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TxnResolveResponse) GetResolved() bool {
@@ -3707,7 +3800,7 @@ type TxnRecords struct {
 
 func (x *TxnRecords) Reset() {
 	*x = TxnRecords{}
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3719,7 +3812,7 @@ func (x *TxnRecords) String() string {
 func (*TxnRecords) ProtoMessage() {}
 
 func (x *TxnRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3732,7 +3825,7 @@ func (x *TxnRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRecords.ProtoReflect.Descriptor instead.
 func (*TxnRecords) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TxnRecords) GetRecords() []*TxnResolve {
@@ -3753,7 +3846,7 @@ type TxnForget struct {
 
 func (x *TxnForget) Reset() {
 	*x = TxnForget{}
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3765,7 +3858,7 @@ func (x *TxnForget) String() string {
 func (*TxnForget) ProtoMessage() {}
 
 func (x *TxnForget) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3778,7 +3871,7 @@ func (x *TxnForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForget.ProtoReflect.Descriptor instead.
 func (*TxnForget) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TxnForget) GetId() *TxnID {
@@ -3803,7 +3896,7 @@ type TxnForgetResponse struct {
 
 func (x *TxnForgetResponse) Reset() {
 	*x = TxnForgetResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3815,7 +3908,7 @@ func (x *TxnForgetResponse) String() string {
 func (*TxnForgetResponse) ProtoMessage() {}
 
 func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3828,7 +3921,7 @@ func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForgetResponse.ProtoReflect.Descriptor instead.
 func (*TxnForgetResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{58}
 }
 
 // Convert takes the only range of a single keyspace to the next or previous stage of its conversion. It has no effect if the range is at that stage, and is
@@ -3842,7 +3935,7 @@ type Convert struct {
 
 func (x *Convert) Reset() {
 	*x = Convert{}
-	mi := &file_api_kvpb_command_proto_msgTypes[58]
+	mi := &file_api_kvpb_command_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3854,7 +3947,7 @@ func (x *Convert) String() string {
 func (*Convert) ProtoMessage() {}
 
 func (x *Convert) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[58]
+	mi := &file_api_kvpb_command_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3867,7 +3960,7 @@ func (x *Convert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Convert.ProtoReflect.Descriptor instead.
 func (*Convert) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{58}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *Convert) GetTo() metapb.Conversion {
@@ -3886,7 +3979,7 @@ type ConvertResponse struct {
 
 func (x *ConvertResponse) Reset() {
 	*x = ConvertResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[59]
+	mi := &file_api_kvpb_command_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3898,7 +3991,7 @@ func (x *ConvertResponse) String() string {
 func (*ConvertResponse) ProtoMessage() {}
 
 func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[59]
+	mi := &file_api_kvpb_command_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3911,7 +4004,7 @@ func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConvertResponse.ProtoReflect.Descriptor instead.
 func (*ConvertResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{59}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ConvertResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3986,18 +4079,26 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x12>\n" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
-	"descriptor\"\x88\x01\n" +
+	"descriptor\"\xb4\x01\n" +
 	"\x05Split\x12/\n" +
 	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12$\n" +
 	"\x0eright_range_id\x18\x03 \x01(\x04R\frightRangeId\x12\x16\n" +
-	"\x06sticky\x18\x04 \x01(\bR\x06sticky\"y\n" +
+	"\x06sticky\x18\x04 \x01(\bR\x06sticky\x12*\n" +
+	"\x04stop\x18\x05 \x01(\v2\x16.cairn.kv.v1.ShardStopR\x04stop\"\x92\x01\n" +
+	"\tShardStop\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x128\n" +
+	"\bposition\x18\x02 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x1d\n" +
+	"\n" +
+	"new_shards\x18\x03 \x03(\rR\tnewShards\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"y\n" +
 	"\rSplitResponse\x122\n" +
 	"\x04left\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04left\x124\n" +
-	"\x05right\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05right\"m\n" +
+	"\x05right\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05right\"\x99\x01\n" +
 	"\x06Freeze\x12/\n" +
 	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x122\n" +
-	"\x04left\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04left\"@\n" +
+	"\x04left\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04left\x12*\n" +
+	"\x04stop\x18\x03 \x01(\v2\x16.cairn.kv.v1.ShardStopR\x04stop\"@\n" +
 	"\x0eFreezeResponse\x12.\n" +
 	"\x05right\x18\x01 \x01(\v2\x18.cairn.kv.v1.FrozenRangeR\x05right\"\xac\x01\n" +
 	"\vFrozenRange\x12>\n" +
@@ -4006,10 +4107,11 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"descriptor\x12#\n" +
 	"\rapplied_index\x18\x02 \x01(\x04R\fappliedIndex\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x03R\brevision\x12\x1c\n" +
-	"\tcompacted\x18\x04 \x01(\x03R\tcompacted\"h\n" +
+	"\tcompacted\x18\x04 \x01(\x03R\tcompacted\"\x94\x01\n" +
 	"\x05Merge\x12/\n" +
 	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x12.\n" +
-	"\x05right\x18\x02 \x01(\v2\x18.cairn.kv.v1.FrozenRangeR\x05right\"O\n" +
+	"\x05right\x18\x02 \x01(\v2\x18.cairn.kv.v1.FrozenRangeR\x05right\x12*\n" +
+	"\x04stop\x18\x03 \x01(\v2\x16.cairn.kv.v1.ShardStopR\x04stop\"O\n" +
 	"\rMergeResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -4227,7 +4329,7 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 }
 
 var file_api_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_api_kvpb_command_proto_goTypes = []any{
 	(CompareResult)(0),                  // 0: cairn.kv.v1.CompareResult
 	(*Command)(nil),                     // 1: cairn.kv.v1.Command
@@ -4236,147 +4338,152 @@ var file_api_kvpb_command_proto_goTypes = []any{
 	(*ContinueDelete)(nil),              // 4: cairn.kv.v1.ContinueDelete
 	(*ChangeReplicas)(nil),              // 5: cairn.kv.v1.ChangeReplicas
 	(*Split)(nil),                       // 6: cairn.kv.v1.Split
-	(*SplitResponse)(nil),               // 7: cairn.kv.v1.SplitResponse
-	(*Freeze)(nil),                      // 8: cairn.kv.v1.Freeze
-	(*FreezeResponse)(nil),              // 9: cairn.kv.v1.FreezeResponse
-	(*FrozenRange)(nil),                 // 10: cairn.kv.v1.FrozenRange
-	(*Merge)(nil),                       // 11: cairn.kv.v1.Merge
-	(*MergeResponse)(nil),               // 12: cairn.kv.v1.MergeResponse
-	(*AbortMerge)(nil),                  // 13: cairn.kv.v1.AbortMerge
-	(*AbortMergeResponse)(nil),          // 14: cairn.kv.v1.AbortMergeResponse
-	(*Unfreeze)(nil),                    // 15: cairn.kv.v1.Unfreeze
-	(*UnfreezeResponse)(nil),            // 16: cairn.kv.v1.UnfreezeResponse
-	(*Subsumed)(nil),                    // 17: cairn.kv.v1.Subsumed
-	(*SubsumedResponse)(nil),            // 18: cairn.kv.v1.SubsumedResponse
-	(*BumpRevision)(nil),                // 19: cairn.kv.v1.BumpRevision
-	(*BumpRevisionResponse)(nil),        // 20: cairn.kv.v1.BumpRevisionResponse
-	(*PublishDescriptor)(nil),           // 21: cairn.kv.v1.PublishDescriptor
-	(*PublishDescriptorResponse)(nil),   // 22: cairn.kv.v1.PublishDescriptorResponse
-	(*PublishDescriptors)(nil),          // 23: cairn.kv.v1.PublishDescriptors
-	(*PublishDescriptorsResponse)(nil),  // 24: cairn.kv.v1.PublishDescriptorsResponse
-	(*UnpublishDescriptor)(nil),         // 25: cairn.kv.v1.UnpublishDescriptor
-	(*UnpublishDescriptorResponse)(nil), // 26: cairn.kv.v1.UnpublishDescriptorResponse
-	(*ChangeReplicasResponse)(nil),      // 27: cairn.kv.v1.ChangeReplicasResponse
-	(*LeaseGrant)(nil),                  // 28: cairn.kv.v1.LeaseGrant
-	(*LeaseGrantResponse)(nil),          // 29: cairn.kv.v1.LeaseGrantResponse
-	(*LeaseRecord)(nil),                 // 30: cairn.kv.v1.LeaseRecord
-	(*LeaseSpan)(nil),                   // 31: cairn.kv.v1.LeaseSpan
-	(*LeaseAttachment)(nil),             // 32: cairn.kv.v1.LeaseAttachment
-	(*LeaseRevoke)(nil),                 // 33: cairn.kv.v1.LeaseRevoke
-	(*LeaseRevokeResponse)(nil),         // 34: cairn.kv.v1.LeaseRevokeResponse
-	(*LeaseAddSpan)(nil),                // 35: cairn.kv.v1.LeaseAddSpan
-	(*LeaseAddSpanResponse)(nil),        // 36: cairn.kv.v1.LeaseAddSpanResponse
-	(*LeaseAttach)(nil),                 // 37: cairn.kv.v1.LeaseAttach
-	(*LeaseAttachResponse)(nil),         // 38: cairn.kv.v1.LeaseAttachResponse
-	(*LeaseDetach)(nil),                 // 39: cairn.kv.v1.LeaseDetach
-	(*LeaseDetachResponse)(nil),         // 40: cairn.kv.v1.LeaseDetachResponse
-	(*SetShardLeader)(nil),              // 41: cairn.kv.v1.SetShardLeader
-	(*SetShardLeaderResponse)(nil),      // 42: cairn.kv.v1.SetShardLeaderResponse
-	(*ChangeCopies)(nil),                // 43: cairn.kv.v1.ChangeCopies
-	(*ChangeShard)(nil),                 // 44: cairn.kv.v1.ChangeShard
-	(*MarkReplacement)(nil),             // 45: cairn.kv.v1.MarkReplacement
-	(*ChangeShardResponse)(nil),         // 46: cairn.kv.v1.ChangeShardResponse
-	(*TxnID)(nil),                       // 47: cairn.kv.v1.TxnID
-	(*TxnPrepare)(nil),                  // 48: cairn.kv.v1.TxnPrepare
-	(*TxnPrepareResponse)(nil),          // 49: cairn.kv.v1.TxnPrepareResponse
-	(*TxnRefusal)(nil),                  // 50: cairn.kv.v1.TxnRefusal
-	(*TxnIntent)(nil),                   // 51: cairn.kv.v1.TxnIntent
-	(*TxnLock)(nil),                     // 52: cairn.kv.v1.TxnLock
-	(*TxnOutcome)(nil),                  // 53: cairn.kv.v1.TxnOutcome
-	(*TxnResolve)(nil),                  // 54: cairn.kv.v1.TxnResolve
-	(*TxnResolveResponse)(nil),          // 55: cairn.kv.v1.TxnResolveResponse
-	(*TxnRecords)(nil),                  // 56: cairn.kv.v1.TxnRecords
-	(*TxnForget)(nil),                   // 57: cairn.kv.v1.TxnForget
-	(*TxnForgetResponse)(nil),           // 58: cairn.kv.v1.TxnForgetResponse
-	(*Convert)(nil),                     // 59: cairn.kv.v1.Convert
-	(*ConvertResponse)(nil),             // 60: cairn.kv.v1.ConvertResponse
-	(*metapb.RangeDescriptor)(nil),      // 61: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardLeader)(nil),          // 62: cairn.meta.v1.ShardLeader
-	(*metapb.Replica)(nil),              // 63: cairn.meta.v1.Replica
-	(metapb.ShardAcks)(0),               // 64: cairn.meta.v1.ShardAcks
-	(*metapb.ShardPosition)(nil),        // 65: cairn.meta.v1.ShardPosition
-	(*metapb.ReplacementMark)(nil),      // 66: cairn.meta.v1.ReplacementMark
-	(metapb.Conversion)(0),              // 67: cairn.meta.v1.Conversion
+	(*ShardStop)(nil),                   // 7: cairn.kv.v1.ShardStop
+	(*SplitResponse)(nil),               // 8: cairn.kv.v1.SplitResponse
+	(*Freeze)(nil),                      // 9: cairn.kv.v1.Freeze
+	(*FreezeResponse)(nil),              // 10: cairn.kv.v1.FreezeResponse
+	(*FrozenRange)(nil),                 // 11: cairn.kv.v1.FrozenRange
+	(*Merge)(nil),                       // 12: cairn.kv.v1.Merge
+	(*MergeResponse)(nil),               // 13: cairn.kv.v1.MergeResponse
+	(*AbortMerge)(nil),                  // 14: cairn.kv.v1.AbortMerge
+	(*AbortMergeResponse)(nil),          // 15: cairn.kv.v1.AbortMergeResponse
+	(*Unfreeze)(nil),                    // 16: cairn.kv.v1.Unfreeze
+	(*UnfreezeResponse)(nil),            // 17: cairn.kv.v1.UnfreezeResponse
+	(*Subsumed)(nil),                    // 18: cairn.kv.v1.Subsumed
+	(*SubsumedResponse)(nil),            // 19: cairn.kv.v1.SubsumedResponse
+	(*BumpRevision)(nil),                // 20: cairn.kv.v1.BumpRevision
+	(*BumpRevisionResponse)(nil),        // 21: cairn.kv.v1.BumpRevisionResponse
+	(*PublishDescriptor)(nil),           // 22: cairn.kv.v1.PublishDescriptor
+	(*PublishDescriptorResponse)(nil),   // 23: cairn.kv.v1.PublishDescriptorResponse
+	(*PublishDescriptors)(nil),          // 24: cairn.kv.v1.PublishDescriptors
+	(*PublishDescriptorsResponse)(nil),  // 25: cairn.kv.v1.PublishDescriptorsResponse
+	(*UnpublishDescriptor)(nil),         // 26: cairn.kv.v1.UnpublishDescriptor
+	(*UnpublishDescriptorResponse)(nil), // 27: cairn.kv.v1.UnpublishDescriptorResponse
+	(*ChangeReplicasResponse)(nil),      // 28: cairn.kv.v1.ChangeReplicasResponse
+	(*LeaseGrant)(nil),                  // 29: cairn.kv.v1.LeaseGrant
+	(*LeaseGrantResponse)(nil),          // 30: cairn.kv.v1.LeaseGrantResponse
+	(*LeaseRecord)(nil),                 // 31: cairn.kv.v1.LeaseRecord
+	(*LeaseSpan)(nil),                   // 32: cairn.kv.v1.LeaseSpan
+	(*LeaseAttachment)(nil),             // 33: cairn.kv.v1.LeaseAttachment
+	(*LeaseRevoke)(nil),                 // 34: cairn.kv.v1.LeaseRevoke
+	(*LeaseRevokeResponse)(nil),         // 35: cairn.kv.v1.LeaseRevokeResponse
+	(*LeaseAddSpan)(nil),                // 36: cairn.kv.v1.LeaseAddSpan
+	(*LeaseAddSpanResponse)(nil),        // 37: cairn.kv.v1.LeaseAddSpanResponse
+	(*LeaseAttach)(nil),                 // 38: cairn.kv.v1.LeaseAttach
+	(*LeaseAttachResponse)(nil),         // 39: cairn.kv.v1.LeaseAttachResponse
+	(*LeaseDetach)(nil),                 // 40: cairn.kv.v1.LeaseDetach
+	(*LeaseDetachResponse)(nil),         // 41: cairn.kv.v1.LeaseDetachResponse
+	(*SetShardLeader)(nil),              // 42: cairn.kv.v1.SetShardLeader
+	(*SetShardLeaderResponse)(nil),      // 43: cairn.kv.v1.SetShardLeaderResponse
+	(*ChangeCopies)(nil),                // 44: cairn.kv.v1.ChangeCopies
+	(*ChangeShard)(nil),                 // 45: cairn.kv.v1.ChangeShard
+	(*MarkReplacement)(nil),             // 46: cairn.kv.v1.MarkReplacement
+	(*ChangeShardResponse)(nil),         // 47: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 48: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 49: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 50: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 51: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 52: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 53: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 54: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 55: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 56: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 57: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 58: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 59: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 60: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 61: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 62: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),        // 63: cairn.meta.v1.ShardPosition
+	(*metapb.ShardLeader)(nil),          // 64: cairn.meta.v1.ShardLeader
+	(*metapb.Replica)(nil),              // 65: cairn.meta.v1.Replica
+	(metapb.ShardAcks)(0),               // 66: cairn.meta.v1.ShardAcks
+	(*metapb.ReplacementMark)(nil),      // 67: cairn.meta.v1.ReplacementMark
+	(metapb.Conversion)(0),              // 68: cairn.meta.v1.Conversion
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
-	28, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
-	33, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
-	35, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
-	37, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
-	39, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
+	29, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
+	34, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
+	36, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
+	38, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
+	40, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
 	5,  // 5: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
-	21, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
-	23, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
+	22, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
+	24, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
 	6,  // 8: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
-	19, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
-	8,  // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
-	11, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
-	13, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
-	15, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
-	17, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
-	25, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
+	20, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
+	9,  // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
+	12, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
+	14, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
+	16, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
+	18, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
+	26, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
 	4,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
-	41, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	44, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	48, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
-	54, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
-	57, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
-	59, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
-	43, // 23: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
+	42, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
+	45, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	49, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	55, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	58, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	60, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	44, // 23: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
 	2,  // 24: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	61, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 26: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 27: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 28: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	10, // 29: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	61, // 30: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	10, // 31: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	61, // 32: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 33: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 34: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 35: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 36: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 37: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 38: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 39: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 40: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	30, // 41: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	31, // 42: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 43: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 44: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	30, // 45: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	31, // 46: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	30, // 47: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	31, // 48: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 49: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 50: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	62, // 51: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	61, // 52: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 53: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
-	64, // 54: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
-	65, // 55: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	45, // 56: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
-	66, // 57: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
-	61, // 58: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 59: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	39, // 60: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 61: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	50, // 62: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	30, // 63: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	48, // 64: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	52, // 65: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	47, // 66: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	53, // 67: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	53, // 68: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	54, // 69: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	47, // 70: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	67, // 71: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	61, // 72: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	73, // [73:73] is the sub-list for method output_type
-	73, // [73:73] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	62, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	7,  // 26: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
+	63, // 27: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
+	62, // 28: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 29: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 30: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	7,  // 31: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
+	11, // 32: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	62, // 33: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	11, // 34: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	7,  // 35: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
+	62, // 36: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 37: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 38: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 39: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 40: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 41: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 42: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 43: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 44: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	31, // 45: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	32, // 46: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 47: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 48: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 49: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	32, // 50: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 51: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	32, // 52: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 53: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 54: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	64, // 55: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	62, // 56: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	65, // 57: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
+	66, // 58: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
+	63, // 59: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	46, // 60: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
+	67, // 61: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
+	62, // 62: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 63: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	40, // 64: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 65: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	51, // 66: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	31, // 67: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	49, // 68: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	53, // 69: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	48, // 70: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	54, // 71: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	54, // 72: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	55, // 73: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	48, // 74: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	68, // 75: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	62, // 76: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	77, // [77:77] is the sub-list for method output_type
+	77, // [77:77] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -4414,15 +4521,15 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_Convert)(nil),
 		(*Command_ChangeCopies)(nil),
 	}
-	file_api_kvpb_command_proto_msgTypes[42].OneofWrappers = []any{}
 	file_api_kvpb_command_proto_msgTypes[43].OneofWrappers = []any{}
+	file_api_kvpb_command_proto_msgTypes[44].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   60,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

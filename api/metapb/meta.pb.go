@@ -230,6 +230,56 @@ func (Conversion) EnumDescriptor() ([]byte, []int) {
 	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
 }
 
+// ShardPartition is the way in which a group assigns keys to its shards.
+type ShardPartition int32
+
+const (
+	ShardPartition_SHARD_PARTITION_UNSPECIFIED ShardPartition = 0 // modulo: the database assigns keys to a fixed number of shards
+	ShardPartition_SHARD_PARTITION_KEY         ShardPartition = 1 // each shard owns a span of keys
+	ShardPartition_SHARD_PARTITION_HASH        ShardPartition = 2 // each shard owns a span of the keys' hashes
+)
+
+// Enum value maps for ShardPartition.
+var (
+	ShardPartition_name = map[int32]string{
+		0: "SHARD_PARTITION_UNSPECIFIED",
+		1: "SHARD_PARTITION_KEY",
+		2: "SHARD_PARTITION_HASH",
+	}
+	ShardPartition_value = map[string]int32{
+		"SHARD_PARTITION_UNSPECIFIED": 0,
+		"SHARD_PARTITION_KEY":         1,
+		"SHARD_PARTITION_HASH":        2,
+	}
+)
+
+func (x ShardPartition) Enum() *ShardPartition {
+	p := new(ShardPartition)
+	*p = x
+	return p
+}
+
+func (x ShardPartition) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ShardPartition) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_metapb_meta_proto_enumTypes[4].Descriptor()
+}
+
+func (ShardPartition) Type() protoreflect.EnumType {
+	return &file_api_metapb_meta_proto_enumTypes[4]
+}
+
+func (x ShardPartition) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ShardPartition.Descriptor instead.
+func (ShardPartition) EnumDescriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+}
+
 type NodeState int32
 
 const (
@@ -278,11 +328,11 @@ func (x NodeState) String() string {
 }
 
 func (NodeState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[4].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[5].Descriptor()
 }
 
 func (NodeState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[4]
+	return &file_api_metapb_meta_proto_enumTypes[5]
 }
 
 func (x NodeState) Number() protoreflect.EnumNumber {
@@ -291,7 +341,7 @@ func (x NodeState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NodeState.Descriptor instead.
 func (NodeState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 type ConstraintKind int32
@@ -330,11 +380,11 @@ func (x ConstraintKind) String() string {
 }
 
 func (ConstraintKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[5].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
 }
 
 func (ConstraintKind) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[5]
+	return &file_api_metapb_meta_proto_enumTypes[6]
 }
 
 func (x ConstraintKind) Number() protoreflect.EnumNumber {
@@ -343,7 +393,7 @@ func (x ConstraintKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ConstraintKind.Descriptor instead.
 func (ConstraintKind) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 type OperationKind int32
@@ -391,11 +441,11 @@ func (x OperationKind) String() string {
 }
 
 func (OperationKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[7].Descriptor()
 }
 
 func (OperationKind) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[6]
+	return &file_api_metapb_meta_proto_enumTypes[7]
 }
 
 func (x OperationKind) Number() protoreflect.EnumNumber {
@@ -404,7 +454,7 @@ func (x OperationKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationKind.Descriptor instead.
 func (OperationKind) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 type OperationState int32
@@ -449,11 +499,11 @@ func (x OperationState) String() string {
 }
 
 func (OperationState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[7].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[8].Descriptor()
 }
 
 func (OperationState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[7]
+	return &file_api_metapb_meta_proto_enumTypes[8]
 }
 
 func (x OperationState) Number() protoreflect.EnumNumber {
@@ -462,7 +512,7 @@ func (x OperationState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationState.Descriptor instead.
 func (OperationState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 type KeyspaceState int32
@@ -501,11 +551,11 @@ func (x KeyspaceState) String() string {
 }
 
 func (KeyspaceState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[8].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[9].Descriptor()
 }
 
 func (KeyspaceState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[8]
+	return &file_api_metapb_meta_proto_enumTypes[9]
 }
 
 func (x KeyspaceState) Number() protoreflect.EnumNumber {
@@ -514,7 +564,7 @@ func (x KeyspaceState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use KeyspaceState.Descriptor instead.
 func (KeyspaceState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 // ShardElection selects who elects the leader of a shard.
@@ -551,11 +601,11 @@ func (x ShardElection) String() string {
 }
 
 func (ShardElection) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[9].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[10].Descriptor()
 }
 
 func (ShardElection) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[9]
+	return &file_api_metapb_meta_proto_enumTypes[10]
 }
 
 func (x ShardElection) Number() protoreflect.EnumNumber {
@@ -564,7 +614,7 @@ func (x ShardElection) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ShardElection.Descriptor instead.
 func (ShardElection) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 // ShardAcks tells which copies of a shard must hold a write before the client is told that it succeeded.
@@ -604,11 +654,11 @@ func (x ShardAcks) String() string {
 }
 
 func (ShardAcks) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[10].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[11].Descriptor()
 }
 
 func (ShardAcks) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[10]
+	return &file_api_metapb_meta_proto_enumTypes[11]
 }
 
 func (x ShardAcks) Number() protoreflect.EnumNumber {
@@ -617,7 +667,7 @@ func (x ShardAcks) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ShardAcks.Descriptor instead.
 func (ShardAcks) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 // Replica is a replica of a range on a node. A range never uses a replica_id twice.
@@ -872,11 +922,17 @@ type ShardSettings struct {
 	// Position of the most advanced copy when the shard stopped following its foreign primary, or when its lineage began. No copy below it may lead.
 	PromotedAt *ShardPosition `protobuf:"bytes,10,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`
 	// Only for a dataless shard:
-	GroupShards   uint32           `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
-	EpochBase     uint64           `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
-	Converted     bool             `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                         // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
-	Replacement   *ReplacementMark `protobuf:"bytes,20,opt,name=replacement,proto3" json:"replacement,omitempty"`                     // latest restore or upgrade
-	Lineage       *ShardLineage    `protobuf:"bytes,21,opt,name=lineage,proto3" json:"lineage,omitempty"`                             // unset: the data was never replaced
+	GroupShards uint32           `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
+	EpochBase   uint64           `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
+	Converted   bool             `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                         // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
+	Replacement *ReplacementMark `protobuf:"bytes,20,opt,name=replacement,proto3" json:"replacement,omitempty"`                     // latest restore or upgrade
+	Lineage     *ShardLineage    `protobuf:"bytes,21,opt,name=lineage,proto3" json:"lineage,omitempty"`                             // unset: the data was never replaced
+	Partition   ShardPartition   `protobuf:"varint,22,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
+	// Only for a shard of a partitioned group, whose span is that of its range:
+	Id            uint32    `protobuf:"varint,23,opt,name=id,proto3" json:"id,omitempty"`                                   // never reused in the group
+	EpochFloor    uint64    `protobuf:"varint,24,opt,name=epoch_floor,json=epochFloor,proto3" json:"epoch_floor,omitempty"` // highest epoch of the shards that this one was cut from; all its own epochs are higher
+	Origin        *ShardCut `protobuf:"bytes,25,opt,name=origin,proto3" json:"origin,omitempty"`                            // split or merge that created the shard; unset for the first shards of a group
+	Unsettled     bool      `protobuf:"varint,26,opt,name=unsettled,proto3" json:"unsettled,omitempty"`                     // the shard has an origin, and no leader has confirmed yet that enough copies were cut
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1009,6 +1065,171 @@ func (x *ShardSettings) GetLineage() *ShardLineage {
 	return nil
 }
 
+func (x *ShardSettings) GetPartition() ShardPartition {
+	if x != nil {
+		return x.Partition
+	}
+	return ShardPartition_SHARD_PARTITION_UNSPECIFIED
+}
+
+func (x *ShardSettings) GetId() uint32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ShardSettings) GetEpochFloor() uint64 {
+	if x != nil {
+		return x.EpochFloor
+	}
+	return 0
+}
+
+func (x *ShardSettings) GetOrigin() *ShardCut {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+func (x *ShardSettings) GetUnsettled() bool {
+	if x != nil {
+		return x.Unsettled
+	}
+	return false
+}
+
+// ShardCut replaces one shard by two, or two by one. Both lists are ordered by key, and cover the same span.
+type ShardCut struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	From          []*ShardPart           `protobuf:"bytes,1,rep,name=from,proto3" json:"from,omitempty"`
+	To            []*ShardPart           `protobuf:"bytes,2,rep,name=to,proto3" json:"to,omitempty"`
+	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"` // for operators
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardCut) Reset() {
+	*x = ShardCut{}
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardCut) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardCut) ProtoMessage() {}
+
+func (x *ShardCut) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardCut.ProtoReflect.Descriptor instead.
+func (*ShardCut) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ShardCut) GetFrom() []*ShardPart {
+	if x != nil {
+		return x.From
+	}
+	return nil
+}
+
+func (x *ShardCut) GetTo() []*ShardPart {
+	if x != nil {
+		return x.To
+	}
+	return nil
+}
+
+func (x *ShardCut) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+// ShardPart is a source or a result of a ShardCut.
+type ShardPart struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`       // inclusive
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`           // exclusive; empty: no limit
+	Position      *ShardPosition         `protobuf:"bytes,4,opt,name=position,proto3" json:"position,omitempty"` // where the log of a source ends, or that of a result starts
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardPart) Reset() {
+	*x = ShardPart{}
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardPart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardPart) ProtoMessage() {}
+
+func (x *ShardPart) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardPart.ProtoReflect.Descriptor instead.
+func (*ShardPart) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ShardPart) GetId() uint32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ShardPart) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ShardPart) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *ShardPart) GetPosition() *ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
 // ShardCopy records, in the store of a node, that the node's storage holds data for a range. It outlives the replica until the storage has deleted the data.
 type ShardCopy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1024,7 +1245,7 @@ type ShardCopy struct {
 
 func (x *ShardCopy) Reset() {
 	*x = ShardCopy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1036,7 +1257,7 @@ func (x *ShardCopy) String() string {
 func (*ShardCopy) ProtoMessage() {}
 
 func (x *ShardCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1049,7 +1270,7 @@ func (x *ShardCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopy.ProtoReflect.Descriptor instead.
 func (*ShardCopy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardCopy) GetRangeId() uint64 {
@@ -1115,7 +1336,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1127,7 +1348,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1140,7 +1361,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardLeader) GetEpoch() uint64 {
@@ -1210,7 +1431,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1443,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1456,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ShardPosition) GetEpoch() uint64 {
@@ -1265,7 +1486,7 @@ type Frozen struct {
 
 func (x *Frozen) Reset() {
 	*x = Frozen{}
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1277,7 +1498,7 @@ func (x *Frozen) String() string {
 func (*Frozen) ProtoMessage() {}
 
 func (x *Frozen) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1290,7 +1511,7 @@ func (x *Frozen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frozen.ProtoReflect.Descriptor instead.
 func (*Frozen) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Frozen) GetIntoRangeId() uint64 {
@@ -1325,7 +1546,7 @@ type LocalityTier struct {
 
 func (x *LocalityTier) Reset() {
 	*x = LocalityTier{}
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1337,7 +1558,7 @@ func (x *LocalityTier) String() string {
 func (*LocalityTier) ProtoMessage() {}
 
 func (x *LocalityTier) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1350,7 +1571,7 @@ func (x *LocalityTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalityTier.ProtoReflect.Descriptor instead.
 func (*LocalityTier) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LocalityTier) GetKey() string {
@@ -1399,7 +1620,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1411,7 +1632,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1424,7 +1645,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NodeRecord) GetNodeId() uint64 {
@@ -1599,7 +1820,7 @@ type StorageAgent struct {
 
 func (x *StorageAgent) Reset() {
 	*x = StorageAgent{}
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1832,7 @@ func (x *StorageAgent) String() string {
 func (*StorageAgent) ProtoMessage() {}
 
 func (x *StorageAgent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1845,7 @@ func (x *StorageAgent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageAgent.ProtoReflect.Descriptor instead.
 func (*StorageAgent) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StorageAgent) GetGroup() string {
@@ -1655,7 +1876,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1667,7 +1888,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1680,7 +1901,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Start) GetCount() uint64 {
@@ -1715,7 +1936,7 @@ type Lineage struct {
 
 func (x *Lineage) Reset() {
 	*x = Lineage{}
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1727,7 +1948,7 @@ func (x *Lineage) String() string {
 func (*Lineage) ProtoMessage() {}
 
 func (x *Lineage) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1740,7 +1961,7 @@ func (x *Lineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lineage.ProtoReflect.Descriptor instead.
 func (*Lineage) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Lineage) GetCount() uint64 {
@@ -1783,7 +2004,7 @@ type NodeLoad struct {
 
 func (x *NodeLoad) Reset() {
 	*x = NodeLoad{}
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1795,7 +2016,7 @@ func (x *NodeLoad) String() string {
 func (*NodeLoad) ProtoMessage() {}
 
 func (x *NodeLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1808,7 +2029,7 @@ func (x *NodeLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoad.ProtoReflect.Descriptor instead.
 func (*NodeLoad) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *NodeLoad) GetReplicas() uint64 {
@@ -1950,7 +2171,7 @@ type HeartbeatRequest struct {
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1962,7 +2183,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1975,7 +2196,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *HeartbeatRequest) GetNodeId() uint64 {
@@ -2069,7 +2290,7 @@ type PeerReport struct {
 
 func (x *PeerReport) Reset() {
 	*x = PeerReport{}
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2302,7 @@ func (x *PeerReport) String() string {
 func (*PeerReport) ProtoMessage() {}
 
 func (x *PeerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2315,7 @@ func (x *PeerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReport.ProtoReflect.Descriptor instead.
 func (*PeerReport) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PeerReport) GetNodeId() uint64 {
@@ -2145,7 +2366,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2378,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2391,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Failover) GetNodeId() uint64 {
@@ -2215,7 +2436,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2227,7 +2448,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2240,7 +2461,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *HeartbeatResponse) GetOwn() *NodeRecord {
@@ -2297,7 +2518,7 @@ type NodeHealth struct {
 
 func (x *NodeHealth) Reset() {
 	*x = NodeHealth{}
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2309,7 +2530,7 @@ func (x *NodeHealth) String() string {
 func (*NodeHealth) ProtoMessage() {}
 
 func (x *NodeHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2322,7 +2543,7 @@ func (x *NodeHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHealth.ProtoReflect.Descriptor instead.
 func (*NodeHealth) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *NodeHealth) GetNodeId() uint64 {
@@ -2408,7 +2629,7 @@ type Constraint struct {
 
 func (x *Constraint) Reset() {
 	*x = Constraint{}
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2420,7 +2641,7 @@ func (x *Constraint) String() string {
 func (*Constraint) ProtoMessage() {}
 
 func (x *Constraint) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2433,7 +2654,7 @@ func (x *Constraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Constraint.ProtoReflect.Descriptor instead.
 func (*Constraint) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Constraint) GetKind() ConstraintKind {
@@ -2486,7 +2707,7 @@ type PlacementPolicy struct {
 
 func (x *PlacementPolicy) Reset() {
 	*x = PlacementPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2719,7 @@ func (x *PlacementPolicy) String() string {
 func (*PlacementPolicy) ProtoMessage() {}
 
 func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2732,7 @@ func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPolicy.ProtoReflect.Descriptor instead.
 func (*PlacementPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PlacementPolicy) GetReplicas() uint32 {
@@ -2619,7 +2840,7 @@ type ClusterPolicy struct {
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2631,7 +2852,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2644,7 +2865,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
@@ -2747,7 +2968,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2759,7 +2980,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2772,7 +2993,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PolicyRecord) GetKeyspaceId() uint64 {
@@ -2836,7 +3057,7 @@ type ShardPolicy struct {
 
 func (x *ShardPolicy) Reset() {
 	*x = ShardPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2848,7 +3069,7 @@ func (x *ShardPolicy) String() string {
 func (*ShardPolicy) ProtoMessage() {}
 
 func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2861,7 +3082,7 @@ func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPolicy.ProtoReflect.Descriptor instead.
 func (*ShardPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShardPolicy) GetShard() uint32 {
@@ -2917,7 +3138,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2929,7 +3150,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2942,7 +3163,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -3118,7 +3339,7 @@ type Explanation struct {
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3130,7 +3351,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3143,7 +3364,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -3231,7 +3452,7 @@ type SieveRule struct {
 
 func (x *SieveRule) Reset() {
 	*x = SieveRule{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3243,7 +3464,7 @@ func (x *SieveRule) String() string {
 func (*SieveRule) ProtoMessage() {}
 
 func (x *SieveRule) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3256,7 +3477,7 @@ func (x *SieveRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SieveRule.ProtoReflect.Descriptor instead.
 func (*SieveRule) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SieveRule) GetName() string {
@@ -3302,7 +3523,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3314,7 +3535,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3327,7 +3548,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -3388,7 +3609,7 @@ type KeyspaceRecord struct {
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3400,7 +3621,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3413,7 +3634,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -3465,10 +3686,10 @@ func (x *KeyspaceRecord) GetShardGroup() *ShardGroup {
 	return nil
 }
 
-// ShardGroup is a set of shards of a database. Shard i is the range from key i to i + 1, as big-endian 32-bit numbers.
+// ShardGroup is a set of shards of a database. Unless the group is partitioned, shard i is the range from key i to i + 1, as big-endian 32-bit numbers.
 type ShardGroup struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shards        uint32                 `protobuf:"varint,1,opt,name=shards,proto3" json:"shards,omitempty"` // fixed
+	Shards        uint32                 `protobuf:"varint,1,opt,name=shards,proto3" json:"shards,omitempty"` // fixed, except in a partitioned group, where it is the initial number
 	Acks          ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
 	Nodes         []uint64               `protobuf:"varint,3,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // nodes that get the first copies, in turn
 	Election      ShardElection          `protobuf:"varint,4,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
@@ -3477,13 +3698,15 @@ type ShardGroup struct {
 	WitnessNodes  []uint64               `protobuf:"varint,7,rep,packed,name=witness_nodes,json=witnessNodes,proto3" json:"witness_nodes,omitempty"` // nodes that get the first witnesses
 	Upstream      string                 `protobuf:"bytes,8,opt,name=upstream,proto3" json:"upstream,omitempty"`                                     // initial ShardSettings.upstream
 	Dataless      bool                   `protobuf:"varint,9,opt,name=dataless,proto3" json:"dataless,omitempty"`                                    // see ShardSettings.dataless
+	Partition     ShardPartition         `protobuf:"varint,10,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
+	NextShard     uint32                 `protobuf:"varint,11,opt,name=next_shard,json=nextShard,proto3" json:"next_shard,omitempty"` // of a partitioned group: the lowest id that no shard has had
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3495,7 +3718,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3508,7 +3731,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -3574,6 +3797,20 @@ func (x *ShardGroup) GetDataless() bool {
 	return false
 }
 
+func (x *ShardGroup) GetPartition() ShardPartition {
+	if x != nil {
+		return x.Partition
+	}
+	return ShardPartition_SHARD_PARTITION_UNSPECIFIED
+}
+
+func (x *ShardGroup) GetNextShard() uint32 {
+	if x != nil {
+		return x.NextShard
+	}
+	return 0
+}
+
 // ShardBackup is a complete backup in the repository of a shard. See shard.Backup.
 type ShardBackup struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
@@ -3589,7 +3826,7 @@ type ShardBackup struct {
 
 func (x *ShardBackup) Reset() {
 	*x = ShardBackup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3601,7 +3838,7 @@ func (x *ShardBackup) String() string {
 func (*ShardBackup) ProtoMessage() {}
 
 func (x *ShardBackup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3614,7 +3851,7 @@ func (x *ShardBackup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardBackup.ProtoReflect.Descriptor instead.
 func (*ShardBackup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ShardBackup) GetName() string {
@@ -3673,7 +3910,7 @@ type ShardArchive struct {
 
 func (x *ShardArchive) Reset() {
 	*x = ShardArchive{}
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3685,7 +3922,7 @@ func (x *ShardArchive) String() string {
 func (*ShardArchive) ProtoMessage() {}
 
 func (x *ShardArchive) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3698,7 +3935,7 @@ func (x *ShardArchive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardArchive.ProtoReflect.Descriptor instead.
 func (*ShardArchive) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardArchive) GetRepository() string {
@@ -3752,7 +3989,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3764,7 +4001,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3777,7 +4014,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -3840,7 +4077,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3852,7 +4089,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3865,7 +4102,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -3894,7 +4131,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3906,7 +4143,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3919,7 +4156,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -3977,7 +4214,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xb5\x04\n" +
+	"conversion\"\xf2\x05\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -3997,7 +4234,22 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"epoch_base\x18\r \x01(\x04R\tepochBase\x12\x1c\n" +
 	"\tconverted\x18\t \x01(\bR\tconverted\x12@\n" +
 	"\vreplacement\x18\x14 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x125\n" +
-	"\alineage\x18\x15 \x01(\v2\x1b.cairn.meta.v1.ShardLineageR\alineage\"\xcd\x01\n" +
+	"\alineage\x18\x15 \x01(\v2\x1b.cairn.meta.v1.ShardLineageR\alineage\x12;\n" +
+	"\tpartition\x18\x16 \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\x12\x0e\n" +
+	"\x02id\x18\x17 \x01(\rR\x02id\x12\x1f\n" +
+	"\vepoch_floor\x18\x18 \x01(\x04R\n" +
+	"epochFloor\x12/\n" +
+	"\x06origin\x18\x19 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x06origin\x12\x1c\n" +
+	"\tunsettled\x18\x1a \x01(\bR\tunsettled\"z\n" +
+	"\bShardCut\x12,\n" +
+	"\x04from\x18\x01 \x03(\v2\x18.cairn.meta.v1.ShardPartR\x04from\x12(\n" +
+	"\x02to\x18\x02 \x03(\v2\x18.cairn.meta.v1.ShardPartR\x02to\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"}\n" +
+	"\tShardPart\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\rR\x02id\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x128\n" +
+	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\"\xcd\x01\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -4262,7 +4514,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05first\x18\x05 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05first\x12.\n" +
 	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\x12:\n" +
 	"\vshard_group\x18\a \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
-	"shardGroup\"\xb7\x02\n" +
+	"shardGroup\"\x93\x03\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
@@ -4273,7 +4525,11 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\twitnesses\x18\x06 \x01(\rR\twitnesses\x12#\n" +
 	"\rwitness_nodes\x18\a \x03(\x04R\fwitnessNodes\x12\x1a\n" +
 	"\bupstream\x18\b \x01(\tR\bupstream\x12\x1a\n" +
-	"\bdataless\x18\t \x01(\bR\bdataless\"\xd7\x01\n" +
+	"\bdataless\x18\t \x01(\bR\bdataless\x12;\n" +
+	"\tpartition\x18\n" +
+	" \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\x12\x1d\n" +
+	"\n" +
+	"next_shard\x18\v \x01(\rR\tnextShard\"\xd7\x01\n" +
 	"\vShardBackup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vincremental\x18\x02 \x01(\bR\vincremental\x12.\n" +
@@ -4324,7 +4580,11 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"Conversion\x12\x1a\n" +
 	"\x16CONVERSION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12CONVERSION_STARTED\x10\x01\x12\x17\n" +
-	"\x13CONVERSION_FINISHED\x10\x02*\xcb\x01\n" +
+	"\x13CONVERSION_FINISHED\x10\x02*d\n" +
+	"\x0eShardPartition\x12\x1f\n" +
+	"\x1bSHARD_PARTITION_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13SHARD_PARTITION_KEY\x10\x01\x12\x18\n" +
+	"\x14SHARD_PARTITION_HASH\x10\x02*\xcb\x01\n" +
 	"\tNodeState\x12\x1a\n" +
 	"\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12NODE_STATE_JOINING\x10\x01\x12\x15\n" +
@@ -4381,121 +4641,130 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 	return file_api_metapb_meta_proto_rawDescData
 }
 
-var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),          // 1: cairn.meta.v1.ReplicaKind
 	(SyncState)(0),            // 2: cairn.meta.v1.SyncState
 	(Conversion)(0),           // 3: cairn.meta.v1.Conversion
-	(NodeState)(0),            // 4: cairn.meta.v1.NodeState
-	(ConstraintKind)(0),       // 5: cairn.meta.v1.ConstraintKind
-	(OperationKind)(0),        // 6: cairn.meta.v1.OperationKind
-	(OperationState)(0),       // 7: cairn.meta.v1.OperationState
-	(KeyspaceState)(0),        // 8: cairn.meta.v1.KeyspaceState
-	(ShardElection)(0),        // 9: cairn.meta.v1.ShardElection
-	(ShardAcks)(0),            // 10: cairn.meta.v1.ShardAcks
-	(*Replica)(nil),           // 11: cairn.meta.v1.Replica
-	(*RangeDescriptor)(nil),   // 12: cairn.meta.v1.RangeDescriptor
-	(*ShardSettings)(nil),     // 13: cairn.meta.v1.ShardSettings
-	(*ShardCopy)(nil),         // 14: cairn.meta.v1.ShardCopy
-	(*ShardLeader)(nil),       // 15: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),     // 16: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),            // 17: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),      // 18: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),        // 19: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),      // 20: cairn.meta.v1.StorageAgent
-	(*Start)(nil),             // 21: cairn.meta.v1.Start
-	(*Lineage)(nil),           // 22: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),          // 23: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),  // 24: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),        // 25: cairn.meta.v1.PeerReport
-	(*Failover)(nil),          // 26: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil), // 27: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 28: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 29: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 30: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 31: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 32: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),       // 33: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),         // 34: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 35: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),         // 36: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),         // 37: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 38: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 39: cairn.meta.v1.ShardGroup
-	(*ShardBackup)(nil),       // 40: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),      // 41: cairn.meta.v1.ShardArchive
-	(*StoreIdentity)(nil),     // 42: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 43: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 44: cairn.meta.v1.NodeAddress
-	(*ReplacementMark)(nil),   // 45: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),      // 46: cairn.meta.v1.ShardLineage
-	(*NodeReport)(nil),        // 47: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 48: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 49: cairn.meta.v1.Rollout
-	(*Replacement)(nil),       // 50: cairn.meta.v1.Replacement
+	(ShardPartition)(0),       // 4: cairn.meta.v1.ShardPartition
+	(NodeState)(0),            // 5: cairn.meta.v1.NodeState
+	(ConstraintKind)(0),       // 6: cairn.meta.v1.ConstraintKind
+	(OperationKind)(0),        // 7: cairn.meta.v1.OperationKind
+	(OperationState)(0),       // 8: cairn.meta.v1.OperationState
+	(KeyspaceState)(0),        // 9: cairn.meta.v1.KeyspaceState
+	(ShardElection)(0),        // 10: cairn.meta.v1.ShardElection
+	(ShardAcks)(0),            // 11: cairn.meta.v1.ShardAcks
+	(*Replica)(nil),           // 12: cairn.meta.v1.Replica
+	(*RangeDescriptor)(nil),   // 13: cairn.meta.v1.RangeDescriptor
+	(*ShardSettings)(nil),     // 14: cairn.meta.v1.ShardSettings
+	(*ShardCut)(nil),          // 15: cairn.meta.v1.ShardCut
+	(*ShardPart)(nil),         // 16: cairn.meta.v1.ShardPart
+	(*ShardCopy)(nil),         // 17: cairn.meta.v1.ShardCopy
+	(*ShardLeader)(nil),       // 18: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),     // 19: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),            // 20: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),      // 21: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),        // 22: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),      // 23: cairn.meta.v1.StorageAgent
+	(*Start)(nil),             // 24: cairn.meta.v1.Start
+	(*Lineage)(nil),           // 25: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),          // 26: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),  // 27: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),        // 28: cairn.meta.v1.PeerReport
+	(*Failover)(nil),          // 29: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil), // 30: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),        // 31: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),        // 32: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),   // 33: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),     // 34: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),      // 35: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),       // 36: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),         // 37: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 38: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),         // 39: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),         // 40: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 41: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 42: cairn.meta.v1.ShardGroup
+	(*ShardBackup)(nil),       // 43: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),      // 44: cairn.meta.v1.ShardArchive
+	(*StoreIdentity)(nil),     // 45: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 46: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 47: cairn.meta.v1.NodeAddress
+	(*ReplacementMark)(nil),   // 48: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),      // 49: cairn.meta.v1.ShardLineage
+	(*NodeReport)(nil),        // 50: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 51: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 52: cairn.meta.v1.Rollout
+	(*Replacement)(nil),       // 53: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
 	1,  // 1: cairn.meta.v1.Replica.kind:type_name -> cairn.meta.v1.ReplicaKind
 	2,  // 2: cairn.meta.v1.Replica.sync:type_name -> cairn.meta.v1.SyncState
-	11, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	17, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	15, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
-	13, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
+	12, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
+	20, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	18, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	14, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
 	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
-	10, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
-	9,  // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	16, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	45, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	46, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
-	45, // 13: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	16, // 14: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	16, // 15: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	18, // 16: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	4,  // 17: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	21, // 18: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	20, // 19: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	23, // 20: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	25, // 21: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	47, // 22: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	26, // 23: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	19, // 24: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	28, // 25: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	48, // 26: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	23, // 27: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	25, // 28: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	26, // 29: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	5,  // 30: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	29, // 31: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 32: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	29, // 33: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 34: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	29, // 35: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	30, // 36: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	31, // 37: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	33, // 38: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	30, // 39: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	6,  // 40: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	7,  // 41: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	49, // 42: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	50, // 43: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	12, // 44: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	37, // 45: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	36, // 46: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	8,  // 47: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	12, // 48: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	39, // 49: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	10, // 50: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	9,  // 51: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	19, // 52: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	44, // 53: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	54, // [54:54] is the sub-list for method output_type
-	54, // [54:54] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
+	19, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	48, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	49, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
+	15, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
+	16, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
+	16, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
+	19, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
+	48, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	19, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	19, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	21, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	5,  // 22: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	24, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	23, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	26, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	28, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	50, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	29, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	22, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	31, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	51, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	26, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	28, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	29, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 35: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	32, // 36: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	32, // 37: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	32, // 38: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	32, // 39: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	32, // 40: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	33, // 41: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	34, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	36, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	33, // 44: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	7,  // 45: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 46: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	52, // 47: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	53, // 48: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	13, // 49: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	40, // 50: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	39, // 51: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 52: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	13, // 53: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 54: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 55: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 56: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 57: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	22, // 58: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	47, // 59: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	60, // [60:60] is the sub-list for method output_type
+	60, // [60:60] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -4505,14 +4774,14 @@ func file_api_metapb_meta_proto_init() {
 	}
 	file_api_metapb_replacement_proto_init()
 	file_api_metapb_rollout_proto_init()
-	file_api_metapb_meta_proto_msgTypes[19].OneofWrappers = []any{}
+	file_api_metapb_meta_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
-			NumEnums:      11,
-			NumMessages:   34,
+			NumEnums:      12,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -13,7 +13,15 @@ func ShardKey(shard uint32) []byte { return binary.BigEndian.AppendUint32(nil, s
 
 // ShardNumber returns the number of the shard that a range stands for.
 func ShardNumber(d *metapb.RangeDescriptor) uint32 {
+	if Partitioned(d) {
+		return d.Shard.Id
+	}
 	return base.ShardNumber(d.GetStart())
+}
+
+// Partitioned reports whether a range stands for a shard that owns a span of keys or hashes, and so may split or merge.
+func Partitioned(d *metapb.RangeDescriptor) bool {
+	return d.GetShard().GetPartition() != metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED
 }
 
 // WithShardLeader returns the descriptor with l as the leader of its shard.
