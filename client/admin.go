@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
 )
 
 // Any node can execute the administrative calls below. They take several steps. If the response is lost or the node
@@ -24,7 +25,7 @@ type KeyspaceInfo struct {
 // ShardGroupOptions configures a new shard group. Only Shards is required. For placement constraints, use cairn
 // shard-group create or cairn policy set.
 type ShardGroupOptions struct {
-	Shards   uint32 // cannot be changed later
+	Shards   uint32 // fixed in a modulo group; otherwise the initial number, which is 1 for shard.ByKey
 	Replicas uint32 // copies of each shard; 0: the cluster's default, or one more than Witnesses
 	// Witnesses is the number of voters without data that each shard has in addition to its copies. A write then needs
 	// all copies that are in sync, instead of a majority.
@@ -37,6 +38,9 @@ type ShardGroupOptions struct {
 	Async bool
 	// DatabaseElects is for a database that elects its own leaders. See package shard.
 	DatabaseElects bool
+	// Partition is the way in which keys are assigned to shards. Unless it is shard.Modulo, shards can split and merge,
+	// and the storage must be a shard.Splitter.
+	Partition shard.Partition
 }
 
 // CreateKeyspace creates a keyspace, and returns when it is usable. If single is set, the keyspace never splits into
@@ -70,7 +74,8 @@ func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroup
 	if o.DatabaseElects {
 		req.ShardGroup.Election = metapb.ShardElection_SHARD_ELECTION_DATABASE
 	}
-	if o.Witnesses > 0 || o.MinCopies > 0 || o.Observers > 0 {
+	req.ShardGroup.Partition = metapb.ShardPartition(o.Partition)
+	if o.Witnesses > 0 || o.MinCopies > 0 || o.Observers > 0 || o.Partition != shard.Modulo {
 		if err := c.requireVersion(ctx, base.VersionRoles); err != nil {
 			return KeyspaceInfo{}, err
 		}

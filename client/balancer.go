@@ -107,14 +107,14 @@ func endpointOf(ctx context.Context) (string, error) {
 	if !ok {
 		return "", errNoKey
 	}
-	id, err := req.router.shardOf(req.Request)
+	route, err := req.router.routeOf(req.Request)
 	if err != nil {
 		return "", status.Error(codes.Internal, err.Error())
 	}
-	if endpoint := req.router.routes.Route(id).Leader.Endpoint; endpoint != "" {
+	if endpoint := route.Leader.Endpoint; endpoint != "" {
 		return endpoint, nil
 	}
-	return "", status.Errorf(codes.Unavailable, "shard %d has no leader", id)
+	return "", status.Errorf(codes.Unavailable, "shard %d has no leader", route.ID)
 }
 
 // connect starts to connect to an endpoint. b.mu is held.

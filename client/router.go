@@ -33,15 +33,22 @@ type unanswered struct {
 
 // Routes is the part of a [ShardMap] that a Router uses.
 type Routes interface {
+	Partition() shard.Partition
 	Len() int
+	At(routingKey string) ShardRoute
 	Route(shard.ID) ShardRoute
 	Heal(ShardRoute)
+	Endpoints() []string
 }
 
 // Request describes a request to a [Router].
 type Request struct {
-	Key   string    // selects the shard by [ShardOf]
-	Shard *shard.ID // if set, it selects the shard instead of Key
+	Key string // selects the shard as in [ShardMap.Find]
+	// IsRoutingKey makes Key select the shard as in [ShardMap.At], so that it is not hashed.
+	IsRoutingKey bool
+	// Shard selects the shard instead of Key, if it is set. The request fails with [ErrNoShard] if that shard has been
+	// split or merged.
+	Shard *shard.ID
 	// Idempotent is set if it is harmless to execute the request twice, as for a read. A plain put is not idempotent in
 	// this sense, because its second execution can overwrite the write of another client.
 	Idempotent bool
@@ -56,9 +63,19 @@ type Target struct {
 
 // NotLeader reports that a copy has refused a request without executing it, because the copy does not lead. Its fields
 // name the leader that the copy knows, if any. A gRPC handler can return a *NotLeader as it is.
+//
+// In a partitioned group, the database answers for the local copy whose span contains the request's key, even if the
+// client has expected another shard.
 type NotLeader struct {
 	Epoch    shard.Epoch // from shard.Copy.Epoch
 	Endpoint string      // from shard.Copy.Leader
+	// Shard and Span identify the copy's shard in a partitioned group. Without Span, the router follows the redirect
+	// there, but cannot correct the map.
+	Shard shard.ID
+	Span  *shard.Span
+	// NoCopy reports that the node has no copy for the key. If no node of the route has one, the router tries the other
+	// nodes of the group.
+	NoCopy bool
 }
 
 func (e *NotLeader) Error() string { return "the copy does not lead" }
@@ -79,40 +96,53 @@ func NewRouter(routes Routes) *Router {
 // Do gives up with [*Unavailable] when ctx ends, or after 30 seconds if ctx has no deadline. It returns [*Ambiguous]
 // instead if some attempt was ambiguous. send must not use its context after it has returned.
 func (r *Router) Do(ctx context.Context, req Request, send func(context.Context, Target) error) error {
-	id, err := r.shardOf(req)
-	if err != nil {
-		return err
-	}
-	search := leaderSearch{router: r, id: id, lastFailure: "the map has no copy of the shard"}
+	search := leaderSearch{router: r, req: req, lastFailure: "the map has no copy of the shard"}
 	_, hasDeadline := ctx.Deadline()
-	for attempt, start := 0, now(); ; attempt++ {
-		if attempt >= immediateAttempts {
-			pause(ctx, min(time.Duration(attempt)*time.Millisecond, maxRoutingPause))
+	for start := now(); ; search.attempts++ {
+		search.backOff(ctx)
+		route, err := r.routeOf(req)
+		if err != nil && search.ambiguous {
+			return search.giveUp(err)
+		} else if err != nil {
+			return err
 		}
+		to, ok := search.next(route)
 		switch {
 		case ctx.Err() != nil:
 			return search.giveUp(ctx.Err())
 		case !hasDeadline && since(start) > routingTimeout:
 			return search.giveUp(context.DeadlineExceeded)
-		}
-		to, ok := search.next()
-		if !ok {
+		case !ok:
 			continue
 		}
-		if err := r.attempt(ctx, req, to, send); !search.mayRetry(req, to, err) {
+		if err := r.attempt(ctx, req, to, send); !search.mayRetry(to, err) {
 			return err
 		}
 	}
 }
 
-func (r *Router) shardOf(req Request) (shard.ID, error) {
-	switch n := r.routes.Len(); {
+// routeOf returns the present route of a request.
+func (r *Router) routeOf(req Request) (ShardRoute, error) {
+	partition := r.routes.Partition()
+	switch {
 	case req.Shard == nil:
-		return ShardOf(req.Key, n), nil
-	case int(*req.Shard) >= n:
-		return 0, fmt.Errorf("shard %d does not exist: the group has %d shards", *req.Shard, n)
+		return r.routes.At(req.routingKey(partition)), nil
+	case partition != shard.Modulo:
+		if route := r.routes.Route(*req.Shard); route.Epoch > 0 || len(route.Copies) > 0 {
+			return route, nil
+		}
+		return ShardRoute{}, fmt.Errorf("shard %d: %w", *req.Shard, ErrNoShard)
+	case int(*req.Shard) >= r.routes.Len():
+		return ShardRoute{}, fmt.Errorf("shard %d does not exist: the group has %d shards", *req.Shard, r.routes.Len())
 	}
-	return *req.Shard, nil
+	return r.routes.Route(*req.Shard), nil
+}
+
+func (req Request) routingKey(p shard.Partition) string {
+	if req.IsRoutingKey {
+		return req.Key
+	}
+	return routingKey(p, req.Key)
 }
 
 // targetKey is the context key of the routedTarget of the running attempt.
@@ -134,7 +164,8 @@ func (r *Router) attempt(ctx context.Context, req Request, to Target, send func(
 	defer cancel()
 	stop := afterFunc(maxRoutingPause, func() { // most attempts end earlier, and so need no goroutine
 		for ; ctx.Err() == nil; pause(ctx, maxRoutingPause) {
-			if route := r.routes.Route(to.Shard); route.Epoch > to.Epoch && route.Leader.Endpoint != to.Endpoint {
+			route, err := r.routeOf(req)
+			if err != nil || route.Epoch > to.Epoch && route.Leader.Endpoint != to.Endpoint {
 				cancel()
 			}
 		}
@@ -191,27 +222,76 @@ func (r *Router) candidates(route ShardRoute) []string {
 
 // leaderSearch is the state of one call of Router.Do.
 type leaderSearch struct {
-	router *Router
-	id     shard.ID
-	epoch  shard.Epoch // of the route from which queue was filled
-	queue  []string    // the endpoints that have not been tried in this round
+	router   *Router
+	req      Request
+	attempts int         // determines the pause before the next attempt
+	awaited  shard.Epoch // the latest epoch that has ended a pause
+
+	id    shard.ID    // of the route from which queue was filled
+	epoch shard.Epoch // of that route
+	queue []string    // the endpoints that have not been tried in this round
 	// redirect is the leader that the previous copy has named, and redirected reports that the running attempt follows
 	// such a redirect.
 	redirect   string
 	redirected bool
+	// sawCopy and sawNoCopy report whether a node with, or without, a copy has refused the request in this round.
+	sawCopy, sawNoCopy bool
 
 	ambiguous   bool // some attempt may have been executed
 	lastFailure string
 }
 
-// next returns the target of the next attempt, or false if no endpoint of the shard is known.
-func (s *leaderSearch) next() (Target, bool) {
-	route := s.router.routes.Route(s.id)
-	if route.Epoch > s.epoch {
-		s.queue, s.redirect = nil, ""
+// awaiter is a ShardMap, or a type that embeds one.
+type awaiter interface {
+	await(context.Context, shard.Epoch, func(*shardTable) (ShardRoute, bool)) (ShardRoute, error)
+}
+
+// backOff pauses before an attempt. In a partitioned group, the pause ends when the map has a newer leader for the key,
+// so that it adds nothing to the pause of a split.
+func (s *leaderSearch) backOff(ctx context.Context) {
+	if s.attempts < immediateAttempts {
+		return
 	}
-	if s.epoch = route.Epoch; len(s.queue) == 0 {
-		s.queue = s.router.candidates(route)
+	d := min(time.Duration(s.attempts)*time.Millisecond, maxRoutingPause)
+	m, ok := s.router.routes.(awaiter)
+	if !ok || s.req.Shard != nil || s.router.routes.Partition() == shard.Modulo {
+		pause(ctx, d)
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, withJitter(d))
+	defer cancel()
+	find := func(t *shardTable) (ShardRoute, bool) { return t.at(s.req.routingKey(t.partition)), true }
+	if route, err := m.await(ctx, max(s.epoch, s.awaited), find); err == nil {
+		s.awaited, s.attempts = route.Epoch, 0
+	}
+}
+
+// startRound fills the queue. If the previous round has found no copy, the shard has left the nodes of its route, and
+// the map has not noticed. The round then includes all nodes of the group.
+func (s *leaderSearch) startRound(route ShardRoute) {
+	s.queue = s.router.candidates(route)
+	if s.sawNoCopy && !s.sawCopy {
+		others := ShardRoute{}
+		for _, endpoint := range s.router.routes.Endpoints() {
+			if !slices.Contains(s.queue, endpoint) {
+				others.Copies = append(others.Copies, shard.Member{Endpoint: endpoint})
+			}
+		}
+		s.queue = append(s.router.candidates(others), s.queue...)
+	}
+	s.sawCopy, s.sawNoCopy = false, false
+}
+
+// next returns the target of the next attempt, or false if no endpoint of the shard is known.
+func (s *leaderSearch) next(route ShardRoute) (Target, bool) {
+	if route.ID != s.id { // a cut is progress, and the new shard is about to serve
+		s.attempts = 0
+	}
+	if route.ID != s.id || route.Epoch > s.epoch {
+		s.queue, s.redirect, s.sawNoCopy = nil, "", false
+	}
+	if s.id, s.epoch = route.ID, route.Epoch; len(s.queue) == 0 {
+		s.startRound(route)
 	}
 	to := Target{Shard: s.id, Epoch: s.epoch, Endpoint: s.redirect}
 	s.redirected, s.redirect = s.redirect != "", ""
@@ -222,18 +302,20 @@ func (s *leaderSearch) next() (Target, bool) {
 }
 
 // mayRetry records the result of an attempt, and reports whether another attempt should follow.
-func (s *leaderSearch) mayRetry(req Request, to Target, err error) bool {
+func (s *leaderSearch) mayRetry(to Target, err error) bool {
 	refusal, refused := errors.AsType[*NotLeader](err)
 	_, unsent := errors.AsType[*Unavailable](err)
 	_, ambiguous := errors.AsType[*Ambiguous](err)
 	s.router.recordAnswer(to, !unsent && !ambiguous)
 	switch {
-	case ambiguous && req.Idempotent:
+	case ambiguous && s.req.Idempotent:
 		s.ambiguous = true
 	case ambiguous, !refused && !unsent:
 		return false
 	case refused:
 		s.follow(refusal, to)
+		outdated := refusal.NoCopy || refusal.Endpoint != "" && refusal.Epoch < s.epoch
+		s.sawCopy, s.sawNoCopy = s.sawCopy || !outdated, s.sawNoCopy || refusal.NoCopy
 	}
 	s.lastFailure = fmt.Sprintf("%s: %v", to.Endpoint, err)
 	return true
@@ -242,16 +324,17 @@ func (s *leaderSearch) mayRetry(req Request, to Target, err error) bool {
 // follow makes the next attempt go to the leader that a copy has named. Without a newer epoch, it follows only one
 // redirect in a row, so that two outdated copies that name each other do not keep the request from the others.
 func (s *leaderSearch) follow(refusal *NotLeader, from Target) {
+	moved := ShardRoute{ID: s.id, Epoch: refusal.Epoch, Leader: shard.Member{Endpoint: refusal.Endpoint}}
+	canHeal := s.router.routes.Partition() == shard.Modulo
+	if !canHeal && refusal.Span != nil { // without a span, the epoch may be that of any successor of the shard
+		moved.ID, moved.Span, canHeal = refusal.Shard, *refusal.Span, true
+	}
 	switch {
 	case refusal.Endpoint == "":
-	case refusal.Epoch > s.epoch:
-		s.router.routes.Heal(ShardRoute{
-			ID:     s.id,
-			Epoch:  refusal.Epoch,
-			Leader: shard.Member{Endpoint: refusal.Endpoint},
-		})
+	case refusal.Epoch > s.epoch && canHeal:
+		s.router.routes.Heal(moved)
 		s.epoch, s.redirect, s.queue = refusal.Epoch, refusal.Endpoint, nil
-	case refusal.Epoch == s.epoch && !s.redirected && refusal.Endpoint != from.Endpoint:
+	case refusal.Epoch >= s.epoch && !s.redirected && refusal.Endpoint != from.Endpoint:
 		s.redirect = refusal.Endpoint
 	}
 }

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"encoding/hex"
 	"errors"
 	"slices"
 	"strconv"
@@ -57,18 +58,47 @@ func (r *Router) WithRequest(ctx context.Context, req Request) context.Context {
 
 // GRPCStatus returns the status that a gRPC server sends for the error. It has the code Unavailable, and a
 // google.rpc.ErrorInfo with the domain "cairn", the reason "NOT_LEADER", and the metadata "epoch" and "endpoint".
-// Servers in other languages send the same.
+// With a Span, it also has "shard", and "start" and "end" in hexadecimal. NoCopy is sent as "noCopy": "true". Servers
+// in other languages send the same.
 func (e *NotLeader) GRPCStatus() *status.Status {
+	metadata := map[string]string{"epoch": strconv.FormatUint(uint64(e.Epoch), 10), "endpoint": e.Endpoint}
+	if e.Span != nil {
+		metadata["shard"] = strconv.FormatUint(uint64(e.Shard), 10)
+		metadata["start"] = hex.EncodeToString([]byte(e.Span.Start))
+		metadata["end"] = hex.EncodeToString([]byte(e.Span.End))
+	}
+	if e.NoCopy {
+		metadata["noCopy"] = "true"
+	}
 	plain := status.New(codes.Unavailable, e.Error())
 	detailed, err := plain.WithDetails(&errdetails.ErrorInfo{
 		Domain:   notLeaderDomain,
 		Reason:   notLeaderReason,
-		Metadata: map[string]string{"epoch": strconv.FormatUint(uint64(e.Epoch), 10), "endpoint": e.Endpoint},
+		Metadata: metadata,
 	})
 	if err != nil { // the endpoint is not valid UTF-8
 		return plain
 	}
 	return detailed
+}
+
+// parseNotLeader is the inverse of GRPCStatus. It ignores a leader or a span that is incomplete or invalid.
+func parseNotLeader(metadata map[string]string) *NotLeader {
+	e := &NotLeader{NoCopy: metadata["noCopy"] == "true"}
+	if epoch, err := strconv.ParseUint(metadata["epoch"], 10, 64); err == nil {
+		e.Epoch, e.Endpoint = shard.Epoch(epoch), metadata["endpoint"]
+	}
+	bound := func(name string) (string, bool) {
+		text, present := metadata[name]
+		key, err := hex.DecodeString(text)
+		return string(key), present && err == nil
+	}
+	start, hasStart := bound("start")
+	end, hasEnd := bound("end")
+	if id, err := strconv.ParseUint(metadata["shard"], 10, 32); err == nil && hasStart && hasEnd {
+		e.Shard, e.Span = shard.ID(id), &shard.Span{Start: start, End: end}
+	}
+	return e
 }
 
 // invoke is a grpc.UnaryClientInterceptor.
@@ -144,11 +174,7 @@ func attemptError(ctx context.Context, err error, sent bool) error {
 	for _, detail := range st.Details() {
 		info, _ := detail.(*errdetails.ErrorInfo)
 		if info.GetDomain() == notLeaderDomain && info.GetReason() == notLeaderReason {
-			epoch, err := strconv.ParseUint(info.Metadata["epoch"], 10, 64)
-			if err != nil {
-				return &NotLeader{}
-			}
-			return &NotLeader{Epoch: shard.Epoch(epoch), Endpoint: info.Metadata["endpoint"]}
+			return parseNotLeader(info.Metadata)
 		}
 	}
 	switch code := st.Code(); {

@@ -24,6 +24,8 @@ func mapOf(endpoints ...string) *ShardMap {
 	return m
 }
 
+func redirect(e shard.Epoch, to string) error { return &NotLeader{Epoch: e, Endpoint: to} }
+
 // answers has the result of an attempt by endpoint. An endpoint without an entry executes the request.
 type answers map[string]error
 
@@ -46,16 +48,16 @@ func TestRouterFindsLeader(t *testing.T) {
 		err           error  // of the first request
 	}{
 		"current map":        {first: "a", second: "a"},
-		"redirect heals":     {answers: answers{"a": &NotLeader{6, "c"}}, first: "a c", second: "c"},
-		"copy not in map":    {answers: answers{"a": &NotLeader{6, "d"}}, first: "a d", second: "d"},
-		"outdated redirect":  {answers: answers{"a": &NotLeader{4, "c"}}, first: "a b", second: "a b"},
-		"redirect to itself": {answers: answers{"a": &NotLeader{5, "a"}}, first: "a b", second: "a b"},
-		"dead leader":        {answers: answers{"a": unsent, "b": &NotLeader{6, "c"}}, first: "a b c", second: "c"},
+		"redirect heals":     {answers: answers{"a": redirect(6, "c")}, first: "a c", second: "c"},
+		"copy not in map":    {answers: answers{"a": redirect(6, "d")}, first: "a d", second: "d"},
+		"outdated redirect":  {answers: answers{"a": redirect(4, "c")}, first: "a b", second: "a b"},
+		"redirect to itself": {answers: answers{"a": redirect(5, "a")}, first: "a b", second: "a b"},
+		"dead leader":        {answers: answers{"a": unsent, "b": redirect(6, "c")}, first: "a b c", second: "c"},
 		"lost write":         {answers: answers{"a": lost}, first: "a", second: "b", err: lost},
 		"lost read":          {answers: answers{"a": lost}, idempotent: true, first: "a b", second: "b"},
 		"database's error":   {answers: answers{"a": io.EOF}, idempotent: true, first: "a", second: "a", err: io.EOF},
 		"circle of redirects": {
-			answers: answers{"a": &NotLeader{5, "b"}, "b": &NotLeader{5, "a"}},
+			answers: answers{"a": redirect(5, "b"), "b": redirect(5, "a")},
 			first:   "a b b a c",
 			second:  "a b b a c",
 		},

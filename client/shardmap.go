@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/fnv"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -20,9 +21,16 @@ import (
 // ErrNoShardGroup reports that a shard group does not exist, or was dropped.
 var ErrNoShardGroup = errors.New("no such shard group: list the groups with cairn shard-group ls")
 
+// ErrNoShard reports that the map of a partitioned group has no shard with the given ID.
+var ErrNoShard = errors.New("no such shard: it may have been split or merged, so route by key")
+
 // ShardMap is the routing map of a shard group. It answers from memory, and watches the cluster's index for changes. A
 // route is a hint: a copy that does not lead must refuse the request, and should return the leader that it knows. A
 // [Router] follows such redirects.
+//
+// In a partitioned group, each shard owns a span of routing keys, which are either the keys or their [Hash]. Such
+// shards end when they split or merge, so look routes up by key, and not by ID. For each key, the map has the route with
+// the highest epoch that it has seen.
 //
 // After the group is dropped, no route has a leader. If a group with the same name is created, the map switches to it.
 // A ShardMap is safe for concurrent use.
@@ -33,7 +41,7 @@ type ShardMap struct {
 
 	mu      sync.RWMutex
 	table   *shardTable
-	waiters map[shard.ID]chan struct{} // closed when the shard's route changes
+	waiters map[shard.ID]chan struct{} // by waitKey; closed when the shard's route changes
 	unsaved chan struct{}              // capacity 1; full if the table has changed since it was saved
 
 	cancel context.CancelFunc
@@ -47,11 +55,25 @@ type ShardRoute struct {
 	Leader shard.Member   // clients connect to its Endpoint
 	Copies []shard.Member // the leader, its followers and the observers, but no witness; callers must not modify it
 
-	Generation uint64 // increases with each change that the index reports
+	Generation uint64     // increases with each change that the index reports
+	Span       shard.Span // the routing keys of the shard; zero in a modulo group
 }
 
-// ShardOf returns the shard of a key in a group of n shards: the key's 32-bit FNV-1a hash modulo n. This function will
-// never change. A database that partitions its keys differently uses ShardMap.Route instead of ShardMap.Find.
+// Hash returns the routing key of a key in a group that is partitioned by hash: the key's XXH64 with seed 0, as eight
+// big-endian bytes. This function will never change.
+func Hash(key string) string { return string(shard.ByHash.RoutingKey([]byte(key))) }
+
+// routingKey is Partition.RoutingKey for a string.
+func routingKey(p shard.Partition, key string) string {
+	if p == shard.ByHash {
+		return Hash(key)
+	}
+	return key
+}
+
+// ShardOf returns the shard of a key in a modulo group of n shards: the key's 32-bit FNV-1a hash modulo n. This
+// function will never change. A database that assigns its keys differently uses ShardMap.Route instead of
+// ShardMap.Find.
 func ShardOf(key string, n int) shard.ID {
 	h := fnv.New32a()
 	_, _ = h.Write([]byte(key)) // never fails
@@ -100,18 +122,54 @@ func (m *ShardMap) Close() {
 	m.wg.Wait()
 }
 
-// Len returns the number of shards.
+// Partition returns the way in which the group assigns keys to shards.
+func (m *ShardMap) Partition() shard.Partition {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.table.partition
+}
+
+// Len returns the number of shards. Only in a modulo group are their IDs those below Len; see [ShardMap.All].
 func (m *ShardMap) Len() int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return len(m.table.entries)
+	return len(m.table.entries) + len(m.table.spans.byID)
 }
 
-// Find returns the route of the shard that holds key according to ShardOf.
+// All returns the routes of all shards, ordered by key, or by ID in a modulo group. Shortly after a split or a merge,
+// their spans may overlap or leave a gap. So use [ScanShards] to read from all shards.
+func (m *ShardMap) All() (routes []ShardRoute) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for id := range shard.ID(len(m.table.entries)) {
+		routes = append(routes, m.table.route(id))
+	}
+	for _, s := range m.table.spans.all() {
+		routes = append(routes, s.route())
+	}
+	return routes
+}
+
+// Find returns the route of the shard that holds key. In a modulo group, that is the shard according to ShardOf. If the
+// map knows no such shard, the route has neither a leader nor copies.
 func (m *ShardMap) Find(key string) ShardRoute {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.table.route(ShardOf(key, len(m.table.entries)))
+	return m.table.at(routingKey(m.table.partition, key))
+}
+
+// At is like Find, but takes a routing key. The two differ only in a group that is partitioned by hash.
+func (m *ShardMap) At(routingKey string) ShardRoute {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.table.at(routingKey)
+}
+
+// Endpoints returns the sorted endpoints of the database on all nodes that have storage for the group.
+func (m *ShardMap) Endpoints() []string {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return slices.Sorted(maps.Values(m.table.endpoints))
 }
 
 // Route returns the route of a shard. A shard that does not exist has neither a leader nor copies.
@@ -143,7 +201,7 @@ func (m *ShardMap) Observers(ctx context.Context, id shard.ID) ([]Observer, erro
 	}
 	var observers []Observer
 	for _, c := range m.Route(id).Copies {
-		if c.Observer && len(resp.Shards) > 0 {
+		if c.Observer && len(resp.Shards) > 0 && resp.Shards[0].Shard == uint32(id) {
 			observers = append(observers, Observer{c, lagOf(c, resp.Shards[0].Copies)})
 		}
 	}
@@ -168,41 +226,56 @@ func lagOf(member shard.Member, copies []*clusterpb.CopyStatus) uint64 {
 
 // Heal corrects a route after a copy has refused a request and named another leader. The call has no effect unless
 // moved.Epoch is newer than the epoch in the map. Only ID, Epoch and Leader.Endpoint are required.
+//
+// In a partitioned group, Span is required too, and the shard may be new to the map. Its route then replaces the routes
+// with lower epochs within that span.
 func (m *ShardMap) Heal(moved ShardRoute) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r := m.table.route(moved.ID)
-	if len(r.Copies) == 0 || moved.Epoch <= r.Epoch || moved.Leader.Endpoint == "" {
-		return
+	if m.table.heal(moved) {
+		m.wake(moved.ID)
 	}
-	r.Epoch, r.Leader = moved.Epoch, moved.Leader
-	for _, c := range r.Copies {
-		if c.Endpoint == moved.Leader.Endpoint {
-			r.Leader = c
-		}
-	}
-	m.table.set(r)
-	m.wake(r.ID)
 }
 
 // Await waits until a shard's epoch is greater than the given one, and returns the shard's route. It returns
-// ErrNoShardGroup if the group is dropped or replaced during the wait.
+// ErrNoShardGroup if the group is dropped or replaced during the wait. In a partitioned group, it returns ErrNoShard
+// once the map lacks the shard: use AwaitKey there.
 func (m *ShardMap) Await(ctx context.Context, id shard.ID, after shard.Epoch) (ShardRoute, error) {
+	return m.await(ctx, after, func(t *shardTable) (ShardRoute, bool) {
+		return t.route(id), !t.partitioned() || t.spans.byID[id] != nil
+	})
+}
+
+// AwaitKey waits until the route of a key has an epoch greater than the given one, and returns that route. The key may
+// then belong to another shard. AwaitKey returns ErrNoShardGroup if the group is dropped or replaced during the wait.
+func (m *ShardMap) AwaitKey(ctx context.Context, key string, after shard.Epoch) (ShardRoute, error) {
+	return m.await(ctx, after, func(t *shardTable) (ShardRoute, bool) {
+		return t.at(routingKey(t.partition, key)), true
+	})
+}
+
+// await waits until find returns a route with an epoch greater than after, or reports that the shard does not exist.
+func (m *ShardMap) await(
+	ctx context.Context, after shard.Epoch, find func(*shardTable) (ShardRoute, bool),
+) (ShardRoute, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for group := m.table.group; ; {
-		switch r := m.table.route(id); {
+		r, exists := find(m.table)
+		switch {
 		case group != m.table.group && group != groupID{}:
 			return ShardRoute{}, ErrNoShardGroup
+		case !exists:
+			return ShardRoute{}, ErrNoShard
 		case r.Epoch > after:
 			return r, nil
 		case ctx.Err() != nil:
 			return ShardRoute{}, ctx.Err()
 		}
-		changed := m.waiters[id]
+		changed := m.waiters[m.waitKey(r.ID)]
 		if changed == nil {
 			changed = make(chan struct{})
-			m.waiters[id] = changed
+			m.waiters[m.waitKey(r.ID)] = changed
 		}
 		m.mu.Unlock()
 		select {
@@ -213,10 +286,19 @@ func (m *ShardMap) Await(ctx context.Context, id shard.ID, after shard.Epoch) (S
 	}
 }
 
-// wake wakes the callers of Await for a shard. m.mu is held.
+// waitKey returns the key of a shard in m.waiters. The shards of a partitioned group share one, because the route of
+// one shard may replace those of others. m.mu is held.
+func (m *ShardMap) waitKey(id shard.ID) shard.ID {
+	if m.table.partitioned() {
+		return 0
+	}
+	return id
+}
+
+// wake wakes the callers of await for a shard. m.mu is held.
 func (m *ShardMap) wake(id shard.ID) {
-	if changed := m.waiters[id]; changed != nil {
+	if changed := m.waiters[m.waitKey(id)]; changed != nil {
 		close(changed)
-		delete(m.waiters, id)
+		delete(m.waiters, m.waitKey(id))
 	}
 }

@@ -25,6 +25,18 @@ type shardCache struct {
 	Epochs      []uint64 // by shard
 	Generations []uint64 // by shard
 	Indexes     []uint32 // by shard; an index into Layouts
+	// A partitioned group has Shards instead of the three lists above, so a client of release 0.2 ignores its file.
+	Partition shard.Partition
+	Shards    []cachedShard
+}
+
+// cachedShard is a shard of a partitioned group in a shardCache.
+type cachedShard struct {
+	ID         shard.ID
+	Span       shard.Span
+	Epoch      shard.Epoch
+	Generation uint64
+	Layout     uint32 // an index into Layouts
 }
 
 func (m *ShardMap) markUnsaved() {
@@ -41,17 +53,18 @@ func (m *ShardMap) keepSaving(ctx context.Context) {
 		select {
 		case <-m.unsaved:
 			m.mu.RLock()
-			t := *m.table
-			t.entries = slices.Clone(t.entries)
+			c := newShardCache(m.group, m.table)
 			m.mu.RUnlock()
-			_ = writeShardCache(m.cachePath, m.group, &t) // see shardCache
+			_ = c.write(m.cachePath) // see shardCache
 		default:
 		}
 	}
 }
 
-func writeShardCache(path, name string, t *shardTable) error {
-	c := shardCache{
+// newShardCache returns a copy of a table.
+func newShardCache(name string, t *shardTable) *shardCache {
+	c := &shardCache{
+		Partition:   t.partition,
 		Name:        name,
 		Group:       t.group,
 		Revision:    t.revision,
@@ -62,14 +75,24 @@ func writeShardCache(path, name string, t *shardTable) error {
 		Indexes:     make([]uint32, len(t.entries)),
 	}
 	indexes := map[*layout]uint32{nil: 0}
-	for id, e := range t.entries {
-		i, ok := indexes[e.layout]
+	indexOf := func(l *layout) uint32 {
+		i, ok := indexes[l]
 		if !ok {
 			i = uint32(len(c.Layouts))
-			indexes[e.layout], c.Layouts = i, append(c.Layouts, *e.layout)
+			indexes[l], c.Layouts = i, append(c.Layouts, *l)
 		}
-		c.Epochs[id], c.Generations[id], c.Indexes[id] = uint64(e.epoch), e.generation, i
+		return i
 	}
+	for id, e := range t.entries {
+		c.Epochs[id], c.Generations[id], c.Indexes[id] = uint64(e.epoch), e.generation, indexOf(e.layout)
+	}
+	for _, s := range t.spans.all() {
+		c.Shards = append(c.Shards, cachedShard{s.id, s.span, s.epoch, s.generation, indexOf(s.layout)})
+	}
+	return c
+}
+
+func (c *shardCache) write(path string) error {
 	var b bytes.Buffer
 	if err := gob.NewEncoder(&b).Encode(c); err != nil {
 		return err
@@ -94,19 +117,35 @@ func readShardCache(path, name string) *shardTable {
 		return nil
 	}
 	var c shardCache
-	if gob.NewDecoder(bytes.NewReader(data[:end])).Decode(&c) != nil || c.Name != name || c.Group == (groupID{}) ||
-		len(c.Epochs) == 0 || len(c.Epochs) != len(c.Generations) || len(c.Epochs) != len(c.Indexes) ||
-		int(slices.Max(c.Indexes)) >= len(c.Layouts) {
+	if gob.NewDecoder(bytes.NewReader(data[:end])).Decode(&c) != nil || c.Name != name || !c.valid() {
 		return nil
 	}
 	t := &shardTable{
 		group:     c.Group,
 		revision:  c.Revision,
+		partition: c.Partition,
 		endpoints: c.Endpoints,
 		entries:   make([]shardEntry, len(c.Epochs)),
 	}
 	for id, i := range c.Indexes {
 		t.entries[id] = shardEntry{shard.Epoch(c.Epochs[id]), c.Generations[id], &c.Layouts[i]}
 	}
+	for _, s := range c.Shards {
+		t.spans.set(s.ID, s.Span, shardEntry{s.Epoch, s.Generation, &c.Layouts[s.Layout]})
+	}
 	return t
+}
+
+func (c *shardCache) valid() bool {
+	if c.Group == (groupID{}) || len(c.Epochs) != len(c.Generations) || len(c.Epochs) != len(c.Indexes) {
+		return false
+	}
+	switch c.Partition {
+	case shard.Modulo:
+		return len(c.Shards) == 0 && len(c.Epochs) > 0 && int(slices.Max(c.Indexes)) < len(c.Layouts)
+	case shard.ByKey, shard.ByHash:
+		return len(c.Shards) > 0 && len(c.Epochs) == 0 &&
+			!slices.ContainsFunc(c.Shards, func(s cachedShard) bool { return int(s.Layout) >= len(c.Layouts) })
+	}
+	return false
 }

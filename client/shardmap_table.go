@@ -16,7 +16,9 @@ import (
 type shardTable struct {
 	group     groupID // zero if the group was dropped
 	revision  int64   // revision of the index that the table reflects; 0 if it must be reloaded
-	entries   []shardEntry
+	partition shard.Partition
+	entries   []shardEntry       // of a modulo group, by shard
+	spans     spanTable          // of a partitioned group
 	endpoints map[uint64]string  // by node; replaced, never modified
 	layouts   map[string]*layout // recently used layouts, keyed by their node and replica IDs
 }
@@ -39,11 +41,30 @@ type layout struct {
 	Copies []shard.Member
 }
 
+func (t *shardTable) partitioned() bool { return t.partition != shard.Modulo }
+
 func (t *shardTable) route(id shard.ID) ShardRoute {
+	if s := t.spans.byID[id]; s != nil {
+		return s.route()
+	}
 	if int(id) >= len(t.entries) || t.entries[id].layout == nil {
 		return ShardRoute{ID: id}
 	}
-	e := t.entries[id]
+	return t.entries[id].route(id)
+}
+
+// at returns the route of a routing key.
+func (t *shardTable) at(routingKey string) ShardRoute {
+	if !t.partitioned() {
+		return t.route(ShardOf(routingKey, len(t.entries)))
+	}
+	if s := t.spans.at(routingKey); s != nil {
+		return s.route()
+	}
+	return ShardRoute{}
+}
+
+func (e shardEntry) route(id shard.ID) ShardRoute {
 	return ShardRoute{
 		ID:         id,
 		Epoch:      e.epoch,
@@ -67,7 +88,44 @@ func (t *shardTable) set(r ShardRoute) {
 		l = &layout{r.Leader, r.Copies}
 		t.layouts[string(key)] = l
 	}
-	t.entries[r.ID] = shardEntry{r.Epoch, r.Generation, l}
+	if e := (shardEntry{r.Epoch, r.Generation, l}); t.partitioned() {
+		t.spans.set(r.ID, r.Span, e)
+	} else if int(r.ID) < len(t.entries) {
+		t.entries[r.ID] = e
+	}
+}
+
+// heal implements ShardMap.Heal, and reports whether a route may have changed.
+func (t *shardTable) heal(moved ShardRoute) bool {
+	r := t.route(moved.ID)
+	switch {
+	case moved.Epoch <= r.Epoch || moved.Leader.Endpoint == "":
+		return false
+	case !t.partitioned() && len(r.Copies) == 0, t.partitioned() && t.group == groupID{}:
+		return false
+	case t.partitioned() && t.spans.byID[moved.ID] == nil:
+		r.Span, r.Copies = moved.Span, t.at(moved.Span.Start).Copies // a new shard starts on the nodes of its source
+	}
+	r.Epoch, r.Leader = moved.Epoch, moved.Leader
+	for _, c := range r.Copies {
+		if c.Endpoint == moved.Leader.Endpoint {
+			r.Leader = c
+		}
+	}
+	t.set(r)
+	return true
+}
+
+// inherit adds the routes of the table that t replaces. The index may be older than these routes, and it lacks one half
+// of a split shard until that half is published.
+func (t *shardTable) inherit(old *shardTable) {
+	for _, s := range old.spans.all() {
+		if t.spans.byID[s.id] == nil {
+			t.set(s.route())
+		} else {
+			t.heal(s.route())
+		}
+	}
 }
 
 // apply applies an index entry, and returns its shard. It keeps a newer leader that Heal has recorded.
@@ -78,6 +136,10 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 	}
 	l := d.ShardLeader
 	r := ShardRoute{ID: shard.ID(base.ShardNumber(d.Start)), Epoch: shard.Epoch(l.GetEpoch()), Generation: d.Generation}
+	if t.partitioned() {
+		r.ID, r.Span = shard.ID(d.Shard.GetId()), shard.Span{Start: string(d.Start), End: string(d.End)}
+		r.Epoch = max(r.Epoch, shard.Epoch(d.Shard.GetEpochFloor()))
+	}
 	r.Copies = make([]shard.Member, 0, len(d.Replicas))
 	for _, c := range d.Replicas {
 		if c.Kind == metapb.ReplicaKind_REPLICA_KIND_WITNESS {
@@ -102,9 +164,7 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 	if old := t.route(r.ID); old.Epoch > r.Epoch {
 		r.Epoch, r.Leader = old.Epoch, old.Leader
 	}
-	if int(r.ID) < len(t.entries) {
-		t.set(r)
-	}
+	t.set(r)
 	return r.ID, nil
 }
 
@@ -113,7 +173,7 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 func (t *shardTable) setEndpoints(endpoints map[uint64]string) {
 	t.endpoints, t.layouts = endpoints, nil
 	updated := map[*layout]*layout{nil: nil}
-	for i, e := range t.entries {
+	update := func(e *shardEntry) {
 		l, ok := updated[e.layout]
 		if !ok {
 			l = &layout{e.layout.Leader, slices.Clone(e.layout.Copies)}
@@ -122,6 +182,12 @@ func (t *shardTable) setEndpoints(endpoints map[uint64]string) {
 			}
 			updated[e.layout] = l
 		}
-		t.entries[i].layout = l
+		e.layout = l
+	}
+	for i := range t.entries {
+		update(&t.entries[i])
+	}
+	for _, s := range t.spans.byID {
+		update(&s.shardEntry)
 	}
 }

@@ -77,7 +77,7 @@ func TestReturnedRoutesNeverChange(t *testing.T) {
 func TestCachedMapNeedsNoCluster(t *testing.T) {
 	path, saved := filepath.Join(t.TempDir(), "map"), testMap(t, 3)
 	saved.update(indexUpdate(t, 2, 6, 2, 1))
-	if err := writeShardCache(path, "orders", saved.table); err != nil {
+	if err := newShardCache("orders", saved.table).write(path); err != nil {
 		t.Fatal(err)
 	}
 	c, err := New(Config{Endpoints: []string{"127.0.0.1:1"}})

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 
 	"google.golang.org/protobuf/proto"
@@ -10,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/shard"
 )
 
 // A ShardMap has two watches: on the group's entries in the index, and on the node records, which have the endpoints.
@@ -52,7 +54,7 @@ func (m *ShardMap) load(ctx context.Context) error {
 	}
 	if rec.ShardGroup.GetShards() == 0 || rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
 		if m.table.group != (groupID{}) {
-			m.replace(&shardTable{entries: make([]shardEntry, len(m.table.entries))})
+			m.replace(&shardTable{partition: m.table.partition, entries: make([]shardEntry, len(m.table.entries))})
 		}
 		return ErrNoShardGroup
 	}
@@ -60,7 +62,12 @@ func (m *ShardMap) load(ctx context.Context) error {
 	if id == m.table.group && m.table.revision != 0 {
 		return nil
 	}
-	t := &shardTable{group: id, entries: make([]shardEntry, rec.ShardGroup.Shards)}
+	t := &shardTable{group: id, partition: shard.Partition(rec.ShardGroup.Partition)}
+	if t.partition > shard.ByHash {
+		return fmt.Errorf("this client does not know the group's kind of partition (%d): upgrade it", t.partition)
+	} else if !t.partitioned() {
+		t.entries = make([]shardEntry, rec.ShardGroup.Shards)
+	}
 	index := m.client.Keyspace(base.KeyspaceMeta.String())
 	if _, t.revision, err = index.Count(ctx, indexSpan(id)); err != nil {
 		return err
@@ -77,29 +84,35 @@ func (m *ShardMap) load(ctx context.Context) error {
 	return nil
 }
 
-func indexSpan(id groupID) Span {
-	start, end := route.IndexSpan(id.Keyspace, nil)
-	return Span{Start: string(start), End: string(end)}
-}
+// indexSpan returns the span of a group's index entries. Clients of release 0.2 use route.IndexSpan, by which the nodes
+// recognize them.
+func indexSpan(id groupID) Span { return Prefix(string(route.IndexPrefix(id.Keyspace))) }
 
 func (m *ShardMap) replace(t *shardTable) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if t.group == m.table.group {
+		t.inherit(m.table)
+	}
 	t.setEndpoints(m.table.endpoints)
-	m.table = t
 	for id := range m.waiters {
 		m.wake(id)
 	}
+	m.table = t
 	m.markUnsaved()
 }
 
 // update applies one revision of the index. It returns false if the table must be loaded again, because an entry is
-// invalid or was deleted. A deletion means that the group was dropped.
+// invalid, or because the group was dropped.
 func (m *ShardMap) update(u Update) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for i := range u.Events {
 		if u.Events[i].Deleted {
+			// The index is keyed by the ends of the spans, so a merge never deletes the last entry.
+			if m.table.partitioned() && u.Events[i].Key != string(route.IndexKey(m.table.group.Keyspace, nil)) {
+				continue
+			}
 			return false
 		}
 		id, err := m.table.apply(u.Events[i].Value)

@@ -35,6 +35,9 @@ func IndexKeyspace(ks base.KeyspaceID) (base.KeyspaceID, bool) {
 	return base.KeyspaceMeta, true
 }
 
+// IndexPrefix returns the common prefix of the index keys of ks.
+func IndexPrefix(ks base.KeyspaceID) []byte { return binary.BigEndian.AppendUint64(nil, uint64(ks)) }
+
 // IndexKey returns the index key of the range of ks that ends at end, where an empty end is the end of the keyspace.
 // The keys order by keyspace, then by end.
 func IndexKey(ks base.KeyspaceID, end []byte) []byte {

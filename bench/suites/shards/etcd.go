@@ -75,6 +75,15 @@ func (m *etcdManager) logSyncs(context.Context) (float64, error) { return m.db.e
 // Len implements client.Routes.
 func (m *etcdManager) Len() int { return m.db.shards }
 
+// Partition implements client.Routes.
+func (m *etcdManager) Partition() shard.Partition { return shard.Modulo }
+
+// At implements client.Routes.
+func (m *etcdManager) At(key string) client.ShardRoute { return m.Route(client.ShardOf(key, m.Len())) }
+
+// Endpoints implements client.Routes. The copies never move, so no request has to search other nodes.
+func (m *etcdManager) Endpoints() []string { return nil }
+
 // Route implements client.Routes.
 func (m *etcdManager) Route(id shard.ID) client.ShardRoute {
 	m.mu.Lock()
