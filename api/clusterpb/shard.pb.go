@@ -254,8 +254,9 @@ type AgentStatus struct {
 	Copies    uint32                 `protobuf:"varint,5,opt,name=copies,proto3" json:"copies,omitempty"`
 	Leaders   uint32                 `protobuf:"varint,6,opt,name=leaders,proto3" json:"leaders,omitempty"` // copies that serve clients now
 	Bytes     uint64                 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Rate      float64                `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`           // requests per second
-	Following uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"` // shards that follow a foreign primary, and whose range this node leads
+	Rate      float64                `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`                                   // requests per second
+	HotShards []uint32               `protobuf:"varint,40,rep,packed,name=hot_shards,json=hotShards,proto3" json:"hot_shards,omitempty"` // the shards that this node leads and that are hot (see CopyStatus), in ascending order
+	Following uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"`                         // shards that follow a foreign primary, and whose range this node leads
 	// The next four fields count shards whose range this node leads, so their sums over all nodes count each shard once.
 	OutOfSync      uint32           `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`             // a voting copy is not in sync
 	Alone          uint32           `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                                        // only one copy is in sync
@@ -350,6 +351,13 @@ func (x *AgentStatus) GetRate() float64 {
 		return x.Rate
 	}
 	return 0
+}
+
+func (x *AgentStatus) GetHotShards() []uint32 {
+	if x != nil {
+		return x.HotShards
+	}
+	return nil
 }
 
 func (x *AgentStatus) GetFollowing() uint32 {
@@ -466,6 +474,8 @@ type CopyStatus struct {
 	Waiting          string                 `protobuf:"bytes,7,opt,name=waiting,proto3" json:"waiting,omitempty"`                                          // why its next step is delayed
 	Followers        []*FollowerStatus      `protobuf:"bytes,8,rep,name=followers,proto3" json:"followers,omitempty"`                                      // on the leader only
 	Warnings         []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`                                        // from the storage
+	Triggers         string                 `protobuf:"bytes,40,opt,name=triggers,proto3" json:"triggers,omitempty"`                                       // on the leader of a partitioned shard: why the shard will split or merge automatically, or why not
+	Hot              bool                   `protobuf:"varint,41,opt,name=hot,proto3" json:"hot,omitempty"`                                                // likewise: the load is above split_load, and splits cannot spread it
 	UpstreamRunning  bool                   `protobuf:"varint,10,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // see shard.Status
 	UpstreamShutDown bool                   `protobuf:"varint,11,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
 	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
@@ -567,6 +577,20 @@ func (x *CopyStatus) GetWarnings() []string {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *CopyStatus) GetTriggers() string {
+	if x != nil {
+		return x.Triggers
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetHot() bool {
+	if x != nil {
+		return x.Hot
+	}
+	return false
 }
 
 func (x *CopyStatus) GetUpstreamRunning() bool {
@@ -1583,7 +1607,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\"\x80\x01\n" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
-	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xa7\x03\n" +
+	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xc6\x03\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -1592,7 +1616,9 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x06copies\x18\x05 \x01(\rR\x06copies\x12\x18\n" +
 	"\aleaders\x18\x06 \x01(\rR\aleaders\x12\x14\n" +
 	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04rate\x18\b \x01(\x01R\x04rate\x12\x1c\n" +
+	"\x04rate\x18\b \x01(\x01R\x04rate\x12\x1d\n" +
+	"\n" +
+	"hot_shards\x18( \x03(\rR\thotShards\x12\x1c\n" +
 	"\tfollowing\x18\x0f \x01(\rR\tfollowing\x12\x1e\n" +
 	"\vout_of_sync\x18\n" +
 	" \x01(\rR\toutOfSync\x12\x14\n" +
@@ -1606,7 +1632,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xdd\x04\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\x8b\x05\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -1617,7 +1643,9 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x04rate\x18\x06 \x01(\x01R\x04rate\x12\x18\n" +
 	"\awaiting\x18\a \x01(\tR\awaiting\x12>\n" +
 	"\tfollowers\x18\b \x03(\v2 .cairn.cluster.v1.FollowerStatusR\tfollowers\x12\x1a\n" +
-	"\bwarnings\x18\t \x03(\tR\bwarnings\x12)\n" +
+	"\bwarnings\x18\t \x03(\tR\bwarnings\x12\x1a\n" +
+	"\btriggers\x18( \x01(\tR\btriggers\x12\x10\n" +
+	"\x03hot\x18) \x01(\bR\x03hot\x12)\n" +
 	"\x10upstream_running\x18\n" +
 	" \x01(\bR\x0fupstreamRunning\x12,\n" +
 	"\x12upstream_shut_down\x18\v \x01(\bR\x10upstreamShutDown\x125\n" +

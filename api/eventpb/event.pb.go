@@ -38,6 +38,7 @@ const (
 	Kind_KIND_IN_SYNC_CHANGED Kind = 9  // a copy has left or entered the in-sync set of the shard
 	Kind_KIND_BACKUP          Kind = 10 // a backup of the shard has started or ended
 	Kind_KIND_ROLLOUT         Kind = 20 // a rollout took a step, or the node applied or refused a target
+	Kind_KIND_HOT_SHARD       Kind = 25 // the load of the shard is above split_load, and splits cannot spread it
 	Kind_KIND_CALLED          Kind = 30 // audit: a call that needs root, operator or admin, or a join, with its outcome
 	Kind_KIND_DENIED          Kind = 31 // audit: a call was refused for its caller's identity, permissions or limits
 	Kind_KIND_PLACEMENT       Kind = 40 // the scheduler decided, completed or abandoned a change, or a goal is blocked
@@ -62,6 +63,7 @@ var (
 		9:  "KIND_IN_SYNC_CHANGED",
 		10: "KIND_BACKUP",
 		20: "KIND_ROLLOUT",
+		25: "KIND_HOT_SHARD",
 		30: "KIND_CALLED",
 		31: "KIND_DENIED",
 		40: "KIND_PLACEMENT",
@@ -83,6 +85,7 @@ var (
 		"KIND_IN_SYNC_CHANGED": 9,
 		"KIND_BACKUP":          10,
 		"KIND_ROLLOUT":         20,
+		"KIND_HOT_SHARD":       25,
 		"KIND_CALLED":          30,
 		"KIND_DENIED":          31,
 		"KIND_PLACEMENT":       40,
@@ -368,7 +371,7 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x19\n" +
 	"\brange_id\x18\x06 \x01(\x04R\arangeIdB\b\n" +
-	"\x06_shard*\x95\x03\n" +
+	"\x06_shard*\xa9\x03\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -382,7 +385,8 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x14KIND_IN_SYNC_CHANGED\x10\t\x12\x0f\n" +
 	"\vKIND_BACKUP\x10\n" +
 	"\x12\x10\n" +
-	"\fKIND_ROLLOUT\x10\x14\x12\x0f\n" +
+	"\fKIND_ROLLOUT\x10\x14\x12\x12\n" +
+	"\x0eKIND_HOT_SHARD\x10\x19\x12\x0f\n" +
 	"\vKIND_CALLED\x10\x1e\x12\x0f\n" +
 	"\vKIND_DENIED\x10\x1f\x12\x12\n" +
 	"\x0eKIND_PLACEMENT\x10(\x12\x11\n" +

@@ -2701,8 +2701,14 @@ type PlacementPolicy struct {
 	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"`                            // copies on nodes that satisfy one of these vote, but lead only to pass on their writes
 	FullBackups         string        `protobuf:"bytes,11,opt,name=full_backups,json=fullBackups,proto3" json:"full_backups,omitempty"`                      // a cron schedule, in UTC; empty: none
 	IncrementalBackups  string        `protobuf:"bytes,12,opt,name=incremental_backups,json=incrementalBackups,proto3" json:"incremental_backups,omitempty"` // likewise
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// These fields apply only to partitioned groups. The highest uint64 turns a limit off.
+	SplitBytes       uint64 `protobuf:"varint,13,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`                     // size above which a shard splits
+	SplitLoad        uint64 `protobuf:"varint,14,opt,name=split_load,json=splitLoad,proto3" json:"split_load,omitempty"`                        // requests per second above which a shard splits
+	Merge            *bool  `protobuf:"varint,15,opt,name=merge,proto3,oneof" json:"merge,omitempty"`                                           // whether cold neighbors merge
+	MergeAfterMillis uint64 `protobuf:"varint,16,opt,name=merge_after_millis,json=mergeAfterMillis,proto3" json:"merge_after_millis,omitempty"` // how long both must have been cold
+	MaxShards        uint32 `protobuf:"varint,17,opt,name=max_shards,json=maxShards,proto3" json:"max_shards,omitempty"`                        // number of shards at which automatic splits stop
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *PlacementPolicy) Reset() {
@@ -2817,6 +2823,41 @@ func (x *PlacementPolicy) GetIncrementalBackups() string {
 		return x.IncrementalBackups
 	}
 	return ""
+}
+
+func (x *PlacementPolicy) GetSplitBytes() uint64 {
+	if x != nil {
+		return x.SplitBytes
+	}
+	return 0
+}
+
+func (x *PlacementPolicy) GetSplitLoad() uint64 {
+	if x != nil {
+		return x.SplitLoad
+	}
+	return 0
+}
+
+func (x *PlacementPolicy) GetMerge() bool {
+	if x != nil && x.Merge != nil {
+		return *x.Merge
+	}
+	return false
+}
+
+func (x *PlacementPolicy) GetMergeAfterMillis() uint64 {
+	if x != nil {
+		return x.MergeAfterMillis
+	}
+	return 0
+}
+
+func (x *PlacementPolicy) GetMaxShards() uint32 {
+	if x != nil {
+		return x.MaxShards
+	}
+	return 0
 }
 
 // ClusterPolicy configures failure handling and rebalancing. Zero values are replaced by the defaults (meta/policy).
@@ -4398,7 +4439,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.meta.v1.ConstraintKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\tR\x05value\x12\x1a\n" +
-	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xf5\x04\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xa7\x06\n" +
 	"\x0fPlacementPolicy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12;\n" +
 	"\vconstraints\x18\x02 \x03(\v2\x19.cairn.meta.v1.ConstraintR\vconstraints\x123\n" +
@@ -4414,8 +4455,17 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"never_lead\x18\n" +
 	" \x03(\v2\x19.cairn.meta.v1.ConstraintR\tneverLead\x12!\n" +
 	"\ffull_backups\x18\v \x01(\tR\vfullBackups\x12/\n" +
-	"\x13incremental_backups\x18\f \x01(\tR\x12incrementalBackupsB\x18\n" +
-	"\x16_failover_after_millis\"\x9f\x04\n" +
+	"\x13incremental_backups\x18\f \x01(\tR\x12incrementalBackups\x12\x1f\n" +
+	"\vsplit_bytes\x18\r \x01(\x04R\n" +
+	"splitBytes\x12\x1d\n" +
+	"\n" +
+	"split_load\x18\x0e \x01(\x04R\tsplitLoad\x12\x19\n" +
+	"\x05merge\x18\x0f \x01(\bH\x01R\x05merge\x88\x01\x01\x12,\n" +
+	"\x12merge_after_millis\x18\x10 \x01(\x04R\x10mergeAfterMillis\x12\x1d\n" +
+	"\n" +
+	"max_shards\x18\x11 \x01(\rR\tmaxShardsB\x18\n" +
+	"\x16_failover_after_millisB\b\n" +
+	"\x06_merge\"\x9f\x04\n" +
 	"\rClusterPolicy\x12.\n" +
 	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x125\n" +
 	"\x17failed_after_own_millis\x18\x02 \x01(\x04R\x14failedAfterOwnMillis\x122\n" +

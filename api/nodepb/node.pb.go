@@ -1064,6 +1064,118 @@ func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
 	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
 }
 
+type OfferMergeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`                       // the receiver's shard
+	Bytes         int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                       // size of the caller's shard
+	FromLeft      bool                   `protobuf:"varint,4,opt,name=from_left,json=fromLeft,proto3" json:"from_left,omitempty"` // the caller's shard is the left one
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OfferMergeRequest) Reset() {
+	*x = OfferMergeRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OfferMergeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OfferMergeRequest) ProtoMessage() {}
+
+func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OfferMergeRequest.ProtoReflect.Descriptor instead.
+func (*OfferMergeRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *OfferMergeRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *OfferMergeRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *OfferMergeRequest) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *OfferMergeRequest) GetFromLeft() bool {
+	if x != nil {
+		return x.FromLeft
+	}
+	return false
+}
+
+type OfferMergeResponse struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // of the receiver's shard
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OfferMergeResponse) Reset() {
+	*x = OfferMergeResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OfferMergeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OfferMergeResponse) ProtoMessage() {}
+
+func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OfferMergeResponse.ProtoReflect.Descriptor instead.
+func (*OfferMergeResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *OfferMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
+	if x != nil {
+		return x.Descriptor_
+	}
+	return nil
+}
+
 type RequireCapabilityRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -1074,7 +1186,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1086,7 +1198,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1099,7 +1211,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -1124,7 +1236,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1136,7 +1248,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1149,7 +1261,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{24}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{26}
 }
 
 type Obstacle struct {
@@ -1163,7 +1275,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1287,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1300,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{25}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -1224,7 +1336,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1348,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1361,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{26}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -1293,7 +1405,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[27]
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1305,7 +1417,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[27]
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1318,7 +1430,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{27}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -1367,7 +1479,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	mi := &file_api_nodepb_node_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1379,7 +1491,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	mi := &file_api_nodepb_node_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1392,7 +1504,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{28}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -1425,7 +1537,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	mi := &file_api_nodepb_node_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1549,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	mi := &file_api_nodepb_node_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1562,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{29}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -1524,7 +1636,16 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x12\n" +
-	"\x10LeaveSetResponse\"U\n" +
+	"\x10LeaveSetResponse\"r\n" +
+	"\x11OfferMergeRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x1b\n" +
+	"\tfrom_left\x18\x04 \x01(\bR\bfromLeft\"T\n" +
+	"\x12OfferMergeResponse\x12>\n" +
+	"\n" +
+	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
+	"descriptor\"U\n" +
 	"\x18RequireCapabilityRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1e\n" +
 	"\n" +
@@ -1574,13 +1695,15 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xfb\x04\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xd5\x05\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
 	"\x06BackUp\x12\x1c.cairn.node.v1.BackUpRequest\x1a\x1d.cairn.node.v1.BackUpResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
 	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
+	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
+	"\n" +
+	"OfferMerge\x12 .cairn.node.v1.OfferMergeRequest\x1a!.cairn.node.v1.OfferMergeResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
 	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aReplace\x12\x1d.cairn.node.v1.ReplaceRequest\x1a\x1e.cairn.node.v1.ReplaceResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
 
@@ -1596,7 +1719,7 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_api_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -1621,99 +1744,104 @@ var file_api_nodepb_node_proto_goTypes = []any{
 	(*ListBackupsResponse)(nil),           // 20: cairn.node.v1.ListBackupsResponse
 	(*LeaveSetRequest)(nil),               // 21: cairn.node.v1.LeaveSetRequest
 	(*LeaveSetResponse)(nil),              // 22: cairn.node.v1.LeaveSetResponse
-	(*RequireCapabilityRequest)(nil),      // 23: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),     // 24: cairn.node.v1.RequireCapabilityResponse
-	(*Obstacle)(nil),                      // 25: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 26: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 27: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 28: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 29: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 30: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 31: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),            // 32: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 33: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 34: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 35: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 36: cairn.meta.v1.ShardBackup
-	(*metapb.ShardPosition)(nil),          // 37: cairn.meta.v1.ShardPosition
-	(*metapb.Replacement)(nil),            // 38: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 39: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 40: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),         // 41: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),        // 42: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),    // 43: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),       // 44: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),       // 45: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 46: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),        // 47: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),        // 48: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),       // 49: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil),   // 50: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),      // 51: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),      // 52: cairn.archive.v1.ExportResponse
+	(*OfferMergeRequest)(nil),             // 23: cairn.node.v1.OfferMergeRequest
+	(*OfferMergeResponse)(nil),            // 24: cairn.node.v1.OfferMergeResponse
+	(*RequireCapabilityRequest)(nil),      // 25: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 26: cairn.node.v1.RequireCapabilityResponse
+	(*Obstacle)(nil),                      // 27: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 28: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 29: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 30: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 31: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 32: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 33: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),            // 34: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 35: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 36: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 37: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 38: cairn.meta.v1.ShardBackup
+	(*metapb.ShardPosition)(nil),          // 39: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 40: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 41: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 42: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),         // 43: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),        // 44: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),    // 45: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),       // 46: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),       // 47: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 48: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),        // 49: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),        // 50: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),       // 51: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil),   // 52: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),      // 53: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),      // 54: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	30, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	31, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	31, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	32, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	31, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	33, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	25, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	34, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	35, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	36, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	37, // 10: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	37, // 11: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	38, // 12: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	39, // 13: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 14: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	40, // 15: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 16: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 17: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 18: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 19: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 20: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 21: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	41, // 22: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	42, // 23: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 24: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	43, // 25: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	44, // 26: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	45, // 27: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	26, // 28: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	15, // 29: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	17, // 30: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	19, // 31: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	21, // 32: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	23, // 33: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	28, // 34: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 35: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	46, // 36: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 37: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 38: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 39: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 40: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 41: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	47, // 42: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	48, // 43: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	49, // 44: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 45: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	50, // 46: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	51, // 47: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	52, // 48: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	27, // 49: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	16, // 50: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	18, // 51: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	20, // 52: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	22, // 53: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	24, // 54: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	29, // 55: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	35, // [35:56] is the sub-list for method output_type
-	14, // [14:35] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	32, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	33, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	33, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	34, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	33, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	35, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	27, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	36, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	37, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	38, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	33, // 10: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	39, // 11: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	39, // 12: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	40, // 13: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	41, // 14: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 15: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	42, // 16: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 17: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 18: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 19: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 20: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 21: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 22: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	43, // 23: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	44, // 24: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 25: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	45, // 26: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	46, // 27: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	47, // 28: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	28, // 29: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	15, // 30: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	17, // 31: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	19, // 32: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	21, // 33: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	23, // 34: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	25, // 35: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	30, // 36: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 37: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	48, // 38: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 39: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 40: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 41: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 42: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 43: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	49, // 44: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	50, // 45: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	51, // 46: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 47: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	52, // 48: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	53, // 49: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	54, // 50: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	29, // 51: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	16, // 52: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	18, // 53: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	20, // 54: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	22, // 55: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	24, // 56: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	26, // 57: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	31, // 58: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	37, // [37:59] is the sub-list for method output_type
+	15, // [15:37] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_api_nodepb_node_proto_init() }
@@ -1727,7 +1855,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   30,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -923,6 +923,7 @@ const (
 	Shards_BackUp_FullMethodName            = "/cairn.node.v1.Shards/BackUp"
 	Shards_ListBackups_FullMethodName       = "/cairn.node.v1.Shards/ListBackups"
 	Shards_LeaveSet_FullMethodName          = "/cairn.node.v1.Shards/LeaveSet"
+	Shards_OfferMerge_FullMethodName        = "/cairn.node.v1.Shards/OfferMerge"
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
 	Shards_Replace_FullMethodName           = "/cairn.node.v1.Shards/Replace"
 )
@@ -945,6 +946,9 @@ type ShardsClient interface {
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(ctx context.Context, in *LeaveSetRequest, opts ...grpc.CallOption) (*LeaveSetResponse, error)
+	// OfferMerge asks the leader of a shard whether the caller may merge it with a cold neighbor, which the caller leads.
+	// It fails with the reason if not.
+	OfferMerge(ctx context.Context, in *OfferMergeRequest, opts ...grpc.CallOption) (*OfferMergeResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
@@ -1009,6 +1013,16 @@ func (c *shardsClient) LeaveSet(ctx context.Context, in *LeaveSetRequest, opts .
 	return out, nil
 }
 
+func (c *shardsClient) OfferMerge(ctx context.Context, in *OfferMergeRequest, opts ...grpc.CallOption) (*OfferMergeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OfferMergeResponse)
+	err := c.cc.Invoke(ctx, Shards_OfferMerge_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *shardsClient) RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RequireCapabilityResponse)
@@ -1047,6 +1061,9 @@ type ShardsServer interface {
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error)
+	// OfferMerge asks the leader of a shard whether the caller may merge it with a cold neighbor, which the caller leads.
+	// It fails with the reason if not.
+	OfferMerge(context.Context, *OfferMergeRequest) (*OfferMergeResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
@@ -1075,6 +1092,9 @@ func (UnimplementedShardsServer) ListBackups(context.Context, *ListBackupsReques
 }
 func (UnimplementedShardsServer) LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LeaveSet not implemented")
+}
+func (UnimplementedShardsServer) OfferMerge(context.Context, *OfferMergeRequest) (*OfferMergeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method OfferMerge not implemented")
 }
 func (UnimplementedShardsServer) RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RequireCapability not implemented")
@@ -1193,6 +1213,24 @@ func _Shards_LeaveSet_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_OfferMerge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OfferMergeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).OfferMerge(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_OfferMerge_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).OfferMerge(ctx, req.(*OfferMergeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_RequireCapability_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RequireCapabilityRequest)
 	if err := dec(in); err != nil {
@@ -1255,6 +1293,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "LeaveSet",
 			Handler:    _Shards_LeaveSet_Handler,
+		},
+		{
+			MethodName: "OfferMerge",
+			Handler:    _Shards_OfferMerge_Handler,
 		},
 		{
 			MethodName: "RequireCapability",

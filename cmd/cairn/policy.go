@@ -105,7 +105,9 @@ func newPolicySet(e env) *cobra.Command {
 	var keys strings.Builder
 	for _, k := range policy.Keys() {
 		scope := ""
-		if k.GroupOnly {
+		if k.PartitionedOnly {
+			scope = " (only per partitioned shard group)"
+		} else if k.GroupOnly {
 			scope = " (only per shard group)"
 		} else if k.PerKeyspace {
 			scope = " (also per keyspace)"
@@ -172,7 +174,8 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 	v := policyView{Keyspace: ks, Generation: stored.GetGeneration(), Values: map[string]policyKey{}}
 	rows := [][]string{{"KEY", "VALUE", "SET", "DESCRIPTION"}}
 	for _, k := range policy.Keys() {
-		if ks != "" && !k.PerKeyspace || k.GroupOnly && stored.GetShardGroup() == "" {
+		if ks != "" && !k.PerKeyspace || k.GroupOnly && stored.GetShardGroup() == "" ||
+			k.PartitionedOnly && k.Get(effective) == "default" {
 			continue
 		}
 		set := k.Get(stored) != k.Get(&metapb.PolicyRecord{})

@@ -7,6 +7,8 @@ const (
 	// LoadHalfLife is the half-life of a range's measured request rate. A burst of one second at three times the usual
 	// rate raises the measurement by a quarter.
 	LoadHalfLife = 5 * time.Second
+	// minKnownWeight is the weight of the last second in a rate. A shorter measurement is not extrapolated.
+	minKnownWeight = 0.125
 	// LoadSettle is the minimum time after a split or leader change before a range may count as hot. LoadWindow is how
 	// long it must then be hot without interruption. So short peaks cause no split, and the parts do not split again
 	// before they have proved hot themselves.

@@ -16,6 +16,7 @@ import (
 // Meter measures one range. It is not safe for concurrent use.
 type Meter struct {
 	rate      Rate
+	latest    float64 // the rate between the last two calls of Observe
 	rnd       *base.Rand
 	settledAt base.Instant // the range counts as hot only from then on
 
@@ -29,6 +30,10 @@ func NewMeter(now base.Instant, rnd *base.Rand) *Meter {
 	return &Meter{rate: NewRate(now), rnd: rnd, settledAt: now.Add(LoadSettle)}
 }
 
+// Extrapolate makes a new meter average only over the time since its start. Its rate is then right after a second,
+// instead of rising from 0 for several half-lives.
+func (m *Meter) Extrapolate() { m.rate.unknown = 1 }
+
 // Observation is the result of a window.
 type Observation struct {
 	Rate    float64  // requests per second
@@ -41,9 +46,9 @@ type Observation struct {
 // is hot if its average rate is at least threshold, and its latest rate at least threshold/2. The second condition
 // excludes the time after a peak, while the average decays. A threshold of 0 turns splitting by load off.
 func (m *Meter) Observe(now base.Instant, n uint64, threshold float64) Observation {
-	latestRate := m.rate.Add(now, n)
+	m.latest = m.rate.Add(now, n)
 	v := Observation{Rate: m.rate.PerSecond()}
-	if threshold <= 0 || v.Rate < threshold || latestRate < threshold/2 || now < m.settledAt {
+	if threshold <= 0 || v.Rate < threshold || m.latest < threshold/2 || now < m.settledAt {
 		m.sample, m.windows = nil, 0
 		return v
 	}
@@ -64,6 +69,9 @@ func (m *Meter) startWindow(now base.Instant) { m.sample, m.sampleStart = NewSam
 
 // Rate returns the requests per second at the last Observe.
 func (m *Meter) Rate() float64 { return m.rate.PerSecond() }
+
+// LatestRate returns the requests per second between the last two calls of Observe.
+func (m *Meter) LatestRate() float64 { return m.latest }
 
 // Hot reports whether the meter wants sampled keys.
 func (m *Meter) Hot() bool { return m.sample != nil }

@@ -12,6 +12,9 @@ type Rate struct {
 	perSecond float64
 	lastAdd   base.Instant
 	pending   uint64 // requests that are not yet in perSecond, because the clock has not advanced
+	// unknown is the weight in perSecond of the time before the measurement, if the rate of that time is not known to
+	// be 0. It decays from 1.
+	unknown float64
 }
 
 // NewRate returns a rate of 0.
@@ -28,9 +31,9 @@ func (r *Rate) Add(now base.Instant, n uint64) (latestRate float64) {
 	latestRate = float64(r.pending) / dt
 	kept := math.Exp2(-dt / LoadHalfLife.Seconds())
 	r.perSecond = r.perSecond*kept + latestRate*(1-kept)
-	r.lastAdd, r.pending = now, 0
+	r.lastAdd, r.pending, r.unknown = now, 0, r.unknown*kept
 	return latestRate
 }
 
 // PerSecond returns the average at the last Add.
-func (r *Rate) PerSecond() float64 { return r.perSecond }
+func (r *Rate) PerSecond() float64 { return r.perSecond / max(1-r.unknown, minKnownWeight) }

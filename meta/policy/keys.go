@@ -27,6 +27,8 @@ type Key struct {
 	low          string // minimum value as text; empty: none
 	high         string // maximum value as text
 	numericValue func(*metapb.PolicyRecord) uint64
+
+	PartitionedOnly bool // only partitioned shard groups have it
 }
 
 // unset is the text for the default value. Assigning it resets a key.
@@ -34,7 +36,8 @@ const unset = "default"
 
 // Keys returns all settings in display order.
 func Keys() []Key {
-	return slices.Concat(placementKeys(), roleKeys(), backupKeys(), failureKeys(), movementKeys(), upgradeKeys())
+	return slices.Concat(
+		placementKeys(), roleKeys(), splitKeys(), backupKeys(), failureKeys(), movementKeys(), upgradeKeys())
 }
 
 // Values describes the valid values, with their limits.
@@ -250,21 +253,23 @@ func numberKey(name, about string, low, high int, overridable bool, field func(*
 		low:         strconv.Itoa(low),
 		high:        strconv.Itoa(high),
 	}
-	return numeric(k, field, func(n uint64) string {
-		return strconv.FormatUint(n, 10)
-	}, func(s string) (uint64, error) {
-		n, err := strconv.ParseUint(s, 10, 32)
-		if err != nil {
-			return 0, fmt.Errorf("it is not a number")
-		}
-		return n, nil
-	})
+	return numeric(k, field, formatNumber, parseNumber)
+}
+
+func formatNumber(n uint64) string { return strconv.FormatUint(n, 10) }
+
+func parseNumber(s string) (uint64, error) {
+	n, err := strconv.ParseUint(s, 10, 32)
+	if err != nil {
+		return 0, fmt.Errorf("it is not a number")
+	}
+	return n, nil
 }
 
 func durationKey(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
 	k := Key{Name: name, About: about, Takes: "a time such as 30s or 5m", low: "1s", high: "168h"}
 	return numeric(k, field, func(n uint64) string {
-		return shortDuration(time.Duration(n) * time.Millisecond)
+		return FormatDuration(time.Duration(n) * time.Millisecond)
 	}, func(s string) (uint64, error) {
 		d, err := time.ParseDuration(s)
 		if err != nil || d <= 0 {
@@ -286,11 +291,11 @@ func failoverAfterKey() Key {
 		Takes:        "a time such as 0, 500ms or 10s",
 		PerKeyspace:  true,
 		low:          "0",
-		high:         shortDuration(maxFailoverAfter),
+		high:         FormatDuration(maxFailoverAfter),
 		numericValue: func(p *metapb.PolicyRecord) uint64 { return p.GetPlacement().GetFailoverAfterMillis() },
 		Get: func(p *metapb.PolicyRecord) string {
 			if n := nonNilView(p).Placement.FailoverAfterMillis; n != nil {
-				return shortDuration(time.Duration(*n) * time.Millisecond)
+				return FormatDuration(time.Duration(*n) * time.Millisecond)
 			}
 			return unset
 		},
@@ -312,8 +317,8 @@ func failoverAfterKey() Key {
 	}
 }
 
-// shortDuration omits trailing zero units: 5m, not 5m0s.
-func shortDuration(d time.Duration) string {
+// FormatDuration omits trailing zero units: 5m, not 5m0s.
+func FormatDuration(d time.Duration) string {
 	s := d.String()
 	if strings.HasSuffix(s, "m0s") {
 		s = strings.TrimSuffix(s, "0s")
@@ -346,28 +351,32 @@ var units = []struct {
 
 func sizeKey(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
 	k := Key{Name: name, About: about, Takes: "a size such as 64MiB", low: "1MiB", high: "64GiB"}
-	format := func(n uint64) string {
-		for _, u := range units {
-			if n%u.bytes == 0 {
-				return strconv.FormatUint(n/u.bytes, 10) + u.name
-			}
+	return numeric(k, field, FormatSize, parseSize)
+}
+
+// FormatSize formats a size exactly, in the largest unit that divides it.
+func FormatSize(n uint64) string {
+	for _, u := range units {
+		if n%u.bytes == 0 {
+			return strconv.FormatUint(n/u.bytes, 10) + u.name
 		}
-		return strconv.FormatUint(n, 10)
 	}
-	return numeric(k, field, format, func(s string) (uint64, error) {
-		times := uint64(1)
-		for _, u := range units {
-			if digits, ok := strings.CutSuffix(s, u.name); ok {
-				s, times = digits, u.bytes
-				break
-			}
+	return strconv.FormatUint(n, 10)
+}
+
+func parseSize(s string) (uint64, error) {
+	times := uint64(1)
+	for _, u := range units {
+		if digits, ok := strings.CutSuffix(s, u.name); ok {
+			s, times = digits, u.bytes
+			break
 		}
-		n, err := strconv.ParseUint(s, 10, 64)
-		if err != nil || n > math.MaxUint64/times {
-			return 0, fmt.Errorf("it is not a size")
-		}
-		return n * times, nil
-	})
+	}
+	n, err := strconv.ParseUint(s, 10, 64)
+	if err != nil || n > math.MaxUint64/times {
+		return 0, fmt.Errorf("it is not a size")
+	}
+	return n * times, nil
 }
 
 func tierKey(name, about string, field func(*metapb.PolicyRecord) *string) Key {

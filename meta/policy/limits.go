@@ -16,6 +16,12 @@ const (
 	// maxFailoverAfter is the upper limit of failover_after. A longer wait could lock an operator out: the setting
 	// cannot be lowered while Cairn's own ranges wait for a leader.
 	maxFailoverAfter = 5 * time.Minute
+	// defaultSplitBytes lets a shard move within seconds, and is CockroachDB's limit for a range.
+	defaultSplitBytes = 512 << 20
+	// defaultMergeAfter outlasts the pauses of a load, such as the restart of an application.
+	defaultMergeAfter = 10 * time.Minute
+	// defaultMaxShards allows for more than a terabyte, and stops a limit that is far too low before it does harm.
+	defaultMaxShards = 4096
 	// maxWitnesses keeps the witnesses a minority of the voters.
 	maxWitnesses = base.MaxVoters / 2
 	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node

@@ -14,7 +14,11 @@ import (
 
 // groupKey returns the name of the first key of a placement that is set and applies only to shard groups, or "".
 func groupKey(p *metapb.PlacementPolicy) string {
-	for _, k := range slices.Concat(roleKeys(), backupKeys()) {
+	return firstSetKey(p, roleKeys(), backupKeys(), splitKeys())
+}
+
+func firstSetKey(p *metapb.PlacementPolicy, keys ...[]Key) string {
+	for _, k := range slices.Concat(keys...) {
 		if k.Get(&metapb.PolicyRecord{Placement: p}) != unset {
 			return k.Name
 		}
@@ -45,7 +49,12 @@ func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
 // CheckGroup returns a *base.Refused if a placement asks for roles that a group with these settings cannot have.
 func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 	hasInSyncSet := p.GetWitnesses() > 0 || g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
-	switch key := groupKey(p); {
+	isModulo := g.GetPartition() == metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED
+	if key := firstSetKey(p, splitKeys()); key != "" && isModulo {
+		return malformed(key+" applies only to a group whose shards can split",
+			"create a group with --partition key or --partition hash")
+	}
+	switch key := firstSetKey(p, roleKeys(), backupKeys()); {
 	case key == "":
 	case g.GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE:
 		return malformed(key+" does not apply to a database that elects its own leaders",

@@ -94,7 +94,11 @@ func (m *Manager) Policy(
 	if stored = s.stored(all); s.keyspace == 0 {
 		return stored, policy.Cluster(stored), nil
 	}
-	if effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0 /* ks: the whole cluster */)); s.shard == nil {
+	effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0 /* ks: the whole cluster */))
+	if s.group.GetPartition() != metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED {
+		policy.FillSplitDefaults(effective.Placement)
+	}
+	if s.shard == nil {
 		return stored, effective, nil
 	}
 	return policy.Shard(stored, *s.shard, nil /* inherited */), policy.Shard(stored, *s.shard, effective.Placement), nil
@@ -177,7 +181,8 @@ func (m *Manager) SetPolicy(
 // operator changes to end an outage need no survey, which would fail while the index has no leader.
 func needsSurvey(a, b *metapb.PolicyRecord) bool {
 	differs := func(k policy.Key) bool {
-		return k.Name != "failover_after" && k.Name != "never_lead" && k.Name != "min_copies" && k.Get(a) != k.Get(b)
+		return k.Name != "failover_after" && k.Name != "never_lead" && k.Name != "min_copies" && !k.PartitionedOnly &&
+			k.Get(a) != k.Get(b)
 	}
 	equal := func(x, y *metapb.ShardPolicy) bool { return proto.Equal(x, y) }
 	return slices.ContainsFunc(policy.Keys(), differs) || !slices.EqualFunc(a.Shards, b.Shards, equal)

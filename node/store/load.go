@@ -28,6 +28,7 @@ type loadStats struct {
 	// nextSample is the value of requests at which the keys of a request are sampled next. It is noSample while the
 	// range is not hot, and while a sample is being taken.
 	nextSample atomic.Uint64
+	keepUntil  atomic.Int64 // a base.Instant before which the stats are kept even without requests
 
 	mu         sync.Mutex
 	meter      *load.Meter
@@ -68,6 +69,22 @@ func (s *Store) loadStats(id base.RangeID, r *replica) *loadStats {
 func (t *loadStats) restart(s *Store, id base.RangeID) {
 	seed := uint64(s.cfg.Incarnation)<<32 ^ uint64(id)
 	t.meter, t.counted = load.NewMeter(s.Now(), base.NewRand(seed)), t.requests.Load()
+}
+
+// RestartLoad discards the measured load of a range whose shard starts to serve on this node. The shard may have had
+// clients before, so its Rate covers only the time from now on, and does not rise slowly from 0.
+func (s *Store) RestartLoad(id base.RangeID) {
+	r := s.replica(id)
+	if r == nil {
+		return
+	}
+	t := s.loadStats(id, r)
+	t.keepUntil.Store(int64(s.Now().Add(load.LoadSettle)))
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.restart(s, id)
+	t.meter.Extrapolate()
+	t.descriptor = nil // so that measure does not restart it again
 }
 
 // countRead counts a read.
@@ -128,15 +145,23 @@ func (t *loadStats) sample(span load.Span, ok bool) {
 // restarts at 0 after a split or a leader change, so a low rate means an idle range only if it persists. Reads that a
 // follower serves count only on the follower's node.
 func (s *Store) Rate(id base.RangeID) float64 {
+	average, _ := s.RecentRates(id)
+	return average
+}
+
+// RecentRates returns the Rate of a range, and its requests per second during the last LoadInterval.
+func (s *Store) RecentRates(id base.RangeID) (average, latest float64) {
 	r := s.replica(id)
 	if r == nil {
-		return 0
+		return 0, 0
 	}
 	t := r.load.Load()
 	if t == nil {
-		return 0
+		return 0, 0
 	}
-	return t.rate()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.meter.Rate(), t.meter.LatestRate()
 }
 
 func (t *loadStats) rate() float64 {
@@ -191,7 +216,7 @@ func (s *Store) MeasureLoads(threshold float64) (hot []HotRange) {
 		if v.Windows > 0 {
 			hot = append(hot, HotRange{d, v})
 		}
-		if v.Rate < LoadIdle && r.load.CompareAndSwap(t, nil) {
+		if v.Rate < LoadIdle && int64(s.Now()) >= t.keepUntil.Load() && r.load.CompareAndSwap(t, nil) {
 			s.dropLoadStats(id, t)
 		}
 	}
