@@ -4,7 +4,7 @@
 // Each copy of a shard has a log and a map of items, both in Pebble. The leader appends a write to its log, and the
 // followers fetch it. Once enough copies have synced the write, the leader applies and acknowledges it. Start reading
 // at storage.go, which has the methods that Cairn calls; then txn.go for clients, and leader.go and follower.go for
-// replication.
+// replication. The other files implement optional interfaces: for example, split.go splits and merges shards.
 package shardkv
 
 import (
@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/bloom"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
@@ -30,7 +31,7 @@ import (
 )
 
 // DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler,
-// shard.Replacer and shard.Configurable.
+// shard.Splitter, shard.Replacer and shard.Configurable.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
 	throttle
@@ -41,6 +42,7 @@ type DB struct {
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
+	index  index
 
 	mu          sync.Mutex
 	copies      map[shard.ID]*replica
@@ -49,10 +51,7 @@ type DB struct {
 
 // Open opens a database, and creates it if necessary.
 func Open(dir string) (*DB, error) {
-	p, err := pebble.Open(dir, &pebble.Options{
-		FormatMajorVersion: pebble.FormatNewest,
-		Logger:             quietLogger{pebble.DefaultLogger},
-	})
+	p, err := pebble.Open(dir, pebbleOptions())
 	if err != nil {
 		return nil, err
 	}
@@ -75,9 +74,22 @@ func Open(dir string) (*DB, error) {
 	for k, v := range scan(p, []byte{kindMeta}, []byte{kindMeta + 1}) {
 		r := d.lockCopy(shard.ID(binary.BigEndian.Uint32(k[1:])), true /* create */)
 		must(proto.Unmarshal(v, r.meta))
+		r.loadChunks()
 		r.mu.Unlock()
 	}
 	return d, nil
+}
+
+func pebbleOptions() *pebble.Options {
+	o := &pebble.Options{
+		FormatMajorVersion:          pebble.FormatNewest,
+		Logger:                      quietLogger{pebble.DefaultLogger},
+		CacheSize:                   cacheBytes,
+		MemTableSize:                memtableBytes,
+		MemTableStopWritesThreshold: maxMemtables,
+	}
+	o.Levels[0].FilterPolicy = bloom.FilterPolicy(10) // each put reads its key first; the other levels inherit this
+	return o
 }
 
 // Serve serves clients and other nodes until Close.
@@ -98,7 +110,7 @@ func (d *DB) lockCopy(id shard.ID, create bool) *replica {
 	d.mu.Lock()
 	r := d.copies[id]
 	if r == nil {
-		r = &replica{db: d, id: id, meta: emptyMeta(), changed: make(chan struct{}), followers: map[copyID]*follower{}}
+		r = d.newReplica(id)
 		if create {
 			d.copies[id] = r
 		}
@@ -128,13 +140,15 @@ func (d *DB) eachLocked(ids ...shard.ID) iter.Seq[*replica] {
 // sync returns when all earlier writes are on disk. Concurrent calls share one sync.
 func (d *DB) sync() { must(d.pebble.LogData(nil, pebble.Sync)) }
 
-// A key in Pebble starts with its kind and its shard.
+// A key in Pebble starts with its kind. Up to kindFormer, the shard follows.
 const (
 	kindItems    = 0 // items have the kind 0 or 1 (Meta.Slot); an incoming snapshot is written to the other one
 	kindLog      = 2
 	kindMeta     = 3
 	kindPrepared = 4 // a dump that a restore or an upgrade has built
 	kindFormer   = 5 // a dump of the items that were replaced
+	kindExtent   = 6 // replaces kindItems if the shard can split; see extent.go
+	kindSize     = 7 // see chunk
 )
 
 func key(kind uint32, id shard.ID, rest ...byte) []byte {
@@ -168,6 +182,12 @@ func encode(m proto.Message) []byte {
 	raw, err := proto.Marshal(m)
 	must(err)
 	return raw
+}
+
+func decodeItem(raw []byte) *kvpb.Item {
+	item := &kvpb.Item{}
+	must(proto.Unmarshal(raw, item))
+	return item
 }
 
 // must ends the process after an error of the local disk, as Pebble does. Other nodes take over its shards.

@@ -17,6 +17,8 @@ type leader struct {
 	synced  uint64                       // offset up to which its own log is durable
 	writes  map[uint64]chan *kvpb.Result // pending writes by offset; a channel is closed if the outcome is unknown
 
+	requests []request // the latest requests, oldest first; see splitLoad
+
 	calls         int                // number of Cairn's calls that wait for followers
 	awaited       map[uint64]awaited // by replica; see trackStalls
 	stallCheckDue bool
@@ -199,7 +201,7 @@ func (r *replica) advanceCommit() {
 		// Apply all records of earlier epochs. Snapshots contain only applied records, and must not replace a
 		// follower's log by a shorter one.
 		r.apply(r.leader.first)
-		if r.meta.Applied < r.leader.synced && r.assignment.Leads() {
+		if r.meta.Applied < r.leader.synced && r.assignment.HasLease() {
 			r.apply(r.leader.synced)
 		}
 	}

@@ -15,6 +15,22 @@ const (
 	windowBytes = 4 << 20
 	// streamWorkers is the number of goroutines that gRPC reuses, which saves growing a new stack for each request.
 	streamWorkers = 64
+	// memtableBytes is the size to which Pebble's memtables grow. With the default, a shard of gigabytes spends most of
+	// its time on compactions.
+	memtableBytes = 32 << 20
+	// maxMemtables is the number of full memtables at which writes wait for a flush.
+	maxMemtables = 4
+	// cacheBytes is the size of Pebble's cache, from which Pebble subtracts the memtables.
+	cacheBytes = maxMemtables*memtableBytes + 64<<20
+	// chunkBytes is the size above which a chunk is divided. Requests wait while half of it is read.
+	chunkBytes = 2 * batchBytes
+	// maxLoadSamples is the number of requests whose keys a leader remembers. Their median is within about 5% of the
+	// middle of the load.
+	maxLoadSamples = 512
+	// minLoadSamples is the number of requests below which a leader proposes no split by load.
+	minLoadSamples = 16
+	// loadWindow is the age above which a request does not count for a split by load, because a hot spot may move.
+	loadWindow = 10 * time.Second
 	// minFreeBytes is the free disk space below which the node refuses new copies.
 	minFreeBytes = 64 << 20
 	// maxSamples limits the request durations that are kept between two calls of Latency.

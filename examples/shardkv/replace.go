@@ -30,6 +30,9 @@ func (d *DB) Replace(ctx context.Context, step shard.Replacement) (shard.Progres
 	if ctx.Err() != nil || step.Step == shard.StepFinish {
 		return shard.Progress{Done: true}, ctx.Err()
 	}
+	if r.partitioned() {
+		return shard.Progress{Failure: "shardkv restores and upgrades only the shards of a modulo group"}, nil
+	}
 	if step.Step == shard.StepStop && r.leader != nil {
 		r.leader.serving = false
 	}
@@ -128,7 +131,7 @@ func (r *replica) dump() *kvpb.SnapshotResponse {
 		r.execute(b, txn)
 	}
 	dump := &kvpb.SnapshotResponse{Meta: &kvpb.Meta{Last: r.meta.Last, Committed: r.meta.Applied, Bytes: r.meta.Bytes}}
-	for _, v := range scan(b, key(kindItems+r.meta.Slot, r.id), key(kindItems+r.meta.Slot, r.id+1)) {
+	for v := range encodedItems(b, r.extents()) {
 		dump.Items = append(dump.Items, slices.Clone(v))
 	}
 	return dump

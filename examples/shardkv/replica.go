@@ -23,6 +23,7 @@ type replica struct {
 	mu         sync.Mutex
 	changed    chan struct{} // closed and replaced when the role or an acknowledgement changes
 	meta       *kvpb.Meta    // the Positions in it are shared, so replace them instead of modifying them
+	chunks     []chunk       // in key order; empty unless the shard is partitioned
 	unsynced   bool          // the log may have changed since the last sync
 	assignment shard.Copy    // the argument of Cairn's last call of Follow, Lead or Confirm
 	route      *kvpb.Route   // where to send clients; nil if unknown
@@ -36,6 +37,10 @@ type replica struct {
 	leaderEnd     *kvpb.Position     // the last known end of the leader's log
 	stopSnapshot  context.CancelFunc // nil unless a snapshot is being received
 	snapshotPause time.Duration      // pause before the next snapshot; doubles after each failure
+}
+
+func (d *DB) newReplica(id shard.ID) *replica {
+	return &replica{db: d, id: id, meta: emptyMeta(), changed: make(chan struct{}), followers: map[copyID]*follower{}}
 }
 
 func emptyMeta() *kvpb.Meta { return &kvpb.Meta{Start: &kvpb.Position{}, Last: &kvpb.Position{}} }
@@ -55,6 +60,30 @@ func (r *replica) acceptEpoch(e shard.Epoch) error {
 	}
 	r.meta.Epoch, r.failure = uint64(e), ""
 	return r.db.ctx.Err()
+}
+
+// open creates the copy if necessary, and lets requests find it. The caller must persist a new copy.
+func (r *replica) open(c shard.Copy) {
+	r.meta.Exists = true
+	if c.Partition == shard.Modulo {
+		return
+	}
+	if !r.partitioned() {
+		r.meta.Extents, r.chunks = []*kvpb.Extent{newExtent(c.Span)}, []chunk{{start: c.Span.Start}}
+		b := r.db.pebble.NewBatch()
+		storeChunk(b, r.meta.Extents[0], r.chunks[0])
+		r.write(b)
+	}
+	r.db.index.replace(shard.Part{ID: r.id, Span: r.span()})
+}
+
+// retire stops the copy, and deletes everything except its items.
+func (r *replica) retire(b *pebble.Batch) {
+	r.stop()
+	clear(r.followers)
+	eraseExtents(b, r.incoming())
+	r.erase(b, kindLog, kindMeta, kindPrepared)
+	r.meta, r.chunks, r.leaderEnd, r.assignment = emptyMeta(), nil, nil, shard.Copy{}
 }
 
 // stop ends leading and following.
@@ -150,7 +179,7 @@ func (r *replica) positionAt(offset uint64) *kvpb.Position {
 func (r *replica) trimLog(b *pebble.Batch) {
 	keep := uint64(logKeep)
 	for _, f := range r.followers {
-		if !f.caughtUp {
+		if !f.caughtUp || f.synced+logKeep < r.meta.Last.Offset {
 			keep = logMax
 		}
 	}

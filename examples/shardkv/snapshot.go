@@ -8,7 +8,6 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
@@ -22,7 +21,7 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 		r.mu.Unlock()
 		return errNotLeader
 	}
-	snap, kind := d.pebble.NewSnapshot(), kindItems+r.meta.Slot
+	snap, extents := d.pebble.NewSnapshot(), r.extents()
 	defer snap.Close()
 	meta := &kvpb.Meta{Last: r.positionAt(r.meta.Applied), Committed: r.meta.Committed, Bytes: r.meta.Bytes}
 	isVoter := slices.ContainsFunc(r.assignment.Members, func(m shard.Member) bool {
@@ -30,7 +29,7 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 	})
 	r.mu.Unlock()
 	part, size := &kvpb.SnapshotResponse{Throttled: !isVoter}, 0
-	for _, v := range scan(snap, key(kind, r.id), key(kind, r.id+1)) {
+	for v := range encodedItems(snap, extents) {
 		part.Items, part.Checksum = append(part.Items, slices.Clone(v)), crc32.Update(part.Checksum, crc32.IEEETable, v)
 		if size += len(v); size > batchBytes {
 			d.awaitRateLimit(rpc.Context(), part)
@@ -50,7 +49,11 @@ func (r *replica) startSnapshot(conn *grpc.ClientConn) {
 	ctx, cancel := context.WithCancel(r.db.ctx)
 	r.stopSnapshot = cancel
 	b, req := r.db.pebble.NewBatch(), &kvpb.SnapshotRequest{Fetch: r.nextFetch()}
-	r.erase(b, kindItems+1-r.meta.Slot) // an earlier snapshot may have failed halfway
+	eraseExtents(b, r.incoming()) // an earlier snapshot may have failed halfway
+	if r.partitioned() {
+		r.meta.Incoming = newExtent(r.span())
+		storeChunk(b, r.meta.Incoming, chunk{start: r.span().Start})
+	}
 	r.write(b)
 	pause := r.snapshotPause // back off, because each attempt makes the leader read the whole shard
 	r.snapshotPause = min(max(2*pause, retryPause), maxSnapshotPause)
@@ -81,8 +84,8 @@ func (r *replica) startSnapshot(conn *grpc.ClientConn) {
 	})
 }
 
-// install locks the copy, and writes a part of a snapshot to the unused slot (Meta.Slot). The last part switches the
-// slots, so that the snapshot replaces the items atomically. sum is the checksum of the earlier parts.
+// install locks the copy, and writes a part of a snapshot to the incoming extent. The last part switches the
+// extents, so that the snapshot replaces the items atomically. sum is the checksum of the earlier parts.
 func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum uint32) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -99,18 +102,29 @@ func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum 
 	b := r.db.pebble.NewBatch()
 	r.load(b, part)
 	r.write(b)
+	if part.Meta != nil {
+		r.loadChunks()
+	}
 	return nil
 }
 
 // load adds a part of a snapshot to a batch.
 func (r *replica) load(b *pebble.Batch, part *kvpb.SnapshotResponse) {
-	m, item := r.meta, &kvpb.Item{}
+	m, e, size := r.meta, r.incoming(), int64(0)
 	for _, v := range part.Items {
-		must(proto.Unmarshal(v, item))
-		must(b.Set(key(kindItems+1-m.Slot, r.id, item.Key...), v, nil))
+		item := decodeItem(v)
+		must(b.Set(slices.Concat(e.Prefix, item.Key), v, nil))
+		size += itemSize(item)
+	}
+	if r.partitioned() && size > 0 {
+		storeChunk(b, e, chunk{string(decodeItem(part.Items[0]).Key), size})
 	}
 	if end := part.Meta; end != nil {
-		r.erase(b, kindItems+m.Slot, kindLog)
+		eraseExtents(b, r.extents()...)
+		r.erase(b, kindLog)
+		if r.partitioned() {
+			m.Extents, m.Incoming = []*kvpb.Extent{e}, nil
+		}
 		m.Slot, m.Start, m.Last = 1-m.Slot, end.Last, end.Last
 		m.Applied, m.Committed, m.Bytes = end.Last.Offset, end.Committed, end.Bytes
 	}

@@ -33,10 +33,13 @@ func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, e
 }
 
 // Follow implements shard.Storage.
-func (d *DB) Follow(_ context.Context, c shard.Copy) error {
+func (d *DB) Follow(ctx context.Context, c shard.Copy) error {
 	r := d.lockCopy(c.ID, true /* create */)
 	defer r.mu.Unlock()
 	if !r.meta.Exists {
+		if ctx.Err() != nil { // a cancelled call may arrive after Cut
+			return ctx.Err()
+		}
 		if disk, err := vfs.Default.GetDiskUsage(d.dir); err == nil && disk.AvailBytes < minFreeBytes {
 			return fmt.Errorf("disk full: %d bytes are free", disk.AvailBytes)
 		}
@@ -44,7 +47,8 @@ func (d *DB) Follow(_ context.Context, c shard.Copy) error {
 	if err := r.acceptEpoch(c.Epoch); err != nil {
 		return err
 	}
-	r.meta.Exists, r.meta.Lost = true, r.meta.Lost || c.Lost
+	r.meta.Lost = r.meta.Lost || c.Lost
+	r.open(c)
 	r.persist()
 	r.assignment, r.fetchQueue = c, d.queueFor(c.Leader.Endpoint)
 	r.route = &kvpb.Route{Epoch: uint64(c.Epoch), Endpoint: c.Leader.Endpoint}
@@ -63,7 +67,8 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 	if err := r.acceptEpoch(c.Epoch); err != nil {
 		return err
 	}
-	r.assignment, r.route, r.meta.Exists = c, nil, true
+	r.open(c)
+	r.assignment, r.route = c, nil
 	if r.leader == nil {
 		r.append(&kvpb.Record{Epoch: r.meta.Epoch})
 		r.persist()
@@ -122,11 +127,9 @@ func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 func (d *DB) Drop(_ context.Context, id shard.ID) error {
 	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
-	r.stop()
-	clear(r.followers)
-	r.meta, r.leaderEnd = emptyMeta(), nil
 	b := d.pebble.NewBatch()
-	r.erase(b, kindItems, kindItems+1, kindLog, kindMeta, kindPrepared)
+	eraseExtents(b, r.extents()...)
+	r.retire(b)
 	return b.Commit(pebble.Sync)
 }
 

@@ -32,6 +32,7 @@ func newCopies(t *testing.T) *copies {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	c := &copies{T: t, ctx: ctx}
 	c.goal = shard.Copy{Members: make([]shard.Member, 3), Leads: func() bool { return !c.expired.Load() }}
+	c.goal.HasLease = c.goal.Leads
 	for i := range c.dbs {
 		c.open(i, t.TempDir())
 	}

@@ -122,19 +122,19 @@ func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
 		return result
 	}
 	for _, put := range txn.Puts {
-		item := &kvpb.Item{Key: put.Key, Created: result.Offset}
-		if !get(b, r.itemKey(put.Key), item) {
-			r.meta.Bytes += int64(len(put.Key))
+		item, growth := &kvpb.Item{Key: put.Key, Created: result.Offset}, itemSize(put)
+		if get(b, r.itemKey(put.Key), item) {
+			growth -= itemSize(item)
 		}
-		r.meta.Bytes += int64(len(put.Value) - len(item.Value))
 		item.Value, item.Modified, item.Version = put.Value, result.Offset, item.Version+1
 		must(b.Set(r.itemKey(put.Key), encode(item), nil))
+		r.resize(b, put.Key, growth)
 	}
 	for _, k := range txn.Deletes {
 		if item := (&kvpb.Item{}); get(b, r.itemKey(k), item) {
 			result.Deleted++
-			r.meta.Bytes -= int64(len(k) + len(item.Value))
 			must(b.Delete(r.itemKey(k), nil))
+			r.resize(b, k, -itemSize(item))
 		}
 	}
 	return result
@@ -153,12 +153,7 @@ func (r *replica) conditionsHold(from pebble.Reader, txn *kvpb.Txn) bool {
 
 func (r *replica) read(txn *kvpb.Txn) (items []*kvpb.Item) {
 	if bytes.Compare(txn.ReadFrom, txn.ReadTo) < 0 {
-		for _, v := range scan(r.db.pebble, r.itemKey(txn.ReadFrom), r.itemKey(txn.ReadTo)) {
-			items = append(items, &kvpb.Item{})
-			must(proto.Unmarshal(v, items[len(items)-1]))
-		}
+		items = slices.Collect(r.items(r.db.pebble, shard.Span{Start: string(txn.ReadFrom), End: string(txn.ReadTo)}))
 	}
 	return items
 }
-
-func (r *replica) itemKey(k []byte) []byte { return key(kindItems+r.meta.Slot, r.id, k...) }

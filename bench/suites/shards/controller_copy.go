@@ -117,6 +117,7 @@ func (l *localCopy) takeOver(ctx context.Context, goal shard.Copy, yieldedAt *sh
 		}
 	}
 	goal.Leads = func() bool { return time.Now().Before(*l.leaseEnd.Load()) }
+	goal.HasLease = goal.Leads
 	if err := l.db.Lead(ctx, goal); err != nil {
 		return err
 	}

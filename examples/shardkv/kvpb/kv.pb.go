@@ -898,11 +898,13 @@ type Meta struct {
 	Last          *Position              `protobuf:"bytes,4,opt,name=last,proto3" json:"last,omitempty"`
 	Committed     uint64                 `protobuf:"varint,5,opt,name=committed,proto3" json:"committed,omitempty"` // a majority has the records up to this offset
 	Applied       uint64                 `protobuf:"varint,6,opt,name=applied,proto3" json:"applied,omitempty"`
-	Bytes         int64                  `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`      // of all keys and values
-	Slot          uint32                 `protobuf:"varint,8,opt,name=slot,proto3" json:"slot,omitempty"`        // of the items, 0 or 1; a snapshot is written to the other one
-	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`        // the copy replaces a lost one, and is not complete yet
-	Floor         *Position              `protobuf:"bytes,10,opt,name=floor,proto3" json:"floor,omitempty"`      // with `lost`: the leader's position when copying started
-	Lineage       uint64                 `protobuf:"varint,11,opt,name=lineage,proto3" json:"lineage,omitempty"` // see shard.Lineage
+	Bytes         int64                  `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`       // of all keys and values
+	Slot          uint32                 `protobuf:"varint,8,opt,name=slot,proto3" json:"slot,omitempty"`         // of the items, 0 or 1; a snapshot is written to the other one
+	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`         // the copy replaces a lost one, and is not complete yet
+	Floor         *Position              `protobuf:"bytes,10,opt,name=floor,proto3" json:"floor,omitempty"`       // with `lost`: the leader's position when copying started
+	Lineage       uint64                 `protobuf:"varint,11,opt,name=lineage,proto3" json:"lineage,omitempty"`  // see shard.Lineage
+	Extents       []*Extent              `protobuf:"bytes,12,rep,name=extents,proto3" json:"extents,omitempty"`   // replaces `slot` if the shard owns a span of keys
+	Incoming      *Extent                `protobuf:"bytes,13,opt,name=incoming,proto3" json:"incoming,omitempty"` // with `extents`: the items of an incomplete snapshot
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1014,6 +1016,81 @@ func (x *Meta) GetLineage() uint64 {
 	return 0
 }
 
+func (x *Meta) GetExtents() []*Extent {
+	if x != nil {
+		return x.Extents
+	}
+	return nil
+}
+
+func (x *Meta) GetIncoming() *Extent {
+	if x != nil {
+		return x.Incoming
+	}
+	return nil
+}
+
+// Extent is a span of items that are stored under a common prefix.
+type Extent struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"` // exclusive; empty: no limit
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Extent) Reset() {
+	*x = Extent{}
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Extent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Extent) ProtoMessage() {}
+
+func (x *Extent) ProtoReflect() protoreflect.Message {
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Extent.ProtoReflect.Descriptor instead.
+func (*Extent) Descriptor() ([]byte, []int) {
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Extent) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *Extent) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *Extent) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
 var File_examples_shardkv_kvpb_kv_proto protoreflect.FileDescriptor
 
 const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
@@ -1082,7 +1159,7 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x05items\x18\x01 \x03(\fR\x05items\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\aR\bchecksum\x12\x1c\n" +
 	"\tthrottled\x18\x03 \x01(\bR\tthrottled\x12$\n" +
-	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xc6\x02\n" +
+	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xa4\x03\n" +
 	"\x04Meta\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12*\n" +
@@ -1095,7 +1172,13 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x04lost\x18\t \x01(\bR\x04lost\x12*\n" +
 	"\x05floor\x18\n" +
 	" \x01(\v2\x14.shardkv.v1.PositionR\x05floor\x12\x18\n" +
-	"\alineage\x18\v \x01(\x04R\alineage2\xd5\x01\n" +
+	"\alineage\x18\v \x01(\x04R\alineage\x12,\n" +
+	"\aextents\x18\f \x03(\v2\x12.shardkv.v1.ExtentR\aextents\x12.\n" +
+	"\bincoming\x18\r \x01(\v2\x12.shardkv.v1.ExtentR\bincoming\"H\n" +
+	"\x06Extent\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end2\xd5\x01\n" +
 	"\aShardKV\x123\n" +
 	"\x02Do\x12\x15.shardkv.v1.DoRequest\x1a\x16.shardkv.v1.DoResponse\x12L\n" +
 	"\tReplicate\x12\x1c.shardkv.v1.ReplicateRequest\x1a\x1d.shardkv.v1.ReplicateResponse(\x010\x01\x12G\n" +
@@ -1113,7 +1196,7 @@ func file_examples_shardkv_kvpb_kv_proto_rawDescGZIP() []byte {
 	return file_examples_shardkv_kvpb_kv_proto_rawDescData
 }
 
-var file_examples_shardkv_kvpb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_examples_shardkv_kvpb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_examples_shardkv_kvpb_kv_proto_goTypes = []any{
 	(*DoRequest)(nil),         // 0: shardkv.v1.DoRequest
 	(*DoResponse)(nil),        // 1: shardkv.v1.DoResponse
@@ -1130,6 +1213,7 @@ var file_examples_shardkv_kvpb_kv_proto_goTypes = []any{
 	(*SnapshotRequest)(nil),   // 12: shardkv.v1.SnapshotRequest
 	(*SnapshotResponse)(nil),  // 13: shardkv.v1.SnapshotResponse
 	(*Meta)(nil),              // 14: shardkv.v1.Meta
+	(*Extent)(nil),            // 15: shardkv.v1.Extent
 }
 var file_examples_shardkv_kvpb_kv_proto_depIdxs = []int32{
 	3,  // 0: shardkv.v1.DoRequest.txn:type_name -> shardkv.v1.Txn
@@ -1149,17 +1233,19 @@ var file_examples_shardkv_kvpb_kv_proto_depIdxs = []int32{
 	6,  // 14: shardkv.v1.Meta.start:type_name -> shardkv.v1.Position
 	6,  // 15: shardkv.v1.Meta.last:type_name -> shardkv.v1.Position
 	6,  // 16: shardkv.v1.Meta.floor:type_name -> shardkv.v1.Position
-	0,  // 17: shardkv.v1.ShardKV.Do:input_type -> shardkv.v1.DoRequest
-	8,  // 18: shardkv.v1.ShardKV.Replicate:input_type -> shardkv.v1.ReplicateRequest
-	12, // 19: shardkv.v1.ShardKV.Snapshot:input_type -> shardkv.v1.SnapshotRequest
-	1,  // 20: shardkv.v1.ShardKV.Do:output_type -> shardkv.v1.DoResponse
-	9,  // 21: shardkv.v1.ShardKV.Replicate:output_type -> shardkv.v1.ReplicateResponse
-	13, // 22: shardkv.v1.ShardKV.Snapshot:output_type -> shardkv.v1.SnapshotResponse
-	20, // [20:23] is the sub-list for method output_type
-	17, // [17:20] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	15, // 17: shardkv.v1.Meta.extents:type_name -> shardkv.v1.Extent
+	15, // 18: shardkv.v1.Meta.incoming:type_name -> shardkv.v1.Extent
+	0,  // 19: shardkv.v1.ShardKV.Do:input_type -> shardkv.v1.DoRequest
+	8,  // 20: shardkv.v1.ShardKV.Replicate:input_type -> shardkv.v1.ReplicateRequest
+	12, // 21: shardkv.v1.ShardKV.Snapshot:input_type -> shardkv.v1.SnapshotRequest
+	1,  // 22: shardkv.v1.ShardKV.Do:output_type -> shardkv.v1.DoResponse
+	9,  // 23: shardkv.v1.ShardKV.Replicate:output_type -> shardkv.v1.ReplicateResponse
+	13, // 24: shardkv.v1.ShardKV.Snapshot:output_type -> shardkv.v1.SnapshotResponse
+	22, // [22:25] is the sub-list for method output_type
+	19, // [19:22] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_examples_shardkv_kvpb_kv_proto_init() }
@@ -1174,7 +1260,7 @@ func file_examples_shardkv_kvpb_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_examples_shardkv_kvpb_kv_proto_rawDesc), len(file_examples_shardkv_kvpb_kv_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
