@@ -33,6 +33,9 @@ http:
     - {selector: cairn.cluster.v1.Cluster.ListShards, get: "/api/v1/shard-groups/{group}/shards"}
     - {selector: cairn.cluster.v1.Cluster.ListBackups, get: "/api/v1/shard-groups/{group}/shards/{shard}/backups"}
     - {selector: cairn.cluster.v1.Cluster.BackUpShard, post: "/api/v1/shard-groups/{group}/shards/{shard}/backups", body: "*"}
+    - {selector: cairn.cluster.v1.Cluster.SplitShard, post: "/api/v1/shard-groups/{group}/shards/{shard}/split", body: "*"}
+    - {selector: cairn.cluster.v1.Cluster.MergeShards, post: "/api/v1/shard-groups/{group}/shards/{shard}/merge", body: "*"}
+    - {selector: cairn.cluster.v1.Cluster.AwaitReshard, post: /api/v1/reshards/await, body: "*"}
     - {selector: cairn.cluster.v1.Cluster.Own, post: "/api/v1/shard-groups/{group}/own", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.ChangeShard, post: "/api/v1/shard-groups/{group}/shards/{shard}/change", body: "*"}
 

@@ -5500,7 +5500,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xf9\x1f\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xa2\"\n" +
 	"\aCluster\x12Y\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
@@ -5537,7 +5537,11 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\fExplainRange\x12%.cairn.cluster.v1.ExplainRangeRequest\x1a&.cairn.cluster.v1.ExplainRangeResponse\"\x05\u0083\x1c\x01\x05\x12g\n" +
 	"\rTransferRange\x12&.cairn.cluster.v1.TransferRangeRequest\x1a'.cairn.cluster.v1.TransferRangeResponse\"\x05\u0083\x1c\x01\x06\x12^\n" +
 	"\n" +
-	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
+	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
+	"\n" +
+	"SplitShard\x12#.cairn.cluster.v1.SplitShardRequest\x1a$.cairn.cluster.v1.SplitShardResponse\"\x05\u0083\x1c\x01\x06\x12a\n" +
+	"\vMergeShards\x12$.cairn.cluster.v1.MergeShardsRequest\x1a%.cairn.cluster.v1.MergeShardsResponse\"\x05\u0083\x1c\x01\x06\x12d\n" +
+	"\fAwaitReshard\x12%.cairn.cluster.v1.AwaitReshardRequest\x1a&.cairn.cluster.v1.AwaitReshardResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
 	"\vBackUpShard\x12$.cairn.cluster.v1.BackUpShardRequest\x1a%.cairn.cluster.v1.BackUpShardResponse\"\x05\u0083\x1c\x01\x06\x12a\n" +
 	"\vListBackups\x12$.cairn.cluster.v1.ListBackupsRequest\x1a%.cairn.cluster.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\x05\x12I\n" +
 	"\x03Own\x12\x1c.cairn.cluster.v1.OwnRequest\x1a\x1d.cairn.cluster.v1.OwnResponse\"\x05\u0083\x1c\x01\x06\x12^\n" +
@@ -5669,32 +5673,38 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*ShardCopying)(nil),              // 98: cairn.cluster.v1.ShardCopying
 	(*ListEventsResponse)(nil),        // 99: cairn.cluster.v1.ListEventsResponse
 	(*ReplaceShardDataRequest)(nil),   // 100: cairn.cluster.v1.ReplaceShardDataRequest
-	(*BackUpShardRequest)(nil),        // 101: cairn.cluster.v1.BackUpShardRequest
-	(*ListBackupsRequest)(nil),        // 102: cairn.cluster.v1.ListBackupsRequest
-	(*OwnRequest)(nil),                // 103: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 104: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 105: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 106: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 107: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 108: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 109: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 110: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 111: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 112: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 113: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 114: cairn.cluster.v1.ListShardsResponse
-	(*BackUpShardResponse)(nil),       // 115: cairn.cluster.v1.BackUpShardResponse
-	(*ListBackupsResponse)(nil),       // 116: cairn.cluster.v1.ListBackupsResponse
-	(*OwnResponse)(nil),               // 117: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 118: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 119: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 120: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 121: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 122: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 123: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 124: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 125: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 126: cairn.cluster.v1.BundleResponse
+	(*SplitShardRequest)(nil),         // 101: cairn.cluster.v1.SplitShardRequest
+	(*MergeShardsRequest)(nil),        // 102: cairn.cluster.v1.MergeShardsRequest
+	(*AwaitReshardRequest)(nil),       // 103: cairn.cluster.v1.AwaitReshardRequest
+	(*BackUpShardRequest)(nil),        // 104: cairn.cluster.v1.BackUpShardRequest
+	(*ListBackupsRequest)(nil),        // 105: cairn.cluster.v1.ListBackupsRequest
+	(*OwnRequest)(nil),                // 106: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 107: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 108: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 109: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 110: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 111: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 112: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 113: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 114: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 115: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 116: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 117: cairn.cluster.v1.ListShardsResponse
+	(*SplitShardResponse)(nil),        // 118: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 119: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 120: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 121: cairn.cluster.v1.BackUpShardResponse
+	(*ListBackupsResponse)(nil),       // 122: cairn.cluster.v1.ListBackupsResponse
+	(*OwnResponse)(nil),               // 123: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 124: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 125: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 126: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 127: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 128: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 129: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 130: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 131: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 132: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5802,63 +5812,69 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	25,  // 102: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
 	27,  // 103: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
 	94,  // 104: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	101, // 105: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
-	102, // 106: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	103, // 107: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	95,  // 108: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	104, // 109: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	105, // 110: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	106, // 111: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	107, // 112: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	108, // 113: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	109, // 114: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	110, // 115: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	111, // 116: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	112, // 117: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 118: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 119: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 120: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 121: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 122: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 123: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 124: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 125: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 126: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 127: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 128: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 129: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 130: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 131: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 132: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 133: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 134: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 135: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 136: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	113, // 137: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 138: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 139: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 140: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 141: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 142: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 143: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 144: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 145: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	114, // 146: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	115, // 147: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	116, // 148: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	117, // 149: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	99,  // 150: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	118, // 151: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	119, // 152: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	120, // 153: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	121, // 154: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	122, // 155: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	123, // 156: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	124, // 157: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	125, // 158: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	126, // 159: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	118, // [118:160] is the sub-list for method output_type
-	76,  // [76:118] is the sub-list for method input_type
+	101, // 105: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
+	102, // 106: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
+	103, // 107: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
+	104, // 108: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
+	105, // 109: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
+	106, // 110: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	95,  // 111: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	107, // 112: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	108, // 113: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	109, // 114: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	110, // 115: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	111, // 116: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	112, // 117: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	113, // 118: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	114, // 119: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	115, // 120: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 121: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 122: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 123: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 124: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 125: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 126: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 127: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 128: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 129: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 130: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 131: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 132: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 133: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 134: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 135: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 136: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 137: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 138: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 139: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	116, // 140: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 141: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 142: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 143: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 144: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 145: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 146: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 147: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 148: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	117, // 149: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	118, // 150: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	119, // 151: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	120, // 152: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	121, // 153: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	122, // 154: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	123, // 155: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	99,  // 156: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	124, // 157: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	125, // 158: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	126, // 159: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	127, // 160: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	128, // 161: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	129, // 162: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	130, // 163: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	131, // 164: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	132, // 165: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	121, // [121:166] is the sub-list for method output_type
+	76,  // [76:121] is the sub-list for method input_type
 	76,  // [76:76] is the sub-list for extension type_name
 	76,  // [76:76] is the sub-list for extension extendee
 	0,   // [0:76] is the sub-list for field type_name

@@ -50,6 +50,9 @@ const (
 	Cluster_ExplainRange_FullMethodName      = "/cairn.cluster.v1.Cluster/ExplainRange"
 	Cluster_TransferRange_FullMethodName     = "/cairn.cluster.v1.Cluster/TransferRange"
 	Cluster_ListShards_FullMethodName        = "/cairn.cluster.v1.Cluster/ListShards"
+	Cluster_SplitShard_FullMethodName        = "/cairn.cluster.v1.Cluster/SplitShard"
+	Cluster_MergeShards_FullMethodName       = "/cairn.cluster.v1.Cluster/MergeShards"
+	Cluster_AwaitReshard_FullMethodName      = "/cairn.cluster.v1.Cluster/AwaitReshard"
 	Cluster_BackUpShard_FullMethodName       = "/cairn.cluster.v1.Cluster/BackUpShard"
 	Cluster_ListBackups_FullMethodName       = "/cairn.cluster.v1.Cluster/ListBackups"
 	Cluster_Own_FullMethodName               = "/cairn.cluster.v1.Cluster/Own"
@@ -125,6 +128,13 @@ type ClusterClient interface {
 	TransferRange(ctx context.Context, in *TransferRangeRequest, opts ...grpc.CallOption) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error)
+	// SplitShard starts to split a shard of a partitioned group. It returns when the key and the new ids are chosen. Follow the split with AwaitReshard.
+	SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error)
+	// MergeShards starts to merge a shard with its right neighbour. The smaller shard first moves to the nodes of the other one. Follow the merge with
+	// AwaitReshard.
+	MergeShards(ctx context.Context, in *MergeShardsRequest, opts ...grpc.CallOption) (*MergeShardsResponse, error)
+	// AwaitReshard returns the state of a split or merge when it has ended, or after about two seconds. Any node can answer, and the call changes nothing.
+	AwaitReshard(ctx context.Context, in *AwaitReshardRequest, opts ...grpc.CallOption) (*AwaitReshardResponse, error)
 	// BackUpShard asks the leader of a shard for a backup, and returns without waiting for it. With since_unix_micros it is idempotent. A change of the
 	// leader ends the backup, and repeating the request then starts it again.
 	BackUpShard(ctx context.Context, in *BackUpShardRequest, opts ...grpc.CallOption) (*BackUpShardResponse, error)
@@ -469,6 +479,36 @@ func (c *clusterClient) ListShards(ctx context.Context, in *ListShardsRequest, o
 	return out, nil
 }
 
+func (c *clusterClient) SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SplitShardResponse)
+	err := c.cc.Invoke(ctx, Cluster_SplitShard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) MergeShards(ctx context.Context, in *MergeShardsRequest, opts ...grpc.CallOption) (*MergeShardsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MergeShardsResponse)
+	err := c.cc.Invoke(ctx, Cluster_MergeShards_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) AwaitReshard(ctx context.Context, in *AwaitReshardRequest, opts ...grpc.CallOption) (*AwaitReshardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AwaitReshardResponse)
+	err := c.cc.Invoke(ctx, Cluster_AwaitReshard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) BackUpShard(ctx context.Context, in *BackUpShardRequest, opts ...grpc.CallOption) (*BackUpShardResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(BackUpShardResponse)
@@ -677,6 +717,13 @@ type ClusterServer interface {
 	TransferRange(context.Context, *TransferRangeRequest) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error)
+	// SplitShard starts to split a shard of a partitioned group. It returns when the key and the new ids are chosen. Follow the split with AwaitReshard.
+	SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error)
+	// MergeShards starts to merge a shard with its right neighbour. The smaller shard first moves to the nodes of the other one. Follow the merge with
+	// AwaitReshard.
+	MergeShards(context.Context, *MergeShardsRequest) (*MergeShardsResponse, error)
+	// AwaitReshard returns the state of a split or merge when it has ended, or after about two seconds. Any node can answer, and the call changes nothing.
+	AwaitReshard(context.Context, *AwaitReshardRequest) (*AwaitReshardResponse, error)
 	// BackUpShard asks the leader of a shard for a backup, and returns without waiting for it. With since_unix_micros it is idempotent. A change of the
 	// leader ends the backup, and repeating the request then starts it again.
 	BackUpShard(context.Context, *BackUpShardRequest) (*BackUpShardResponse, error)
@@ -799,6 +846,15 @@ func (UnimplementedClusterServer) TransferRange(context.Context, *TransferRangeR
 }
 func (UnimplementedClusterServer) ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListShards not implemented")
+}
+func (UnimplementedClusterServer) SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SplitShard not implemented")
+}
+func (UnimplementedClusterServer) MergeShards(context.Context, *MergeShardsRequest) (*MergeShardsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method MergeShards not implemented")
+}
+func (UnimplementedClusterServer) AwaitReshard(context.Context, *AwaitReshardRequest) (*AwaitReshardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AwaitReshard not implemented")
 }
 func (UnimplementedClusterServer) BackUpShard(context.Context, *BackUpShardRequest) (*BackUpShardResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BackUpShard not implemented")
@@ -1368,6 +1424,60 @@ func _Cluster_ListShards_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_SplitShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SplitShardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).SplitShard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_SplitShard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).SplitShard(ctx, req.(*SplitShardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_MergeShards_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MergeShardsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).MergeShards(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_MergeShards_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).MergeShards(ctx, req.(*MergeShardsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_AwaitReshard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AwaitReshardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).AwaitReshard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_AwaitReshard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).AwaitReshard(ctx, req.(*AwaitReshardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_BackUpShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(BackUpShardRequest)
 	if err := dec(in); err != nil {
@@ -1702,6 +1812,18 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListShards",
 			Handler:    _Cluster_ListShards_Handler,
+		},
+		{
+			MethodName: "SplitShard",
+			Handler:    _Cluster_SplitShard_Handler,
+		},
+		{
+			MethodName: "MergeShards",
+			Handler:    _Cluster_MergeShards_Handler,
+		},
+		{
+			MethodName: "AwaitReshard",
+			Handler:    _Cluster_AwaitReshard_Handler,
 		},
 		{
 			MethodName: "BackUpShard",

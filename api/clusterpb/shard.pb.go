@@ -80,6 +80,64 @@ func (BackupProblemKind) EnumDescriptor() ([]byte, []int) {
 	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{0}
 }
 
+type ReshardState int32
+
+const (
+	ReshardState_RESHARD_STATE_UNSPECIFIED ReshardState = 0
+	ReshardState_RESHARD_STATE_PLANNED     ReshardState = 1 // the result of a dry run
+	ReshardState_RESHARD_STATE_RUNNING     ReshardState = 2 // any failure still cancels the attempt
+	ReshardState_RESHARD_STATE_COMMITTED   ReshardState = 3 // the sources have ended, but the new shards are not settled yet
+	ReshardState_RESHARD_STATE_DONE        ReshardState = 4
+	ReshardState_RESHARD_STATE_CANCELLED   ReshardState = 5 // the sources continue
+)
+
+// Enum value maps for ReshardState.
+var (
+	ReshardState_name = map[int32]string{
+		0: "RESHARD_STATE_UNSPECIFIED",
+		1: "RESHARD_STATE_PLANNED",
+		2: "RESHARD_STATE_RUNNING",
+		3: "RESHARD_STATE_COMMITTED",
+		4: "RESHARD_STATE_DONE",
+		5: "RESHARD_STATE_CANCELLED",
+	}
+	ReshardState_value = map[string]int32{
+		"RESHARD_STATE_UNSPECIFIED": 0,
+		"RESHARD_STATE_PLANNED":     1,
+		"RESHARD_STATE_RUNNING":     2,
+		"RESHARD_STATE_COMMITTED":   3,
+		"RESHARD_STATE_DONE":        4,
+		"RESHARD_STATE_CANCELLED":   5,
+	}
+)
+
+func (x ReshardState) Enum() *ReshardState {
+	p := new(ReshardState)
+	*p = x
+	return p
+}
+
+func (x ReshardState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ReshardState) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_clusterpb_shard_proto_enumTypes[1].Descriptor()
+}
+
+func (ReshardState) Type() protoreflect.EnumType {
+	return &file_api_clusterpb_shard_proto_enumTypes[1]
+}
+
+func (x ReshardState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ReshardState.Descriptor instead.
+func (ReshardState) EnumDescriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{1}
+}
+
 type ListShardsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -478,6 +536,7 @@ type CopyStatus struct {
 	Hot              bool                   `protobuf:"varint,41,opt,name=hot,proto3" json:"hot,omitempty"`                                                // likewise: the load is above split_load, and splits cannot spread it
 	UpstreamRunning  bool                   `protobuf:"varint,10,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // see shard.Status
 	UpstreamShutDown bool                   `protobuf:"varint,11,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
+	Reshard          *Reshard               `protobuf:"bytes,12,opt,name=reshard,proto3" json:"reshard,omitempty"` // the split or merge that this node runs, or has cancelled in the last ten minutes
 	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
 	Backups          *BackupStatus          `protobuf:"bytes,21,opt,name=backups,proto3" json:"backups,omitempty"`   // on the leader only, if it has a repository or a schedule
 	Database         string                 `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"` // see shard.Status
@@ -605,6 +664,13 @@ func (x *CopyStatus) GetUpstreamShutDown() bool {
 		return x.UpstreamShutDown
 	}
 	return false
+}
+
+func (x *CopyStatus) GetReshard() *Reshard {
+	if x != nil {
+		return x.Reshard
+	}
+	return nil
 }
 
 func (x *CopyStatus) GetArchive() *metapb.ShardArchive {
@@ -873,6 +939,436 @@ func (x *BackupProblem) GetCause() string {
 	return ""
 }
 
+type SplitShardRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Key           []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"` // start of the right shard, which is a hash in a hash group; empty: the storage chooses it
+	DryRun        bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SplitShardRequest) Reset() {
+	*x = SplitShardRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SplitShardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SplitShardRequest) ProtoMessage() {}
+
+func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
+func (*SplitShardRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *SplitShardRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *SplitShardRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SplitShardRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *SplitShardRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type SplitShardResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reshard       *Reshard               `protobuf:"bytes,1,opt,name=reshard,proto3" json:"reshard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SplitShardResponse) Reset() {
+	*x = SplitShardResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SplitShardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SplitShardResponse) ProtoMessage() {}
+
+func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
+func (*SplitShardResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *SplitShardResponse) GetReshard() *Reshard {
+	if x != nil {
+		return x.Reshard
+	}
+	return nil
+}
+
+type MergeShardsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"` // the left one
+	DryRun        bool                   `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MergeShardsRequest) Reset() {
+	*x = MergeShardsRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MergeShardsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MergeShardsRequest) ProtoMessage() {}
+
+func (x *MergeShardsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MergeShardsRequest.ProtoReflect.Descriptor instead.
+func (*MergeShardsRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *MergeShardsRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *MergeShardsRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *MergeShardsRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type MergeShardsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reshard       *Reshard               `protobuf:"bytes,1,opt,name=reshard,proto3" json:"reshard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MergeShardsResponse) Reset() {
+	*x = MergeShardsResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MergeShardsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MergeShardsResponse) ProtoMessage() {}
+
+func (x *MergeShardsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MergeShardsResponse.ProtoReflect.Descriptor instead.
+func (*MergeShardsResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *MergeShardsResponse) GetReshard() *Reshard {
+	if x != nil {
+		return x.Reshard
+	}
+	return nil
+}
+
+type AwaitReshardRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reshard       *Reshard               `protobuf:"bytes,1,opt,name=reshard,proto3" json:"reshard,omitempty"` // from the previous response
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AwaitReshardRequest) Reset() {
+	*x = AwaitReshardRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AwaitReshardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AwaitReshardRequest) ProtoMessage() {}
+
+func (x *AwaitReshardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AwaitReshardRequest.ProtoReflect.Descriptor instead.
+func (*AwaitReshardRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *AwaitReshardRequest) GetReshard() *Reshard {
+	if x != nil {
+		return x.Reshard
+	}
+	return nil
+}
+
+type AwaitReshardResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reshard       *Reshard               `protobuf:"bytes,1,opt,name=reshard,proto3" json:"reshard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AwaitReshardResponse) Reset() {
+	*x = AwaitReshardResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AwaitReshardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AwaitReshardResponse) ProtoMessage() {}
+
+func (x *AwaitReshardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AwaitReshardResponse.ProtoReflect.Descriptor instead.
+func (*AwaitReshardResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *AwaitReshardResponse) GetReshard() *Reshard {
+	if x != nil {
+		return x.Reshard
+	}
+	return nil
+}
+
+// Reshard is one attempt to split a shard, or to merge two.
+type Reshard struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Group             string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Cut               *metapb.ShardCut       `protobuf:"bytes,2,opt,name=cut,proto3" json:"cut,omitempty"` // without positions. The ids of the results are 0 in a dry run
+	State             ReshardState           `protobuf:"varint,3,opt,name=state,proto3,enum=cairn.cluster.v1.ReshardState" json:"state,omitempty"`
+	Waiting           string                 `protobuf:"bytes,4,opt,name=waiting,proto3" json:"waiting,omitempty"` // what the attempt waits for, in a sentence; in a dry run, the move that it would need
+	Refusal           string                 `protobuf:"bytes,5,opt,name=refusal,proto3" json:"refusal,omitempty"` // why it was cancelled
+	StartedUnixMicros int64                  `protobuf:"varint,6,opt,name=started_unix_micros,json=startedUnixMicros,proto3" json:"started_unix_micros,omitempty"`
+	// The leader of the source `shard` runs the attempt on `node_id`, and only during `epoch`.
+	Shard         uint32 `protobuf:"varint,7,opt,name=shard,proto3" json:"shard,omitempty"`
+	NodeId        uint64 `protobuf:"varint,8,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Epoch         uint64 `protobuf:"varint,9,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	KeyspaceId    uint64 `protobuf:"varint,10,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Id            uint64 `protobuf:"varint,11,opt,name=id,proto3" json:"id,omitempty"` // random
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Reshard) Reset() {
+	*x = Reshard{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Reshard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Reshard) ProtoMessage() {}
+
+func (x *Reshard) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Reshard.ProtoReflect.Descriptor instead.
+func (*Reshard) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Reshard) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *Reshard) GetCut() *metapb.ShardCut {
+	if x != nil {
+		return x.Cut
+	}
+	return nil
+}
+
+func (x *Reshard) GetState() ReshardState {
+	if x != nil {
+		return x.State
+	}
+	return ReshardState_RESHARD_STATE_UNSPECIFIED
+}
+
+func (x *Reshard) GetWaiting() string {
+	if x != nil {
+		return x.Waiting
+	}
+	return ""
+}
+
+func (x *Reshard) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
+}
+
+func (x *Reshard) GetStartedUnixMicros() int64 {
+	if x != nil {
+		return x.StartedUnixMicros
+	}
+	return 0
+}
+
+func (x *Reshard) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *Reshard) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *Reshard) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Reshard) GetKeyspaceId() uint64 {
+	if x != nil {
+		return x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *Reshard) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
 type BackUpShardRequest struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Group           string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -886,7 +1382,7 @@ type BackUpShardRequest struct {
 
 func (x *BackUpShardRequest) Reset() {
 	*x = BackUpShardRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -898,7 +1394,7 @@ func (x *BackUpShardRequest) String() string {
 func (*BackUpShardRequest) ProtoMessage() {}
 
 func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -911,7 +1407,7 @@ func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardRequest.ProtoReflect.Descriptor instead.
 func (*BackUpShardRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BackUpShardRequest) GetGroup() string {
@@ -964,7 +1460,7 @@ type BackUpShardResponse struct {
 
 func (x *BackUpShardResponse) Reset() {
 	*x = BackUpShardResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -976,7 +1472,7 @@ func (x *BackUpShardResponse) String() string {
 func (*BackUpShardResponse) ProtoMessage() {}
 
 func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -989,7 +1485,7 @@ func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardResponse.ProtoReflect.Descriptor instead.
 func (*BackUpShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BackUpShardResponse) GetSinceUnixMicros() int64 {
@@ -1044,7 +1540,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1056,7 +1552,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1069,7 +1565,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListBackupsRequest) GetGroup() string {
@@ -1095,7 +1591,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1107,7 +1603,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1120,7 +1616,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{12}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -1141,7 +1637,7 @@ type ShardCopying struct {
 
 func (x *ShardCopying) Reset() {
 	*x = ShardCopying{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1153,7 +1649,7 @@ func (x *ShardCopying) String() string {
 func (*ShardCopying) ProtoMessage() {}
 
 func (x *ShardCopying) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1166,7 +1662,7 @@ func (x *ShardCopying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopying.ProtoReflect.Descriptor instead.
 func (*ShardCopying) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{13}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ShardCopying) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1196,7 +1692,7 @@ type ReplaceShardDataRequest struct {
 
 func (x *ReplaceShardDataRequest) Reset() {
 	*x = ReplaceShardDataRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1704,7 @@ func (x *ReplaceShardDataRequest) String() string {
 func (*ReplaceShardDataRequest) ProtoMessage() {}
 
 func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1717,7 @@ func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReplaceShardDataRequest) GetGroup() string {
@@ -1269,7 +1765,7 @@ type ReplaceShardDataResponse struct {
 
 func (x *ReplaceShardDataResponse) Reset() {
 	*x = ReplaceShardDataResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1281,7 +1777,7 @@ func (x *ReplaceShardDataResponse) String() string {
 func (*ReplaceShardDataResponse) ProtoMessage() {}
 
 func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1294,7 +1790,7 @@ func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReplaceShardDataResponse) GetOperation() *metapb.Operation {
@@ -1326,7 +1822,7 @@ type OwnRequest struct {
 
 func (x *OwnRequest) Reset() {
 	*x = OwnRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1338,7 +1834,7 @@ func (x *OwnRequest) String() string {
 func (*OwnRequest) ProtoMessage() {}
 
 func (x *OwnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1351,7 +1847,7 @@ func (x *OwnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRequest.ProtoReflect.Descriptor instead.
 func (*OwnRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *OwnRequest) GetGroup() string {
@@ -1409,7 +1905,7 @@ type OwnResponse struct {
 
 func (x *OwnResponse) Reset() {
 	*x = OwnResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1917,7 @@ func (x *OwnResponse) String() string {
 func (*OwnResponse) ProtoMessage() {}
 
 func (x *OwnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1930,7 @@ func (x *OwnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnResponse.ProtoReflect.Descriptor instead.
 func (*OwnResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *OwnResponse) GetCursor() uint64 {
@@ -1476,7 +1972,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1984,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1997,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{18}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
@@ -1537,7 +2033,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1549,7 +2045,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1562,7 +2058,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{19}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
@@ -1632,7 +2128,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\x8b\x05\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xc0\x05\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -1648,7 +2144,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x03hot\x18) \x01(\bR\x03hot\x12)\n" +
 	"\x10upstream_running\x18\n" +
 	" \x01(\bR\x0fupstreamRunning\x12,\n" +
-	"\x12upstream_shut_down\x18\v \x01(\bR\x10upstreamShutDown\x125\n" +
+	"\x12upstream_shut_down\x18\v \x01(\bR\x10upstreamShutDown\x123\n" +
+	"\areshard\x18\f \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\x125\n" +
 	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x128\n" +
 	"\abackups\x18\x15 \x01(\v2\x1e.cairn.cluster.v1.BackupStatusR\abackups\x12\x1a\n" +
 	"\bdatabase\x18\x16 \x01(\tR\bdatabase\x12H\n" +
@@ -1673,7 +2170,38 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\x0e2#.cairn.cluster.v1.BackupProblemKindR\x04kind\x12\x16\n" +
 	"\x06shards\x18\x02 \x01(\rR\x06shards\x12\x14\n" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\x12\x14\n" +
-	"\x05cause\x18\x04 \x01(\tR\x05cause\"\xa7\x01\n" +
+	"\x05cause\x18\x04 \x01(\tR\x05cause\"j\n" +
+	"\x11SplitShardRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\fR\x03key\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"I\n" +
+	"\x12SplitShardResponse\x123\n" +
+	"\areshard\x18\x01 \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\"Y\n" +
+	"\x12MergeShardsRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"J\n" +
+	"\x13MergeShardsResponse\x123\n" +
+	"\areshard\x18\x01 \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\"J\n" +
+	"\x13AwaitReshardRequest\x123\n" +
+	"\areshard\x18\x01 \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\"K\n" +
+	"\x14AwaitReshardResponse\x123\n" +
+	"\areshard\x18\x01 \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\"\xda\x02\n" +
+	"\aReshard\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
+	"\x03cut\x18\x02 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x03cut\x124\n" +
+	"\x05state\x18\x03 \x01(\x0e2\x1e.cairn.cluster.v1.ReshardStateR\x05state\x12\x18\n" +
+	"\awaiting\x18\x04 \x01(\tR\awaiting\x12\x18\n" +
+	"\arefusal\x18\x05 \x01(\tR\arefusal\x12.\n" +
+	"\x13started_unix_micros\x18\x06 \x01(\x03R\x11startedUnixMicros\x12\x14\n" +
+	"\x05shard\x18\a \x01(\rR\x05shard\x12\x17\n" +
+	"\anode_id\x18\b \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05epoch\x18\t \x01(\x04R\x05epoch\x12\x1f\n" +
+	"\vkeyspace_id\x18\n" +
+	" \x01(\x04R\n" +
+	"keyspaceId\x12\x0e\n" +
+	"\x02id\x18\v \x01(\x04R\x02id\"\xa7\x01\n" +
 	"\x12BackUpShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12 \n" +
@@ -1762,7 +2290,14 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"#BACKUP_PROBLEM_KIND_ARCHIVE_FAILING\x10\x01\x12'\n" +
 	"#BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING\x10\x02\x12%\n" +
 	"!BACKUP_PROBLEM_KIND_BACKUP_FAILED\x10\x03\x12&\n" +
-	"\"BACKUP_PROBLEM_KIND_BACKUP_OVERDUE\x10\x04B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\"BACKUP_PROBLEM_KIND_BACKUP_OVERDUE\x10\x04*\xb5\x01\n" +
+	"\fReshardState\x12\x1d\n" +
+	"\x19RESHARD_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15RESHARD_STATE_PLANNED\x10\x01\x12\x19\n" +
+	"\x15RESHARD_STATE_RUNNING\x10\x02\x12\x1b\n" +
+	"\x17RESHARD_STATE_COMMITTED\x10\x03\x12\x16\n" +
+	"\x12RESHARD_STATE_DONE\x10\x04\x12\x1b\n" +
+	"\x17RESHARD_STATE_CANCELLED\x10\x05B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_shard_proto_rawDescOnce sync.Once
@@ -1776,81 +2311,97 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_shard_proto_rawDescData
 }
 
-var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_api_clusterpb_shard_proto_goTypes = []any{
 	(BackupProblemKind)(0),           // 0: cairn.cluster.v1.BackupProblemKind
-	(*ListShardsRequest)(nil),        // 1: cairn.cluster.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),       // 2: cairn.cluster.v1.ListShardsResponse
-	(*ShardGroupStatus)(nil),         // 3: cairn.cluster.v1.ShardGroupStatus
-	(*AgentStatus)(nil),              // 4: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),              // 5: cairn.cluster.v1.ShardStatus
-	(*CopyStatus)(nil),               // 6: cairn.cluster.v1.CopyStatus
-	(*FollowerStatus)(nil),           // 7: cairn.cluster.v1.FollowerStatus
-	(*BackupStatus)(nil),             // 8: cairn.cluster.v1.BackupStatus
-	(*BackupProblem)(nil),            // 9: cairn.cluster.v1.BackupProblem
-	(*BackUpShardRequest)(nil),       // 10: cairn.cluster.v1.BackUpShardRequest
-	(*BackUpShardResponse)(nil),      // 11: cairn.cluster.v1.BackUpShardResponse
-	(*ListBackupsRequest)(nil),       // 12: cairn.cluster.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),      // 13: cairn.cluster.v1.ListBackupsResponse
-	(*ShardCopying)(nil),             // 14: cairn.cluster.v1.ShardCopying
-	(*ReplaceShardDataRequest)(nil),  // 15: cairn.cluster.v1.ReplaceShardDataRequest
-	(*ReplaceShardDataResponse)(nil), // 16: cairn.cluster.v1.ReplaceShardDataResponse
-	(*OwnRequest)(nil),               // 17: cairn.cluster.v1.OwnRequest
-	(*OwnResponse)(nil),              // 18: cairn.cluster.v1.OwnResponse
-	(*ListEventsRequest)(nil),        // 19: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),       // 20: cairn.cluster.v1.ListEventsResponse
-	nil,                              // 21: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	nil,                              // 22: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                              // 23: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                              // 24: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                              // 25: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                              // 26: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                              // 27: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                              // 28: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),    // 29: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),   // 30: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),     // 31: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),      // 32: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),       // 33: cairn.meta.v1.ShardBackup
-	(*metapb.Operation)(nil),         // 34: cairn.meta.v1.Operation
-	(*eventpb.Filter)(nil),           // 35: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),            // 36: cairn.event.v1.Event
+	(ReshardState)(0),                // 1: cairn.cluster.v1.ReshardState
+	(*ListShardsRequest)(nil),        // 2: cairn.cluster.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),       // 3: cairn.cluster.v1.ListShardsResponse
+	(*ShardGroupStatus)(nil),         // 4: cairn.cluster.v1.ShardGroupStatus
+	(*AgentStatus)(nil),              // 5: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),              // 6: cairn.cluster.v1.ShardStatus
+	(*CopyStatus)(nil),               // 7: cairn.cluster.v1.CopyStatus
+	(*FollowerStatus)(nil),           // 8: cairn.cluster.v1.FollowerStatus
+	(*BackupStatus)(nil),             // 9: cairn.cluster.v1.BackupStatus
+	(*BackupProblem)(nil),            // 10: cairn.cluster.v1.BackupProblem
+	(*SplitShardRequest)(nil),        // 11: cairn.cluster.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),       // 12: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsRequest)(nil),       // 13: cairn.cluster.v1.MergeShardsRequest
+	(*MergeShardsResponse)(nil),      // 14: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardRequest)(nil),      // 15: cairn.cluster.v1.AwaitReshardRequest
+	(*AwaitReshardResponse)(nil),     // 16: cairn.cluster.v1.AwaitReshardResponse
+	(*Reshard)(nil),                  // 17: cairn.cluster.v1.Reshard
+	(*BackUpShardRequest)(nil),       // 18: cairn.cluster.v1.BackUpShardRequest
+	(*BackUpShardResponse)(nil),      // 19: cairn.cluster.v1.BackUpShardResponse
+	(*ListBackupsRequest)(nil),       // 20: cairn.cluster.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),      // 21: cairn.cluster.v1.ListBackupsResponse
+	(*ShardCopying)(nil),             // 22: cairn.cluster.v1.ShardCopying
+	(*ReplaceShardDataRequest)(nil),  // 23: cairn.cluster.v1.ReplaceShardDataRequest
+	(*ReplaceShardDataResponse)(nil), // 24: cairn.cluster.v1.ReplaceShardDataResponse
+	(*OwnRequest)(nil),               // 25: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),              // 26: cairn.cluster.v1.OwnResponse
+	(*ListEventsRequest)(nil),        // 27: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),       // 28: cairn.cluster.v1.ListEventsResponse
+	nil,                              // 29: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                              // 30: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                              // 31: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                              // 32: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                              // 33: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                              // 34: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                              // 35: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                              // 36: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),    // 37: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),   // 38: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),     // 39: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),      // 40: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),       // 41: cairn.meta.v1.ShardBackup
+	(*metapb.ShardCut)(nil),          // 42: cairn.meta.v1.ShardCut
+	(*metapb.Operation)(nil),         // 43: cairn.meta.v1.Operation
+	(*eventpb.Filter)(nil),           // 44: cairn.event.v1.Filter
+	(*eventpb.Event)(nil),            // 45: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
-	3,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
-	5,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	29, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
-	4,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
-	9,  // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	30, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	6,  // 6: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	31, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
-	7,  // 8: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
-	32, // 9: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	8,  // 10: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
-	9,  // 11: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	33, // 12: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
-	0,  // 13: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
-	33, // 14: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	33, // 15: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	30, // 16: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	21, // 17: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	34, // 18: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
-	22, // 19: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	23, // 20: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	24, // 21: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	25, // 22: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	26, // 23: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	35, // 24: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	27, // 25: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	36, // 26: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	28, // 27: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	28, // [28:28] is the sub-list for method output_type
-	28, // [28:28] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
+	6,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	37, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	5,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
+	10, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	38, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	7,  // 6: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
+	39, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	8,  // 8: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
+	17, // 9: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
+	40, // 10: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	9,  // 11: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
+	10, // 12: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	41, // 13: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	0,  // 14: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
+	17, // 15: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	17, // 16: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	17, // 17: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
+	17, // 18: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	42, // 19: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
+	1,  // 20: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
+	41, // 21: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	41, // 22: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	38, // 23: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	29, // 24: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	43, // 25: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	30, // 26: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	31, // 27: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	32, // 28: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	33, // 29: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	34, // 30: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	44, // 31: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	35, // 32: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	45, // 33: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	36, // 34: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -1863,8 +2414,8 @@ func file_api_clusterpb_shard_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   28,
+			NumEnums:      2,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

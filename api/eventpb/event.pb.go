@@ -37,6 +37,8 @@ const (
 	Kind_KIND_AGENT_ATTACHED  Kind = 8
 	Kind_KIND_IN_SYNC_CHANGED Kind = 9  // a copy has left or entered the in-sync set of the shard
 	Kind_KIND_BACKUP          Kind = 10 // a backup of the shard has started or ended
+	Kind_KIND_SHARD_SPLIT     Kind = 15
+	Kind_KIND_SHARD_MERGED    Kind = 16
 	Kind_KIND_ROLLOUT         Kind = 20 // a rollout took a step, or the node applied or refused a target
 	Kind_KIND_HOT_SHARD       Kind = 25 // the load of the shard is above split_load, and splits cannot spread it
 	Kind_KIND_CALLED          Kind = 30 // audit: a call that needs root, operator or admin, or a join, with its outcome
@@ -62,6 +64,8 @@ var (
 		8:  "KIND_AGENT_ATTACHED",
 		9:  "KIND_IN_SYNC_CHANGED",
 		10: "KIND_BACKUP",
+		15: "KIND_SHARD_SPLIT",
+		16: "KIND_SHARD_MERGED",
 		20: "KIND_ROLLOUT",
 		25: "KIND_HOT_SHARD",
 		30: "KIND_CALLED",
@@ -84,6 +88,8 @@ var (
 		"KIND_AGENT_ATTACHED":  8,
 		"KIND_IN_SYNC_CHANGED": 9,
 		"KIND_BACKUP":          10,
+		"KIND_SHARD_SPLIT":     15,
+		"KIND_SHARD_MERGED":    16,
 		"KIND_ROLLOUT":         20,
 		"KIND_HOT_SHARD":       25,
 		"KIND_CALLED":          30,
@@ -125,17 +131,18 @@ func (Kind) EnumDescriptor() ([]byte, []int) {
 
 // Event is something that happened on a node and that an operator may ask about later. It never contains values or secrets.
 type Event struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	NodeId     uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`             // node that recorded it
-	Seq        uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`                                 // increases on that node, also across restarts
-	UnixMicros int64                  `protobuf:"varint,3,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // by that node's clock
-	Kind       Kind                   `protobuf:"varint,4,opt,name=kind,proto3,enum=cairn.event.v1.Kind" json:"kind,omitempty"`
-	Message    string                 `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`                            // details and cause, without repeating the other fields
-	Group      string                 `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`                                // shard group or keyspace; empty: none
-	Shard      *uint32                `protobuf:"varint,7,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                         // unset: not about a single shard
-	Epoch      uint64                 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`                               // of the shard; 0: none
-	PeerNodeId uint64                 `protobuf:"varint,9,opt,name=peer_node_id,json=peerNodeId,proto3" json:"peer_node_id,omitempty"` // other node involved, such as the previous leader; 0: none
-	RangeId    uint64                 `protobuf:"varint,10,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`           // 0: not about a single range
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`             // node that recorded it
+	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`                                 // increases on that node, also across restarts
+	UnixMicros    int64                  `protobuf:"varint,3,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // by that node's clock
+	Kind          Kind                   `protobuf:"varint,4,opt,name=kind,proto3,enum=cairn.event.v1.Kind" json:"kind,omitempty"`
+	Message       string                 `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`                                           // details and cause, without repeating the other fields
+	Group         string                 `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`                                               // shard group or keyspace; empty: none
+	Shard         *uint32                `protobuf:"varint,7,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                                        // unset: not about a single shard
+	Epoch         uint64                 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`                                              // of the shard; 0: none
+	PeerNodeId    uint64                 `protobuf:"varint,9,opt,name=peer_node_id,json=peerNodeId,proto3" json:"peer_node_id,omitempty"`                // other node involved, such as the previous leader; 0: none
+	RangeId       uint64                 `protobuf:"varint,10,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`                          // 0: not about a single range
+	RelatedShards []uint32               `protobuf:"varint,11,rep,packed,name=related_shards,json=relatedShards,proto3" json:"related_shards,omitempty"` // the other sources and results of a split or merge; a filter by shard matches them too
 	// Of the audit kinds:
 	Caller        string `protobuf:"bytes,20,opt,name=caller,proto3" json:"caller,omitempty"`                                    // such as "user alice"
 	CallerAddress string `protobuf:"bytes,21,opt,name=caller_address,json=callerAddress,proto3" json:"caller_address,omitempty"` // empty: on the node's machine
@@ -243,6 +250,13 @@ func (x *Event) GetRangeId() uint64 {
 	return 0
 }
 
+func (x *Event) GetRelatedShards() []uint32 {
+	if x != nil {
+		return x.RelatedShards
+	}
+	return nil
+}
+
 func (x *Event) GetCaller() string {
 	if x != nil {
 		return x.Caller
@@ -346,7 +360,7 @@ var File_api_eventpb_event_proto protoreflect.FileDescriptor
 
 const file_api_eventpb_event_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/eventpb/event.proto\x12\x0ecairn.event.v1\"\xe4\x02\n" +
+	"\x17api/eventpb/event.proto\x12\x0ecairn.event.v1\"\x8b\x03\n" +
 	"\x05Event\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x1f\n" +
@@ -360,7 +374,8 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\fpeer_node_id\x18\t \x01(\x04R\n" +
 	"peerNodeId\x12\x19\n" +
 	"\brange_id\x18\n" +
-	" \x01(\x04R\arangeId\x12\x16\n" +
+	" \x01(\x04R\arangeId\x12%\n" +
+	"\x0erelated_shards\x18\v \x03(\rR\rrelatedShards\x12\x16\n" +
 	"\x06caller\x18\x14 \x01(\tR\x06caller\x12%\n" +
 	"\x0ecaller_address\x18\x15 \x01(\tR\rcallerAddressB\b\n" +
 	"\x06_shard\"\xcf\x01\n" +
@@ -371,7 +386,7 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x19\n" +
 	"\brange_id\x18\x06 \x01(\x04R\arangeIdB\b\n" +
-	"\x06_shard*\xa9\x03\n" +
+	"\x06_shard*\xd6\x03\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -384,7 +399,9 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x18\n" +
 	"\x14KIND_IN_SYNC_CHANGED\x10\t\x12\x0f\n" +
 	"\vKIND_BACKUP\x10\n" +
-	"\x12\x10\n" +
+	"\x12\x14\n" +
+	"\x10KIND_SHARD_SPLIT\x10\x0f\x12\x15\n" +
+	"\x11KIND_SHARD_MERGED\x10\x10\x12\x10\n" +
 	"\fKIND_ROLLOUT\x10\x14\x12\x12\n" +
 	"\x0eKIND_HOT_SHARD\x10\x19\x12\x0f\n" +
 	"\vKIND_CALLED\x10\x1e\x12\x0f\n" +

@@ -968,6 +968,326 @@ func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
 	return nil
 }
 
+type StartReshardRequest struct {
+	state         protoimpl.MessageState    `protogen:"open.v1"`
+	Id            uint64                    `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`                          // a repeated request starts no second attempt
+	Sources       []*metapb.RangeDescriptor `protobuf:"bytes,2,rep,name=sources,proto3" json:"sources,omitempty"`                 // in key order
+	RangeId       uint64                    `protobuf:"varint,3,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"` // the source that the called node must lead
+	Key           []byte                    `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
+	DryRun        bool                      `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StartReshardRequest) Reset() {
+	*x = StartReshardRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StartReshardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StartReshardRequest) ProtoMessage() {}
+
+func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StartReshardRequest.ProtoReflect.Descriptor instead.
+func (*StartReshardRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *StartReshardRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *StartReshardRequest) GetSources() []*metapb.RangeDescriptor {
+	if x != nil {
+		return x.Sources
+	}
+	return nil
+}
+
+func (x *StartReshardRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *StartReshardRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *StartReshardRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type StartReshardResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reshard       *clusterpb.Reshard     `protobuf:"bytes,1,opt,name=reshard,proto3" json:"reshard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StartReshardResponse) Reset() {
+	*x = StartReshardResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StartReshardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StartReshardResponse) ProtoMessage() {}
+
+func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StartReshardResponse.ProtoReflect.Descriptor instead.
+func (*StartReshardResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *StartReshardResponse) GetReshard() *clusterpb.Reshard {
+	if x != nil {
+		return x.Reshard
+	}
+	return nil
+}
+
+type PollReshardRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollReshardRequest) Reset() {
+	*x = PollReshardRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollReshardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollReshardRequest) ProtoMessage() {}
+
+func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollReshardRequest.ProtoReflect.Descriptor instead.
+func (*PollReshardRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *PollReshardRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+type PollReshardResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reshard       *clusterpb.Reshard     `protobuf:"bytes,1,opt,name=reshard,proto3" json:"reshard,omitempty"` // unset: the node does not know the attempt
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollReshardResponse) Reset() {
+	*x = PollReshardResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollReshardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollReshardResponse) ProtoMessage() {}
+
+func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollReshardResponse.ProtoReflect.Descriptor instead.
+func (*PollReshardResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *PollReshardResponse) GetReshard() *clusterpb.Reshard {
+	if x != nil {
+		return x.Reshard
+	}
+	return nil
+}
+
+type PrepareCutRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`                                    // of the attempt
+	RangeIds      []uint64               `protobuf:"varint,2,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"` // of the sources
+	Cut           *metapb.ShardCut       `protobuf:"bytes,3,opt,name=cut,proto3" json:"cut,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PrepareCutRequest) Reset() {
+	*x = PrepareCutRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PrepareCutRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PrepareCutRequest) ProtoMessage() {}
+
+func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
+func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *PrepareCutRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *PrepareCutRequest) GetRangeIds() []uint64 {
+	if x != nil {
+		return x.RangeIds
+	}
+	return nil
+}
+
+func (x *PrepareCutRequest) GetCut() *metapb.ShardCut {
+	if x != nil {
+		return x.Cut
+	}
+	return nil
+}
+
+type PrepareCutResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
+	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"` // the error of the storage
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PrepareCutResponse) Reset() {
+	*x = PrepareCutResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PrepareCutResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PrepareCutResponse) ProtoMessage() {}
+
+func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
+func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *PrepareCutResponse) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+func (x *PrepareCutResponse) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
+}
+
 type LeaveSetRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -979,7 +1299,7 @@ type LeaveSetRequest struct {
 
 func (x *LeaveSetRequest) Reset() {
 	*x = LeaveSetRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -991,7 +1311,7 @@ func (x *LeaveSetRequest) String() string {
 func (*LeaveSetRequest) ProtoMessage() {}
 
 func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1004,7 +1324,7 @@ func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetRequest.ProtoReflect.Descriptor instead.
 func (*LeaveSetRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *LeaveSetRequest) GetRangeId() uint64 {
@@ -1036,7 +1356,7 @@ type LeaveSetResponse struct {
 
 func (x *LeaveSetResponse) Reset() {
 	*x = LeaveSetResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1048,7 +1368,7 @@ func (x *LeaveSetResponse) String() string {
 func (*LeaveSetResponse) ProtoMessage() {}
 
 func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1061,7 +1381,7 @@ func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetResponse.ProtoReflect.Descriptor instead.
 func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{28}
 }
 
 type OfferMergeRequest struct {
@@ -1076,7 +1396,7 @@ type OfferMergeRequest struct {
 
 func (x *OfferMergeRequest) Reset() {
 	*x = OfferMergeRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1088,7 +1408,7 @@ func (x *OfferMergeRequest) String() string {
 func (*OfferMergeRequest) ProtoMessage() {}
 
 func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1101,7 +1421,7 @@ func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeRequest.ProtoReflect.Descriptor instead.
 func (*OfferMergeRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OfferMergeRequest) GetGroup() string {
@@ -1141,7 +1461,7 @@ type OfferMergeResponse struct {
 
 func (x *OfferMergeResponse) Reset() {
 	*x = OfferMergeResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	mi := &file_api_nodepb_node_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1153,7 +1473,7 @@ func (x *OfferMergeResponse) String() string {
 func (*OfferMergeResponse) ProtoMessage() {}
 
 func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	mi := &file_api_nodepb_node_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1166,7 +1486,7 @@ func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeResponse.ProtoReflect.Descriptor instead.
 func (*OfferMergeResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{24}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *OfferMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1186,7 +1506,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	mi := &file_api_nodepb_node_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1198,7 +1518,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	mi := &file_api_nodepb_node_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1211,7 +1531,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{25}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -1236,7 +1556,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	mi := &file_api_nodepb_node_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1248,7 +1568,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	mi := &file_api_nodepb_node_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1261,7 +1581,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{26}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{32}
 }
 
 type Obstacle struct {
@@ -1275,7 +1595,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_api_nodepb_node_proto_msgTypes[27]
+	mi := &file_api_nodepb_node_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1287,7 +1607,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[27]
+	mi := &file_api_nodepb_node_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1300,7 +1620,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{27}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -1330,13 +1650,14 @@ type FenceRequest struct {
 	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // on the called node
 	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`                            // of the calling leader
 	Lineage       uint64                 `protobuf:"varint,4,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // of the shard, according to the caller
+	Shard         uint32                 `protobuf:"varint,5,opt,name=shard,proto3" json:"shard,omitempty"`                          // only in a partitioned group, where a range keeps its id when its shard is replaced
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	mi := &file_api_nodepb_node_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1669,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	mi := &file_api_nodepb_node_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1682,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{28}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -1392,6 +1713,13 @@ func (x *FenceRequest) GetLineage() uint64 {
 	return 0
 }
 
+func (x *FenceRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
 type FenceResponse struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Position        *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
@@ -1405,7 +1733,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	mi := &file_api_nodepb_node_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1417,7 +1745,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	mi := &file_api_nodepb_node_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1430,7 +1758,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{29}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -1479,7 +1807,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[30]
+	mi := &file_api_nodepb_node_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1491,7 +1819,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[30]
+	mi := &file_api_nodepb_node_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1504,7 +1832,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{30}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -1537,7 +1865,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[31]
+	mi := &file_api_nodepb_node_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1549,7 +1877,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[31]
+	mi := &file_api_nodepb_node_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1562,7 +1890,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{31}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -1630,7 +1958,26 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\x12ListBackupsRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\"K\n" +
 	"\x13ListBackupsResponse\x124\n" +
-	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"c\n" +
+	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"\xa5\x01\n" +
+	"\x13StartReshardRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x128\n" +
+	"\asources\x18\x02 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\asources\x12\x19\n" +
+	"\brange_id\x18\x03 \x01(\x04R\arangeId\x12\x10\n" +
+	"\x03key\x18\x04 \x01(\fR\x03key\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"K\n" +
+	"\x14StartReshardResponse\x123\n" +
+	"\areshard\x18\x01 \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\"$\n" +
+	"\x12PollReshardRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\"J\n" +
+	"\x13PollReshardResponse\x123\n" +
+	"\areshard\x18\x01 \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\"k\n" +
+	"\x11PrepareCutRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1b\n" +
+	"\trange_ids\x18\x02 \x03(\x04R\brangeIds\x12)\n" +
+	"\x03cut\x18\x03 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x03cut\"B\n" +
+	"\x12PrepareCutResponse\x12\x12\n" +
+	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
+	"\arefusal\x18\x02 \x01(\tR\arefusal\"c\n" +
 	"\x0fLeaveSetRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -1656,13 +2003,14 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"v\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x8c\x01\n" +
 	"\fFenceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
-	"\alineage\x18\x04 \x01(\x04R\alineage\"\xd9\x01\n" +
+	"\alineage\x18\x04 \x01(\x04R\alineage\x12\x14\n" +
+	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xd9\x01\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -1695,7 +2043,7 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xd5\x05\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xec\a\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
@@ -1703,7 +2051,11 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
 	"\n" +
-	"OfferMerge\x12 .cairn.node.v1.OfferMergeRequest\x1a!.cairn.node.v1.OfferMergeResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
+	"OfferMerge\x12 .cairn.node.v1.OfferMergeRequest\x1a!.cairn.node.v1.OfferMergeResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
+	"\fStartReshard\x12\".cairn.node.v1.StartReshardRequest\x1a#.cairn.node.v1.StartReshardResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
+	"\vPollReshard\x12!.cairn.node.v1.PollReshardRequest\x1a\".cairn.node.v1.PollReshardResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
+	"\n" +
+	"PrepareCut\x12 .cairn.node.v1.PrepareCutRequest\x1a!.cairn.node.v1.PrepareCutResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
 	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aReplace\x12\x1d.cairn.node.v1.ReplaceRequest\x1a\x1e.cairn.node.v1.ReplaceResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
 
@@ -1719,7 +2071,7 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_api_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -1742,106 +2094,124 @@ var file_api_nodepb_node_proto_goTypes = []any{
 	(*BackUpResponse)(nil),                // 18: cairn.node.v1.BackUpResponse
 	(*ListBackupsRequest)(nil),            // 19: cairn.node.v1.ListBackupsRequest
 	(*ListBackupsResponse)(nil),           // 20: cairn.node.v1.ListBackupsResponse
-	(*LeaveSetRequest)(nil),               // 21: cairn.node.v1.LeaveSetRequest
-	(*LeaveSetResponse)(nil),              // 22: cairn.node.v1.LeaveSetResponse
-	(*OfferMergeRequest)(nil),             // 23: cairn.node.v1.OfferMergeRequest
-	(*OfferMergeResponse)(nil),            // 24: cairn.node.v1.OfferMergeResponse
-	(*RequireCapabilityRequest)(nil),      // 25: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),     // 26: cairn.node.v1.RequireCapabilityResponse
-	(*Obstacle)(nil),                      // 27: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 28: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 29: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 30: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 31: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 32: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 33: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),            // 34: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 35: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 36: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 37: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 38: cairn.meta.v1.ShardBackup
-	(*metapb.ShardPosition)(nil),          // 39: cairn.meta.v1.ShardPosition
-	(*metapb.Replacement)(nil),            // 40: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 41: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 42: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),         // 43: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),        // 44: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),    // 45: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),       // 46: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),       // 47: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 48: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),        // 49: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),        // 50: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),       // 51: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil),   // 52: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),      // 53: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),      // 54: cairn.archive.v1.ExportResponse
+	(*StartReshardRequest)(nil),           // 21: cairn.node.v1.StartReshardRequest
+	(*StartReshardResponse)(nil),          // 22: cairn.node.v1.StartReshardResponse
+	(*PollReshardRequest)(nil),            // 23: cairn.node.v1.PollReshardRequest
+	(*PollReshardResponse)(nil),           // 24: cairn.node.v1.PollReshardResponse
+	(*PrepareCutRequest)(nil),             // 25: cairn.node.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),            // 26: cairn.node.v1.PrepareCutResponse
+	(*LeaveSetRequest)(nil),               // 27: cairn.node.v1.LeaveSetRequest
+	(*LeaveSetResponse)(nil),              // 28: cairn.node.v1.LeaveSetResponse
+	(*OfferMergeRequest)(nil),             // 29: cairn.node.v1.OfferMergeRequest
+	(*OfferMergeResponse)(nil),            // 30: cairn.node.v1.OfferMergeResponse
+	(*RequireCapabilityRequest)(nil),      // 31: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 32: cairn.node.v1.RequireCapabilityResponse
+	(*Obstacle)(nil),                      // 33: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 34: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 35: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 36: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 37: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 38: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 39: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),            // 40: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 41: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 42: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 43: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 44: cairn.meta.v1.ShardBackup
+	(*clusterpb.Reshard)(nil),             // 45: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 46: cairn.meta.v1.ShardCut
+	(*metapb.ShardPosition)(nil),          // 47: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 48: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 49: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 50: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),         // 51: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),        // 52: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),    // 53: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),       // 54: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),       // 55: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 56: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),        // 57: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),        // 58: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),       // 59: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil),   // 60: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),      // 61: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),      // 62: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	32, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	33, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	33, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	34, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	33, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	35, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	27, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	36, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	37, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	38, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	33, // 10: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	39, // 11: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	39, // 12: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	40, // 13: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	41, // 14: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 15: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	42, // 16: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 17: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 18: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 19: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 20: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 21: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 22: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	43, // 23: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	44, // 24: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 25: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	45, // 26: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	46, // 27: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	47, // 28: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	28, // 29: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	15, // 30: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	17, // 31: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	19, // 32: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	21, // 33: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	23, // 34: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	25, // 35: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	30, // 36: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 37: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	48, // 38: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 39: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 40: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 41: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 42: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 43: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	49, // 44: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	50, // 45: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	51, // 46: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 47: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	52, // 48: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	53, // 49: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	54, // 50: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	29, // 51: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	16, // 52: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	18, // 53: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	20, // 54: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	22, // 55: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	24, // 56: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	26, // 57: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	31, // 58: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	37, // [37:59] is the sub-list for method output_type
-	15, // [15:37] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	38, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	39, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	39, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	40, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	39, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	41, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	33, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	42, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	43, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	44, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	39, // 10: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	45, // 11: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	45, // 12: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	46, // 13: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	39, // 14: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 15: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	47, // 16: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	48, // 17: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	49, // 18: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 19: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	50, // 20: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 21: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 22: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 23: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 24: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 25: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 26: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	51, // 27: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	52, // 28: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 29: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	53, // 30: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	54, // 31: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	55, // 32: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	34, // 33: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	15, // 34: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	17, // 35: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	19, // 36: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	27, // 37: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	29, // 38: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	21, // 39: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	23, // 40: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	25, // 41: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	31, // 42: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	36, // 43: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 44: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	56, // 45: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 46: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 47: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 48: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 49: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 50: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	57, // 51: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	58, // 52: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	59, // 53: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 54: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	60, // 55: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	61, // 56: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	62, // 57: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	35, // 58: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	16, // 59: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	18, // 60: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	20, // 61: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	28, // 62: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	30, // 63: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	22, // 64: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	24, // 65: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	26, // 66: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	32, // 67: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	37, // 68: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	44, // [44:69] is the sub-list for method output_type
+	19, // [19:44] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_api_nodepb_node_proto_init() }
@@ -1855,7 +2225,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -924,6 +924,9 @@ const (
 	Shards_ListBackups_FullMethodName       = "/cairn.node.v1.Shards/ListBackups"
 	Shards_LeaveSet_FullMethodName          = "/cairn.node.v1.Shards/LeaveSet"
 	Shards_OfferMerge_FullMethodName        = "/cairn.node.v1.Shards/OfferMerge"
+	Shards_StartReshard_FullMethodName      = "/cairn.node.v1.Shards/StartReshard"
+	Shards_PollReshard_FullMethodName       = "/cairn.node.v1.Shards/PollReshard"
+	Shards_PrepareCut_FullMethodName        = "/cairn.node.v1.Shards/PrepareCut"
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
 	Shards_Replace_FullMethodName           = "/cairn.node.v1.Shards/Replace"
 )
@@ -949,6 +952,13 @@ type ShardsClient interface {
 	// OfferMerge asks the leader of a shard whether the caller may merge it with a cold neighbor, which the caller leads.
 	// It fails with the reason if not.
 	OfferMerge(ctx context.Context, in *OfferMergeRequest, opts ...grpc.CallOption) (*OfferMergeResponse, error)
+	// StartReshard passes an operator's request for a split or merge to the leader of a shard.
+	StartReshard(ctx context.Context, in *StartReshardRequest, opts ...grpc.CallOption) (*StartReshardResponse, error)
+	// PollReshard returns the state of an attempt that the node runs, when the attempt has ended or after a second.
+	PollReshard(ctx context.Context, in *PollReshardRequest, opts ...grpc.CallOption) (*PollReshardResponse, error)
+	// PrepareCut makes the node's storage prepare a split or merge. The caller repeats it until the storage has answered. The node cancels a preparation
+	// that is no longer asked for.
+	PrepareCut(ctx context.Context, in *PrepareCutRequest, opts ...grpc.CallOption) (*PrepareCutResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
@@ -1023,6 +1033,36 @@ func (c *shardsClient) OfferMerge(ctx context.Context, in *OfferMergeRequest, op
 	return out, nil
 }
 
+func (c *shardsClient) StartReshard(ctx context.Context, in *StartReshardRequest, opts ...grpc.CallOption) (*StartReshardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(StartReshardResponse)
+	err := c.cc.Invoke(ctx, Shards_StartReshard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) PollReshard(ctx context.Context, in *PollReshardRequest, opts ...grpc.CallOption) (*PollReshardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PollReshardResponse)
+	err := c.cc.Invoke(ctx, Shards_PollReshard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) PrepareCut(ctx context.Context, in *PrepareCutRequest, opts ...grpc.CallOption) (*PrepareCutResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PrepareCutResponse)
+	err := c.cc.Invoke(ctx, Shards_PrepareCut_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *shardsClient) RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RequireCapabilityResponse)
@@ -1064,6 +1104,13 @@ type ShardsServer interface {
 	// OfferMerge asks the leader of a shard whether the caller may merge it with a cold neighbor, which the caller leads.
 	// It fails with the reason if not.
 	OfferMerge(context.Context, *OfferMergeRequest) (*OfferMergeResponse, error)
+	// StartReshard passes an operator's request for a split or merge to the leader of a shard.
+	StartReshard(context.Context, *StartReshardRequest) (*StartReshardResponse, error)
+	// PollReshard returns the state of an attempt that the node runs, when the attempt has ended or after a second.
+	PollReshard(context.Context, *PollReshardRequest) (*PollReshardResponse, error)
+	// PrepareCut makes the node's storage prepare a split or merge. The caller repeats it until the storage has answered. The node cancels a preparation
+	// that is no longer asked for.
+	PrepareCut(context.Context, *PrepareCutRequest) (*PrepareCutResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
@@ -1095,6 +1142,15 @@ func (UnimplementedShardsServer) LeaveSet(context.Context, *LeaveSetRequest) (*L
 }
 func (UnimplementedShardsServer) OfferMerge(context.Context, *OfferMergeRequest) (*OfferMergeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method OfferMerge not implemented")
+}
+func (UnimplementedShardsServer) StartReshard(context.Context, *StartReshardRequest) (*StartReshardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method StartReshard not implemented")
+}
+func (UnimplementedShardsServer) PollReshard(context.Context, *PollReshardRequest) (*PollReshardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PollReshard not implemented")
+}
+func (UnimplementedShardsServer) PrepareCut(context.Context, *PrepareCutRequest) (*PrepareCutResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PrepareCut not implemented")
 }
 func (UnimplementedShardsServer) RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RequireCapability not implemented")
@@ -1231,6 +1287,60 @@ func _Shards_OfferMerge_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_StartReshard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(StartReshardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).StartReshard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_StartReshard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).StartReshard(ctx, req.(*StartReshardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Shards_PollReshard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PollReshardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).PollReshard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_PollReshard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).PollReshard(ctx, req.(*PollReshardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Shards_PrepareCut_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PrepareCutRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).PrepareCut(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_PrepareCut_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).PrepareCut(ctx, req.(*PrepareCutRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_RequireCapability_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RequireCapabilityRequest)
 	if err := dec(in); err != nil {
@@ -1297,6 +1407,18 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "OfferMerge",
 			Handler:    _Shards_OfferMerge_Handler,
+		},
+		{
+			MethodName: "StartReshard",
+			Handler:    _Shards_StartReshard_Handler,
+		},
+		{
+			MethodName: "PollReshard",
+			Handler:    _Shards_PollReshard_Handler,
+		},
+		{
+			MethodName: "PrepareCut",
+			Handler:    _Shards_PrepareCut_Handler,
 		},
 		{
 			MethodName: "RequireCapability",

@@ -175,7 +175,7 @@ func eventsAfter(events []*eventpb.Event, seq uint64) []*eventpb.Event {
 // Matches reports whether a filter selects an event.
 func Matches(f *eventpb.Filter, e *eventpb.Event) bool {
 	return (f.Group == "" || f.Group == e.Group) &&
-		(f.Shard == nil || e.Shard != nil && *f.Shard == *e.Shard) &&
+		(f.Shard == nil || e.Shard != nil && *f.Shard == *e.Shard || slices.Contains(e.RelatedShards, *f.Shard)) &&
 		(f.NodeId == 0 || f.NodeId == e.NodeId || f.NodeId == e.PeerNodeId) &&
 		(f.RangeId == 0 || f.RangeId == e.RangeId) &&
 		(len(f.Kinds) == 0 || slices.Contains(f.Kinds, e.Kind)) &&
