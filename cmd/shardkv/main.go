@@ -32,6 +32,8 @@ const usage = `shardkv is a small database whose shards Cairn manages.
 	`run one process beside a Cairn node
   shardkv put KEY VALUE        write a key
   shardkv get KEY              read a key
+  shardkv delete KEY           delete a key
+  shardkv scan [FROM [TO]]     print the keys from FROM up to, but not including, TO, with their values
   shardkv load                 write continuously, and print the rate and the longest wait of each second
 
 Create its shards first:  cairn shard-group create demo --shards 24
@@ -123,10 +125,25 @@ func run(ctx context.Context, args []string) error {
 			fmt.Printf("%s\n", value)
 		}
 		return err
+	case args[0] == "delete" && f.NArg() == 1:
+		return kv.Delete(requestCtx, f.Arg(0))
+	case args[0] == "scan" && f.NArg() <= 2:
+		return scan(ctx, kv, f.Arg(0), f.Arg(1))
 	case args[0] == "load" && f.NArg() == 0:
 		return load(ctx, kv)
 	}
 	return fmt.Errorf("unknown command %q\n\n%s", strings.Join(args, " "), usage)
+}
+
+// scan prints the items with keys in [from, to).
+func scan(ctx context.Context, kv *shardkv.Client, from, to string) error {
+	for item, err := range kv.Scan(ctx, from, to) {
+		if err != nil {
+			return err
+		}
+		fmt.Printf("%s\t%s\n", item.Key, item.Value)
+	}
+	return nil
 }
 
 // connect returns a client of Cairn. certs is empty for an insecure cluster.

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -22,6 +24,9 @@ import (
 var ErrUnknown = errors.New("outcome unknown")
 
 // Client reads and writes keys. It is safe for concurrent use.
+//
+// In a group that is partitioned by hash, the client stores each key behind its hash. So the servers see only spans of
+// ordered keys, and never hash.
 type Client struct {
 	routes client.Routes
 	router *client.Router
@@ -43,7 +48,7 @@ func (c *Client) Close() {
 
 // Get reads a key, and reports whether it exists.
 func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool, err error) {
-	result, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{
+	result, err := c.DoKey(ctx, key, &kvpb.Txn{
 		ReadFrom: []byte(key),
 		ReadTo:   []byte(key + "\x00"),
 	})
@@ -55,31 +60,86 @@ func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool,
 
 // Put writes a key.
 func (c *Client) Put(ctx context.Context, key string, value []byte) error {
-	_, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{
-		Puts: []*kvpb.Item{{Key: []byte(key), Value: value}},
-	})
+	_, err := c.DoKey(ctx, key, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
 	return err
 }
 
-// Do runs a transaction on a shard. It looks for the leader until ctx ends, but never repeats a write that may have
-// taken effect.
-func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result *kvpb.Result, _ error) {
+// Delete deletes a key, if it exists.
+func (c *Client) Delete(ctx context.Context, key string) error {
+	_, err := c.DoKey(ctx, key, &kvpb.Txn{Deletes: [][]byte{[]byte(key)}})
+	return err
+}
+
+// Scan yields the items with keys in [from, to), where an empty to means no limit. It has the guarantees of
+// client.ScanShards. Only in a group that is partitioned by key are the items in order. In a group that is partitioned
+// by hash, it has to read all items.
+func (c *Client) Scan(ctx context.Context, from, to string) iter.Seq2[*kvpb.Item, error] {
+	wanted, hashed := shard.Span{Start: from, End: to}, c.routes.Partition() == shard.ByHash
+	span := wanted
+	if hashed {
+		span = shard.Span{}
+	}
+	read := func(ctx context.Context, to client.Target, rest shard.Span) ([]*kvpb.Item, string, error) {
+		req := c.request(rest.Start, &kvpb.Txn{ReadFrom: []byte(rest.Start), ReadTo: []byte(rest.End)})
+		req.Page, req.Epoch = true, uint64(to.Epoch)
+		result, err := c.send(ctx, to, req)
+		if err != nil {
+			return nil, "", err
+		} else if result.Epoch == 0 { // the server has ignored Page
+			return nil, "", fmt.Errorf("%s cannot scan: upgrade it to release 0.3 or later", to.Endpoint)
+		}
+		if hashed {
+			removeHashes(result.Items)
+		}
+		unwanted := func(item *kvpb.Item) bool { return !wanted.Contains(item.Key) }
+		return slices.DeleteFunc(result.Items, unwanted), string(result.Next), nil
+	}
+	return client.ScanShards(ctx, c.router, span, read)
+}
+
+// DoKey runs a transaction on the shard of a key. It looks for the leader until ctx ends, but never repeats a write
+// that may have taken effect.
+//
+// In a group that is partitioned by key, a transaction with keys of another shard fails with the code InvalidArgument.
+// In other groups, all items of the transaction are stored with key, so pass the same key to read them.
+func (c *Client) DoKey(ctx context.Context, key string, txn *kvpb.Txn) (*kvpb.Result, error) {
+	if c.routes.Partition() != shard.ByHash {
+		return c.DoAt(ctx, key, txn)
+	}
+	hash := client.Hash(key)
+	result, err := c.DoAt(ctx, hash, withHash(hash, txn))
+	removeHashes(result.GetItems())
+	return result, err
+}
+
+// DoAt is like DoKey, but takes a routing key, and sends the keys of the transaction as they are.
+func (c *Client) DoAt(ctx context.Context, routingKey string, txn *kvpb.Txn) (*kvpb.Result, error) {
+	return c.do(ctx, client.Request{Key: routingKey, IsRoutingKey: true}, txn)
+}
+
+// Do is like DoKey, for a shard of a modulo group.
+func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+	if c.routes.Partition() != shard.Modulo {
+		return nil, errors.New("the shard group is partitioned: use DoKey")
+	}
+	return c.do(ctx, client.Request{Shard: &id}, txn)
+}
+
+func (c *Client) do(ctx context.Context, route client.Request, txn *kvpb.Txn) (result *kvpb.Result, _ error) {
 	// A copy that answers without naming a leader may be about to lead. So the next copy must not delay its answer.
 	mayDelay := true
-	send := func(ctx context.Context, to client.Target) error {
-		req := &kvpb.DoRequest{Shard: uint32(id), Txn: txn}
+	var id shard.ID
+	route.Idempotent = !isWrite(txn)
+	err := c.router.Do(ctx, route, func(ctx context.Context, to client.Target) (err error) {
+		req := c.request(route.Key, txn)
 		if mayDelay { // until the copy knows a newer leader (see awaitServing)
 			req.Epoch = uint64(to.Epoch)
 		}
-		resp, err := kvpb.NewShardKVClient(c.conn).Do(ctx, req)
-		epoch, leader := shard.Epoch(resp.GetLeader().GetEpoch()), resp.GetLeader().GetEndpoint()
-		result, mayDelay = resp.GetResult(), err != nil || leader != "" && epoch >= to.Epoch
-		if err == nil && result == nil {
-			return &client.NotLeader{Epoch: epoch, Endpoint: leader}
-		}
+		result, err = c.send(ctx, to, req)
+		refusal, refused := errors.AsType[*client.NotLeader](err)
+		id, mayDelay = to.Shard, !refused || refusal.Endpoint != "" && refusal.Epoch >= to.Epoch
 		return err
-	}
-	err := c.router.Do(ctx, client.Request{Shard: &id, Idempotent: !isWrite(txn)}, send)
+	})
 	_, unsent := errors.AsType[*client.Unavailable](err)
 	if err != nil && isWrite(txn) && !unsent && status.Code(err) != codes.InvalidArgument {
 		if ambiguous, ok := errors.AsType[*client.Ambiguous](err); ok {
@@ -88,6 +148,54 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result *kv
 		return nil, fmt.Errorf("shard %d: %w: %w", id, ErrUnknown, err)
 	}
 	return result, err
+}
+
+func (c *Client) request(routingKey string, txn *kvpb.Txn) *kvpb.DoRequest {
+	if c.routes.Partition() == shard.Modulo {
+		return &kvpb.DoRequest{Txn: txn}
+	}
+	return &kvpb.DoRequest{Txn: txn, RoutingKey: []byte(routingKey)}
+}
+
+// send makes one attempt for the router.
+func (c *Client) send(ctx context.Context, to client.Target, req *kvpb.DoRequest) (*kvpb.Result, error) {
+	req.Shard = uint32(to.Shard)
+	resp, err := kvpb.NewShardKVClient(c.conn).Do(ctx, req)
+	if err != nil || resp.Result != nil {
+		return resp.GetResult(), err
+	}
+	refusal := &client.NotLeader{Epoch: shard.Epoch(resp.Leader.GetEpoch()), Endpoint: resp.Leader.GetEndpoint()}
+	if s := resp.Shard; s != nil {
+		refusal.Shard, refusal.Span = shard.ID(s.Id), &shard.Span{Start: string(s.Start), End: string(s.End)}
+	} else {
+		refusal.NoCopy = req.RoutingKey != nil
+	}
+	return nil, refusal
+}
+
+// withHash returns a copy of a transaction in which each key starts with a hash.
+func withHash(hash string, txn *kvpb.Txn) *kvpb.Txn {
+	key := func(k []byte) []byte { return append([]byte(hash), k...) }
+	items := func(plain []*kvpb.Item) (hashed []*kvpb.Item) {
+		for _, item := range plain {
+			hashed = append(hashed, &kvpb.Item{Key: key(item.Key), Value: item.Value, Modified: item.Modified})
+		}
+		return hashed
+	}
+	hashed := &kvpb.Txn{Conditions: items(txn.Conditions), Puts: items(txn.Puts)}
+	for _, k := range txn.Deletes {
+		hashed.Deletes = append(hashed.Deletes, key(k))
+	}
+	if len(txn.ReadTo) > 0 {
+		hashed.ReadFrom, hashed.ReadTo = key(txn.ReadFrom), key(txn.ReadTo)
+	}
+	return hashed
+}
+
+func removeHashes(items []*kvpb.Item) {
+	for _, item := range items {
+		item.Key = item.Key[min(hashBytes, len(item.Key)):]
+	}
 }
 
 func dial(target string, option grpc.DialOption) (*grpc.ClientConn, error) {

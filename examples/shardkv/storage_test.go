@@ -33,6 +33,7 @@ func newCopies(t *testing.T) *copies {
 	c := &copies{T: t, ctx: ctx}
 	c.goal = shard.Copy{Members: make([]shard.Member, 3), Leads: func() bool { return !c.expired.Load() }}
 	c.goal.HasLease = c.goal.Leads
+	c.goal.HasLease = c.goal.Leads
 	for i := range c.dbs {
 		c.open(i, t.TempDir())
 	}

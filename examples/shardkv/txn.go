@@ -28,52 +28,34 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 		delay = time.Until(time.Now().Truncate(every).Add(every))
 		sleep(ctx, delay)
 	}
-	r := d.lockCopy(shard.ID(req.Shard), false /* create */)
+	r, serves := d.lockServing(ctx, req)
 	defer r.mu.Unlock()
-	if !r.awaitServing(ctx, req.Epoch) {
-		return &kvpb.DoResponse{Leader: r.route}, nil
+	if !serves {
+		return r.response(r.redirect()), nil
 	}
+	if err := r.checkKeys(req); err != nil {
+		return nil, err
+	}
+	r.recordRequest(req.RoutingKey)
 	defer d.recordLatency(time.Now().Add(-delay))
-	resp := &kvpb.DoResponse{Leader: &kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.assignment.Leader.Endpoint}}
+	resp := r.response(&kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.assignment.Leader.Endpoint})
 	if isWrite(req.Txn) {
 		resp.Result, err = r.propose(ctx, encode(req.Txn))
 		return resp, err
 	}
-	resp.Result = &kvpb.Result{
-		Succeeded: r.conditionsHold(d.pebble, req.Txn),
-		Offset:    r.meta.Applied,
-		Items:     r.read(req.Txn),
+	result := &kvpb.Result{Succeeded: r.conditionsHold(d.pebble, req.Txn), Offset: r.meta.Applied, Epoch: r.meta.Epoch}
+	if req.Page {
+		result.Items, result.Next = r.readPage(req.Txn)
+	} else {
+		result.Items = r.read(req.Txn)
 	}
-	if !r.assignment.Leads() { // the lease ended during the read, so another copy may have served a write
-		resp.Result = nil
+	if r.assignment.HasLease() { // otherwise the lease ended during the read, and another copy may have served a write
+		resp.Result = result
 	}
 	return resp, nil
 }
 
 func isWrite(t *kvpb.Txn) bool { return len(t.GetPuts())+len(t.GetDeletes()) > 0 }
-
-// awaitServing reports whether the copy may serve requests. It waits up to maxLeaderWait for that, so that clients need
-// not poll during a change of leader. epoch is the latest epoch that the client knows. The wait ends early if the copy
-// can redirect the client to a newer leader.
-func (r *replica) awaitServing(ctx context.Context, epoch uint64) bool {
-	for start := time.Now(); ; {
-		waited := time.Since(start)
-		pause := maxLeaderWait - waited
-		if r.leader != nil && r.leader.serving {
-			if r.assignment.Leads() {
-				return true
-			}
-			pause = maxLeaderWait/500 + waited/2 // poll, because nothing signals the start of the lease
-		}
-		yielded := r.leader != nil && r.route != nil && r.route.Epoch == epoch
-		if waited >= maxLeaderWait || ctx.Err() != nil || r.meta.Epoch == 0 || yielded || r.route.GetEpoch() > epoch {
-			return false
-		}
-		limit, cancel := context.WithTimeout(ctx, pause)
-		r.wait(limit)
-		cancel()
-	}
-}
 
 // propose appends a transaction to the log, and waits for its result. After an error the outcome is unknown.
 func (r *replica) propose(ctx context.Context, txn []byte) (result *kvpb.Result, _ error) {
@@ -109,7 +91,7 @@ func (r *replica) apply(offset uint64) {
 		r.trimLog(b)
 		r.write(b) // no sync is needed: after a crash, the record is applied again
 		if l := r.leader; l != nil && l.writes[result.Offset] != nil {
-			result.Items = r.read(txn)
+			result.Items, result.Epoch = r.read(txn), r.meta.Epoch
 			l.writes[result.Offset] <- result
 			delete(l.writes, result.Offset)
 		}

@@ -28,6 +28,8 @@ type DoRequest struct {
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"` // a follower holds the request briefly, unless it knows a leader of a later epoch
 	Txn           *Txn                   `protobuf:"bytes,3,opt,name=txn,proto3" json:"txn,omitempty"`
+	RoutingKey    []byte                 `protobuf:"bytes,4,opt,name=routing_key,json=routingKey,proto3,oneof" json:"routing_key,omitempty"` // required in a partitioned group, where it selects the copy instead of `shard`
+	Page          bool                   `protobuf:"varint,5,opt,name=page,proto3" json:"page,omitempty"`                                    // a read may stop early (see Result.next), and an empty read_to means no limit
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -83,10 +85,25 @@ func (x *DoRequest) GetTxn() *Txn {
 	return nil
 }
 
+func (x *DoRequest) GetRoutingKey() []byte {
+	if x != nil {
+		return x.RoutingKey
+	}
+	return nil
+}
+
+func (x *DoRequest) GetPage() bool {
+	if x != nil {
+		return x.Page
+	}
+	return false
+}
+
 type DoResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Result        *Result                `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"` // unset: this copy does not serve, and the request had no effect
 	Leader        *Route                 `protobuf:"bytes,2,opt,name=leader,proto3" json:"leader,omitempty"`
+	Shard         *Shard                 `protobuf:"bytes,3,opt,name=shard,proto3" json:"shard,omitempty"` // in a partitioned group: the shard of `leader`. Unset: the node has no copy for the routing key
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -135,6 +152,73 @@ func (x *DoResponse) GetLeader() *Route {
 	return nil
 }
 
+func (x *DoResponse) GetShard() *Shard {
+	if x != nil {
+		return x.Shard
+	}
+	return nil
+}
+
+type Shard struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"` // exclusive; empty: no limit
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Shard) Reset() {
+	*x = Shard{}
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Shard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Shard) ProtoMessage() {}
+
+func (x *Shard) ProtoReflect() protoreflect.Message {
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Shard.ProtoReflect.Descriptor instead.
+func (*Shard) Descriptor() ([]byte, []int) {
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Shard) GetId() uint32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *Shard) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *Shard) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
 type Route struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
@@ -145,7 +229,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[2]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -157,7 +241,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[2]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -170,7 +254,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{2}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Route) GetEpoch() uint64 {
@@ -201,7 +285,7 @@ type Txn struct {
 
 func (x *Txn) Reset() {
 	*x = Txn{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[3]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -213,7 +297,7 @@ func (x *Txn) String() string {
 func (*Txn) ProtoMessage() {}
 
 func (x *Txn) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[3]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -226,7 +310,7 @@ func (x *Txn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Txn.ProtoReflect.Descriptor instead.
 func (*Txn) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{3}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Txn) GetConditions() []*Item {
@@ -270,13 +354,15 @@ type Result struct {
 	Offset        uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"` // of the last applied record
 	Deleted       int64                  `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	Items         []*Item                `protobuf:"bytes,4,rep,name=items,proto3" json:"items,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"` // of the leader that has served the request
+	Next          []byte                 `protobuf:"bytes,6,opt,name=next,proto3" json:"next,omitempty"`    // for a page: the key at which a scan continues. Empty: no key follows
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Result) Reset() {
 	*x = Result{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[4]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -288,7 +374,7 @@ func (x *Result) String() string {
 func (*Result) ProtoMessage() {}
 
 func (x *Result) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[4]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -301,7 +387,7 @@ func (x *Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Result.ProtoReflect.Descriptor instead.
 func (*Result) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{4}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Result) GetSucceeded() bool {
@@ -332,6 +418,20 @@ func (x *Result) GetItems() []*Item {
 	return nil
 }
 
+func (x *Result) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Result) GetNext() []byte {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
 type Item struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -345,7 +445,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[5]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -357,7 +457,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[5]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -370,7 +470,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{5}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Item) GetKey() []byte {
@@ -418,7 +518,7 @@ type Position struct {
 
 func (x *Position) Reset() {
 	*x = Position{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[6]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -430,7 +530,7 @@ func (x *Position) String() string {
 func (*Position) ProtoMessage() {}
 
 func (x *Position) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[6]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -443,7 +543,7 @@ func (x *Position) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Position.ProtoReflect.Descriptor instead.
 func (*Position) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{6}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Position) GetEpoch() uint64 {
@@ -471,7 +571,7 @@ type Record struct {
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[7]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +583,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[7]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +596,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{7}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Record) GetEpoch() uint64 {
@@ -529,7 +629,7 @@ type ReplicateRequest struct {
 
 func (x *ReplicateRequest) Reset() {
 	*x = ReplicateRequest{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[8]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -541,7 +641,7 @@ func (x *ReplicateRequest) String() string {
 func (*ReplicateRequest) ProtoMessage() {}
 
 func (x *ReplicateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[8]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -554,7 +654,7 @@ func (x *ReplicateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicateRequest.ProtoReflect.Descriptor instead.
 func (*ReplicateRequest) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{8}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReplicateRequest) GetFetches() []*Fetch {
@@ -573,7 +673,7 @@ type ReplicateResponse struct {
 
 func (x *ReplicateResponse) Reset() {
 	*x = ReplicateResponse{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[9]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -585,7 +685,7 @@ func (x *ReplicateResponse) String() string {
 func (*ReplicateResponse) ProtoMessage() {}
 
 func (x *ReplicateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[9]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -598,7 +698,7 @@ func (x *ReplicateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicateResponse.ProtoReflect.Descriptor instead.
 func (*ReplicateResponse) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{9}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReplicateResponse) GetBatches() []*Batch {
@@ -623,7 +723,7 @@ type Fetch struct {
 
 func (x *Fetch) Reset() {
 	*x = Fetch{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[10]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -635,7 +735,7 @@ func (x *Fetch) String() string {
 func (*Fetch) ProtoMessage() {}
 
 func (x *Fetch) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[10]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -648,7 +748,7 @@ func (x *Fetch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fetch.ProtoReflect.Descriptor instead.
 func (*Fetch) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{10}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Fetch) GetShard() uint32 {
@@ -707,7 +807,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[11]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -719,7 +819,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[11]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -732,7 +832,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{11}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Batch) GetFetch() *Fetch {
@@ -786,7 +886,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[12]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -798,7 +898,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[12]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -811,7 +911,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{12}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotRequest) GetFetch() *Fetch {
@@ -833,7 +933,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[13]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -845,7 +945,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[13]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -858,7 +958,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{13}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SnapshotResponse) GetItems() [][]byte {
@@ -911,7 +1011,7 @@ type Meta struct {
 
 func (x *Meta) Reset() {
 	*x = Meta{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[14]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -923,7 +1023,7 @@ func (x *Meta) String() string {
 func (*Meta) ProtoMessage() {}
 
 func (x *Meta) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[14]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -936,7 +1036,7 @@ func (x *Meta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Meta.ProtoReflect.Descriptor instead.
 func (*Meta) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{14}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Meta) GetEpoch() uint64 {
@@ -1042,7 +1142,7 @@ type Extent struct {
 
 func (x *Extent) Reset() {
 	*x = Extent{}
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[15]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1054,7 +1154,7 @@ func (x *Extent) String() string {
 func (*Extent) ProtoMessage() {}
 
 func (x *Extent) ProtoReflect() protoreflect.Message {
-	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[15]
+	mi := &file_examples_shardkv_kvpb_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1067,7 +1167,7 @@ func (x *Extent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Extent.ProtoReflect.Descriptor instead.
 func (*Extent) Descriptor() ([]byte, []int) {
-	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{15}
+	return file_examples_shardkv_kvpb_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Extent) GetPrefix() []byte {
@@ -1096,15 +1196,24 @@ var File_examples_shardkv_kvpb_kv_proto protoreflect.FileDescriptor
 const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\n" +
 	"\x1eexamples/shardkv/kvpb/kv.proto\x12\n" +
-	"shardkv.v1\"Z\n" +
+	"shardkv.v1\"\xa4\x01\n" +
 	"\tDoRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12!\n" +
-	"\x03txn\x18\x03 \x01(\v2\x0f.shardkv.v1.TxnR\x03txn\"c\n" +
+	"\x03txn\x18\x03 \x01(\v2\x0f.shardkv.v1.TxnR\x03txn\x12$\n" +
+	"\vrouting_key\x18\x04 \x01(\fH\x00R\n" +
+	"routingKey\x88\x01\x01\x12\x12\n" +
+	"\x04page\x18\x05 \x01(\bR\x04pageB\x0e\n" +
+	"\f_routing_key\"\x8c\x01\n" +
 	"\n" +
 	"DoResponse\x12*\n" +
 	"\x06result\x18\x01 \x01(\v2\x12.shardkv.v1.ResultR\x06result\x12)\n" +
-	"\x06leader\x18\x02 \x01(\v2\x11.shardkv.v1.RouteR\x06leader\"9\n" +
+	"\x06leader\x18\x02 \x01(\v2\x11.shardkv.v1.RouteR\x06leader\x12'\n" +
+	"\x05shard\x18\x03 \x01(\v2\x11.shardkv.v1.ShardR\x05shard\"?\n" +
+	"\x05Shard\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\rR\x02id\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\"9\n" +
 	"\x05Route\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xad\x01\n" +
@@ -1115,12 +1224,14 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x04puts\x18\x02 \x03(\v2\x10.shardkv.v1.ItemR\x04puts\x12\x18\n" +
 	"\adeletes\x18\x03 \x03(\fR\adeletes\x12\x1b\n" +
 	"\tread_from\x18\x04 \x01(\fR\breadFrom\x12\x17\n" +
-	"\aread_to\x18\x05 \x01(\fR\x06readTo\"\x80\x01\n" +
+	"\aread_to\x18\x05 \x01(\fR\x06readTo\"\xaa\x01\n" +
 	"\x06Result\x12\x1c\n" +
 	"\tsucceeded\x18\x01 \x01(\bR\tsucceeded\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n" +
 	"\adeleted\x18\x03 \x01(\x03R\adeleted\x12&\n" +
-	"\x05items\x18\x04 \x03(\v2\x10.shardkv.v1.ItemR\x05items\"~\n" +
+	"\x05items\x18\x04 \x03(\v2\x10.shardkv.v1.ItemR\x05items\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\x12\x12\n" +
+	"\x04next\x18\x06 \x01(\fR\x04next\"~\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -1196,56 +1307,58 @@ func file_examples_shardkv_kvpb_kv_proto_rawDescGZIP() []byte {
 	return file_examples_shardkv_kvpb_kv_proto_rawDescData
 }
 
-var file_examples_shardkv_kvpb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_examples_shardkv_kvpb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_examples_shardkv_kvpb_kv_proto_goTypes = []any{
 	(*DoRequest)(nil),         // 0: shardkv.v1.DoRequest
 	(*DoResponse)(nil),        // 1: shardkv.v1.DoResponse
-	(*Route)(nil),             // 2: shardkv.v1.Route
-	(*Txn)(nil),               // 3: shardkv.v1.Txn
-	(*Result)(nil),            // 4: shardkv.v1.Result
-	(*Item)(nil),              // 5: shardkv.v1.Item
-	(*Position)(nil),          // 6: shardkv.v1.Position
-	(*Record)(nil),            // 7: shardkv.v1.Record
-	(*ReplicateRequest)(nil),  // 8: shardkv.v1.ReplicateRequest
-	(*ReplicateResponse)(nil), // 9: shardkv.v1.ReplicateResponse
-	(*Fetch)(nil),             // 10: shardkv.v1.Fetch
-	(*Batch)(nil),             // 11: shardkv.v1.Batch
-	(*SnapshotRequest)(nil),   // 12: shardkv.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),  // 13: shardkv.v1.SnapshotResponse
-	(*Meta)(nil),              // 14: shardkv.v1.Meta
-	(*Extent)(nil),            // 15: shardkv.v1.Extent
+	(*Shard)(nil),             // 2: shardkv.v1.Shard
+	(*Route)(nil),             // 3: shardkv.v1.Route
+	(*Txn)(nil),               // 4: shardkv.v1.Txn
+	(*Result)(nil),            // 5: shardkv.v1.Result
+	(*Item)(nil),              // 6: shardkv.v1.Item
+	(*Position)(nil),          // 7: shardkv.v1.Position
+	(*Record)(nil),            // 8: shardkv.v1.Record
+	(*ReplicateRequest)(nil),  // 9: shardkv.v1.ReplicateRequest
+	(*ReplicateResponse)(nil), // 10: shardkv.v1.ReplicateResponse
+	(*Fetch)(nil),             // 11: shardkv.v1.Fetch
+	(*Batch)(nil),             // 12: shardkv.v1.Batch
+	(*SnapshotRequest)(nil),   // 13: shardkv.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),  // 14: shardkv.v1.SnapshotResponse
+	(*Meta)(nil),              // 15: shardkv.v1.Meta
+	(*Extent)(nil),            // 16: shardkv.v1.Extent
 }
 var file_examples_shardkv_kvpb_kv_proto_depIdxs = []int32{
-	3,  // 0: shardkv.v1.DoRequest.txn:type_name -> shardkv.v1.Txn
-	4,  // 1: shardkv.v1.DoResponse.result:type_name -> shardkv.v1.Result
-	2,  // 2: shardkv.v1.DoResponse.leader:type_name -> shardkv.v1.Route
-	5,  // 3: shardkv.v1.Txn.conditions:type_name -> shardkv.v1.Item
-	5,  // 4: shardkv.v1.Txn.puts:type_name -> shardkv.v1.Item
-	5,  // 5: shardkv.v1.Result.items:type_name -> shardkv.v1.Item
-	10, // 6: shardkv.v1.ReplicateRequest.fetches:type_name -> shardkv.v1.Fetch
-	11, // 7: shardkv.v1.ReplicateResponse.batches:type_name -> shardkv.v1.Batch
-	6,  // 8: shardkv.v1.Fetch.last:type_name -> shardkv.v1.Position
-	10, // 9: shardkv.v1.Batch.fetch:type_name -> shardkv.v1.Fetch
-	6,  // 10: shardkv.v1.Batch.end:type_name -> shardkv.v1.Position
-	7,  // 11: shardkv.v1.Batch.records:type_name -> shardkv.v1.Record
-	10, // 12: shardkv.v1.SnapshotRequest.fetch:type_name -> shardkv.v1.Fetch
-	14, // 13: shardkv.v1.SnapshotResponse.meta:type_name -> shardkv.v1.Meta
-	6,  // 14: shardkv.v1.Meta.start:type_name -> shardkv.v1.Position
-	6,  // 15: shardkv.v1.Meta.last:type_name -> shardkv.v1.Position
-	6,  // 16: shardkv.v1.Meta.floor:type_name -> shardkv.v1.Position
-	15, // 17: shardkv.v1.Meta.extents:type_name -> shardkv.v1.Extent
-	15, // 18: shardkv.v1.Meta.incoming:type_name -> shardkv.v1.Extent
-	0,  // 19: shardkv.v1.ShardKV.Do:input_type -> shardkv.v1.DoRequest
-	8,  // 20: shardkv.v1.ShardKV.Replicate:input_type -> shardkv.v1.ReplicateRequest
-	12, // 21: shardkv.v1.ShardKV.Snapshot:input_type -> shardkv.v1.SnapshotRequest
-	1,  // 22: shardkv.v1.ShardKV.Do:output_type -> shardkv.v1.DoResponse
-	9,  // 23: shardkv.v1.ShardKV.Replicate:output_type -> shardkv.v1.ReplicateResponse
-	13, // 24: shardkv.v1.ShardKV.Snapshot:output_type -> shardkv.v1.SnapshotResponse
-	22, // [22:25] is the sub-list for method output_type
-	19, // [19:22] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	4,  // 0: shardkv.v1.DoRequest.txn:type_name -> shardkv.v1.Txn
+	5,  // 1: shardkv.v1.DoResponse.result:type_name -> shardkv.v1.Result
+	3,  // 2: shardkv.v1.DoResponse.leader:type_name -> shardkv.v1.Route
+	2,  // 3: shardkv.v1.DoResponse.shard:type_name -> shardkv.v1.Shard
+	6,  // 4: shardkv.v1.Txn.conditions:type_name -> shardkv.v1.Item
+	6,  // 5: shardkv.v1.Txn.puts:type_name -> shardkv.v1.Item
+	6,  // 6: shardkv.v1.Result.items:type_name -> shardkv.v1.Item
+	11, // 7: shardkv.v1.ReplicateRequest.fetches:type_name -> shardkv.v1.Fetch
+	12, // 8: shardkv.v1.ReplicateResponse.batches:type_name -> shardkv.v1.Batch
+	7,  // 9: shardkv.v1.Fetch.last:type_name -> shardkv.v1.Position
+	11, // 10: shardkv.v1.Batch.fetch:type_name -> shardkv.v1.Fetch
+	7,  // 11: shardkv.v1.Batch.end:type_name -> shardkv.v1.Position
+	8,  // 12: shardkv.v1.Batch.records:type_name -> shardkv.v1.Record
+	11, // 13: shardkv.v1.SnapshotRequest.fetch:type_name -> shardkv.v1.Fetch
+	15, // 14: shardkv.v1.SnapshotResponse.meta:type_name -> shardkv.v1.Meta
+	7,  // 15: shardkv.v1.Meta.start:type_name -> shardkv.v1.Position
+	7,  // 16: shardkv.v1.Meta.last:type_name -> shardkv.v1.Position
+	7,  // 17: shardkv.v1.Meta.floor:type_name -> shardkv.v1.Position
+	16, // 18: shardkv.v1.Meta.extents:type_name -> shardkv.v1.Extent
+	16, // 19: shardkv.v1.Meta.incoming:type_name -> shardkv.v1.Extent
+	0,  // 20: shardkv.v1.ShardKV.Do:input_type -> shardkv.v1.DoRequest
+	9,  // 21: shardkv.v1.ShardKV.Replicate:input_type -> shardkv.v1.ReplicateRequest
+	13, // 22: shardkv.v1.ShardKV.Snapshot:input_type -> shardkv.v1.SnapshotRequest
+	1,  // 23: shardkv.v1.ShardKV.Do:output_type -> shardkv.v1.DoResponse
+	10, // 24: shardkv.v1.ShardKV.Replicate:output_type -> shardkv.v1.ReplicateResponse
+	14, // 25: shardkv.v1.ShardKV.Snapshot:output_type -> shardkv.v1.SnapshotResponse
+	23, // [23:26] is the sub-list for method output_type
+	20, // [20:23] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_examples_shardkv_kvpb_kv_proto_init() }
@@ -1253,14 +1366,15 @@ func file_examples_shardkv_kvpb_kv_proto_init() {
 	if File_examples_shardkv_kvpb_kv_proto != nil {
 		return
 	}
-	file_examples_shardkv_kvpb_kv_proto_msgTypes[11].OneofWrappers = []any{}
+	file_examples_shardkv_kvpb_kv_proto_msgTypes[0].OneofWrappers = []any{}
+	file_examples_shardkv_kvpb_kv_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_examples_shardkv_kvpb_kv_proto_rawDesc), len(file_examples_shardkv_kvpb_kv_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
