@@ -142,7 +142,7 @@ type ListShardsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	First         uint32                 `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
-	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"` // number of shards; the node may return fewer. 0: only the status of the group
+	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"` // number of shards; the node may return fewer. 0: only the status of the group. 1: exactly the shard `first`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -201,7 +201,8 @@ func (x *ListShardsRequest) GetLimit() uint32 {
 type ListShardsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         *ShardGroupStatus      `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	Shards        []*ShardStatus         `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"` // consecutive, from `first`
+	Shards        []*ShardStatus         `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"` // ordered by id, from `first`. The ids of a partitioned group have gaps
+	Next          uint32                 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`    // `first` for the next page; 0: there is none, or the limit was below 2
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -250,10 +251,18 @@ func (x *ListShardsResponse) GetShards() []*ShardStatus {
 	return nil
 }
 
+func (x *ListShardsResponse) GetNext() uint32 {
+	if x != nil {
+		return x.Next
+	}
+	return 0
+}
+
 type ShardGroupStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Record        *metapb.KeyspaceRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	Agents        []*AgentStatus         `protobuf:"bytes,2,rep,name=agents,proto3" json:"agents,omitempty"`
+	Shards        uint32                 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"` // present number of shards; nodes before version 0.3 leave it unset
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -300,6 +309,13 @@ func (x *ShardGroupStatus) GetAgents() []*AgentStatus {
 		return x.Agents
 	}
 	return nil
+}
+
+func (x *ShardGroupStatus) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return 0
 }
 
 // AgentStatus is the state of one node's storage for a shard group.
@@ -2097,13 +2113,15 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x11ListShardsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\rR\x05first\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\rR\x05limit\"\x85\x01\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\"\x99\x01\n" +
 	"\x12ListShardsResponse\x128\n" +
 	"\x05group\x18\x01 \x01(\v2\".cairn.cluster.v1.ShardGroupStatusR\x05group\x125\n" +
-	"\x06shards\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\"\x80\x01\n" +
+	"\x06shards\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\x12\x12\n" +
+	"\x04next\x18\x03 \x01(\rR\x04next\"\x98\x01\n" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
-	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\"\xc6\x03\n" +
+	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x12\x16\n" +
+	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xc6\x03\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +

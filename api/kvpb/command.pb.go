@@ -3015,8 +3015,10 @@ type ChangeShard struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Paused        *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	AcceptLoss    *bool                  `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
-	PromotedAt    *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"` // also clears `upstream`; ignored if the shard follows no foreign primary
-	Replacement   *MarkReplacement       `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`                // excludes the other fields
+	PromotedAt    *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`     // also clears `upstream`; ignored if the shard follows no foreign primary
+	SettleEpoch   uint64                 `protobuf:"varint,4,opt,name=settle_epoch,json=settleEpoch,proto3" json:"settle_epoch,omitempty"` // marks a new shard as settled, if this epoch is open
+	Shard         *uint32                `protobuf:"varint,5,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                          // if set, the command has no effect on a shard with another id
+	Replacement   *MarkReplacement       `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`                    // excludes the other fields
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3070,6 +3072,20 @@ func (x *ChangeShard) GetPromotedAt() *metapb.ShardPosition {
 		return x.PromotedAt
 	}
 	return nil
+}
+
+func (x *ChangeShard) GetSettleEpoch() uint64 {
+	if x != nil {
+		return x.SettleEpoch
+	}
+	return 0
+}
+
+func (x *ChangeShard) GetShard() uint32 {
+	if x != nil && x.Shard != nil {
+		return *x.Shard
+	}
+	return 0
 }
 
 func (x *ChangeShard) GetReplacement() *MarkReplacement {
@@ -4232,17 +4248,20 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"min_copies\x18\x04 \x01(\rH\x00R\tminCopies\x88\x01\x01\x121\n" +
 	"\x04acks\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksH\x01R\x04acks\x88\x01\x01B\r\n" +
 	"\v_min_copiesB\a\n" +
-	"\x05_acks\"\xea\x01\n" +
+	"\x05_acks\"\xb2\x02\n" +
 	"\vChangeShard\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
 	"acceptLoss\x88\x01\x01\x12=\n" +
 	"\vpromoted_at\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\n" +
-	"promotedAt\x12>\n" +
+	"promotedAt\x12!\n" +
+	"\fsettle_epoch\x18\x04 \x01(\x04R\vsettleEpoch\x12\x19\n" +
+	"\x05shard\x18\x05 \x01(\rH\x02R\x05shard\x88\x01\x01\x12>\n" +
 	"\vreplacement\x18\n" +
 	" \x01(\v2\x1c.cairn.kv.v1.MarkReplacementR\vreplacementB\t\n" +
 	"\a_pausedB\x0e\n" +
-	"\f_accept_loss\"\x93\x01\n" +
+	"\f_accept_lossB\b\n" +
+	"\x06_shard\"\x93\x01\n" +
 	"\x0fMarkReplacement\x122\n" +
 	"\x04mark\x18\x01 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\x04mark\x12\x16\n" +
 	"\x06source\x18\x02 \x01(\x04R\x06source\x12\x1a\n" +

@@ -1105,7 +1105,8 @@ type ShardCut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	From          []*ShardPart           `protobuf:"bytes,1,rep,name=from,proto3" json:"from,omitempty"`
 	To            []*ShardPart           `protobuf:"bytes,2,rep,name=to,proto3" json:"to,omitempty"`
-	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"` // for operators
+	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`          // for operators
+	Generation    uint64                 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"` // first generation of the results
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1161,6 +1162,13 @@ func (x *ShardCut) GetReason() string {
 	return ""
 }
 
+func (x *ShardCut) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
 // ShardPart is a source or a result of a ShardCut.
 type ShardPart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1168,6 +1176,7 @@ type ShardPart struct {
 	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`       // inclusive
 	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`           // exclusive; empty: no limit
 	Position      *ShardPosition         `protobuf:"bytes,4,opt,name=position,proto3" json:"position,omitempty"` // where the log of a source ends, or that of a result starts
+	RangeId       uint64                 `protobuf:"varint,5,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1228,6 +1237,13 @@ func (x *ShardPart) GetPosition() *ShardPosition {
 		return x.Position
 	}
 	return nil
+}
+
+func (x *ShardPart) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
 }
 
 // ShardCopy records, in the store of a node, that the node's storage holds data for a range. It outlives the replica until the storage has deleted the data.
@@ -3088,10 +3104,13 @@ func (x *PolicyRecord) GetDataless() bool {
 
 // ShardPolicy is the placement of one shard. Its constraints and its leader preferences, if it has any, replace those of the group.
 type ShardPolicy struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	RangeId       uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	Placement     *PlacementPolicy       `protobuf:"bytes,3,opt,name=placement,proto3" json:"placement,omitempty"` // without replicas
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Shard     uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	RangeId   uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Placement *PlacementPolicy       `protobuf:"bytes,3,opt,name=placement,proto3" json:"placement,omitempty"` // without replicas
+	// In a partitioned group: the keys that the placement applies to, whichever shards own them now. `shard` is then the shard for which it was set,
+	// and range_id is 0.
+	Span          *ShardPart `protobuf:"bytes,4,opt,name=span,proto3" json:"span,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3143,6 +3162,13 @@ func (x *ShardPolicy) GetRangeId() uint64 {
 func (x *ShardPolicy) GetPlacement() *PlacementPolicy {
 	if x != nil {
 		return x.Placement
+	}
+	return nil
+}
+
+func (x *ShardPolicy) GetSpan() *ShardPart {
+	if x != nil {
+		return x.Span
 	}
 	return nil
 }
@@ -3740,7 +3766,6 @@ type ShardGroup struct {
 	Upstream      string                 `protobuf:"bytes,8,opt,name=upstream,proto3" json:"upstream,omitempty"`                                     // initial ShardSettings.upstream
 	Dataless      bool                   `protobuf:"varint,9,opt,name=dataless,proto3" json:"dataless,omitempty"`                                    // see ShardSettings.dataless
 	Partition     ShardPartition         `protobuf:"varint,10,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
-	NextShard     uint32                 `protobuf:"varint,11,opt,name=next_shard,json=nextShard,proto3" json:"next_shard,omitempty"` // of a partitioned group: the lowest id that no shard has had
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3843,13 +3868,6 @@ func (x *ShardGroup) GetPartition() ShardPartition {
 		return x.Partition
 	}
 	return ShardPartition_SHARD_PARTITION_UNSPECIFIED
-}
-
-func (x *ShardGroup) GetNextShard() uint32 {
-	if x != nil {
-		return x.NextShard
-	}
-	return 0
 }
 
 // ShardBackup is a complete backup in the repository of a shard. See shard.Backup.
@@ -4281,16 +4299,20 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\vepoch_floor\x18\x18 \x01(\x04R\n" +
 	"epochFloor\x12/\n" +
 	"\x06origin\x18\x19 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x06origin\x12\x1c\n" +
-	"\tunsettled\x18\x1a \x01(\bR\tunsettled\"z\n" +
+	"\tunsettled\x18\x1a \x01(\bR\tunsettled\"\x9a\x01\n" +
 	"\bShardCut\x12,\n" +
 	"\x04from\x18\x01 \x03(\v2\x18.cairn.meta.v1.ShardPartR\x04from\x12(\n" +
 	"\x02to\x18\x02 \x03(\v2\x18.cairn.meta.v1.ShardPartR\x02to\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"}\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x04 \x01(\x04R\n" +
+	"generation\"\x98\x01\n" +
 	"\tShardPart\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x128\n" +
-	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\"\xcd\x01\n" +
+	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x19\n" +
+	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xcd\x01\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -4494,11 +4516,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"shardGroup\x122\n" +
 	"\x06shards\x18\x06 \x03(\v2\x1a.cairn.meta.v1.ShardPolicyR\x06shards\x12\x1a\n" +
 	"\bdataless\x18\n" +
-	" \x01(\bR\bdataless\"|\n" +
+	" \x01(\bR\bdataless\"\xaa\x01\n" +
 	"\vShardPolicy\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12<\n" +
-	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\"\x95\x06\n" +
+	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x12,\n" +
+	"\x04span\x18\x04 \x01(\v2\x18.cairn.meta.v1.ShardPartR\x04span\"\x95\x06\n" +
 	"\tOperation\x12\x13\n" +
 	"\x05op_id\x18\x01 \x01(\x04R\x04opId\x12\x1e\n" +
 	"\n" +
@@ -4564,7 +4587,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05first\x18\x05 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05first\x12.\n" +
 	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\x12:\n" +
 	"\vshard_group\x18\a \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
-	"shardGroup\"\x93\x03\n" +
+	"shardGroup\"\xf4\x02\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
@@ -4577,9 +4600,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\bupstream\x18\b \x01(\tR\bupstream\x12\x1a\n" +
 	"\bdataless\x18\t \x01(\bR\bdataless\x12;\n" +
 	"\tpartition\x18\n" +
-	" \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\x12\x1d\n" +
-	"\n" +
-	"next_shard\x18\v \x01(\rR\tnextShard\"\xd7\x01\n" +
+	" \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\"\xd7\x01\n" +
 	"\vShardBackup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vincremental\x18\x02 \x01(\bR\vincremental\x12.\n" +
@@ -4795,26 +4816,27 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	34, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
 	36, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
 	33, // 44: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	7,  // 45: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 46: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	52, // 47: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	53, // 48: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	13, // 49: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 50: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	39, // 51: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 52: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	13, // 53: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 54: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 55: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 56: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 57: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	22, // 58: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	47, // 59: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	60, // [60:60] is the sub-list for method output_type
-	60, // [60:60] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	16, // 45: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 46: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 47: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	52, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	53, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	13, // 50: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	40, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	39, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 53: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	13, // 54: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 55: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 56: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 57: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 58: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	22, // 59: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	47, // 60: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	61, // [61:61] is the sub-list for method output_type
+	61, // [61:61] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }

@@ -463,7 +463,9 @@ func (*AwaitGenerationResponse) Descriptor() ([]byte, []int) {
 type AlignRequest struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	RangeId       uint64                  `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	With          *metapb.RangeDescriptor `protobuf:"bytes,2,opt,name=with,proto3" json:"with,omitempty"` // the range whose nodes are the target
+	With          *metapb.RangeDescriptor `protobuf:"bytes,2,opt,name=with,proto3" json:"with,omitempty"`      // the range whose nodes are the target
+	Leader        uint64                  `protobuf:"varint,3,opt,name=leader,proto3" json:"leader,omitempty"` // node that should lead the range; 0: any
+	Shard         uint32                  `protobuf:"varint,4,opt,name=shard,proto3" json:"shard,omitempty"`   // the shard that the range must stand for, if its group is partitioned
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -510,6 +512,20 @@ func (x *AlignRequest) GetWith() *metapb.RangeDescriptor {
 		return x.With
 	}
 	return nil
+}
+
+func (x *AlignRequest) GetLeader() uint64 {
+	if x != nil {
+		return x.Leader
+	}
+	return 0
+}
+
+func (x *AlignRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
 }
 
 type AlignResponse struct {
@@ -1929,10 +1945,12 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\"\x19\n" +
-	"\x17AwaitGenerationResponse\"]\n" +
+	"\x17AwaitGenerationResponse\"\x8b\x01\n" +
 	"\fAlignRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x122\n" +
-	"\x04with\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04with\"\x0f\n" +
+	"\x04with\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04with\x12\x16\n" +
+	"\x06leader\x18\x03 \x01(\x04R\x06leader\x12\x14\n" +
+	"\x05shard\x18\x04 \x01(\rR\x05shard\"\x0f\n" +
 	"\rAlignResponse\"f\n" +
 	"\rAssignRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12:\n" +

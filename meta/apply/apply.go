@@ -262,6 +262,14 @@ func (p *pass) applyCommand(cmd *kvpb.Command, change *raftpb.ConfChangeV2, prop
 		switch cmd.Body.(type) {
 		case *kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_ChangeCopies,
 			*kvpb.Command_ChangeReplicas, nil:
+		case *kvpb.Command_Split, *kvpb.Command_Freeze, *kvpb.Command_Merge:
+			if err := p.checkCut(); err != nil {
+				return refused(err)
+			}
+		case *kvpb.Command_AbortMerge, *kvpb.Command_Unfreeze, *kvpb.Command_Subsumed:
+			if !desc.Partitioned(p.desc) {
+				return refused(errManaged)
+			}
 		default:
 			return refused(errManaged)
 		}

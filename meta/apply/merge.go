@@ -31,6 +31,9 @@ func (p *pass) freeze(c *kvpb.Freeze) (cmdResult, error) {
 		return refused(p.lockedError())
 	}
 	next, err := desc.Freeze(c.GetLeft(), p.desc)
+	if desc.Partitioned(p.desc) {
+		next, err = desc.FreezeShard(c.Left, p.desc, c.Stop)
+	}
 	if err != nil {
 		return refused(fmt.Errorf("freeze %s: %w", p.id, err))
 	}
@@ -64,6 +67,9 @@ func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 	}
 	right := c.GetRight().GetDescriptor_()
 	next, err := desc.Merge(p.desc, right)
+	if desc.Partitioned(p.desc) {
+		next, err = desc.MergeShards(p.desc, right, c.Stop)
+	}
 	if err != nil {
 		return refused(fmt.Errorf("merge into %s: %w", p.id, err))
 	}

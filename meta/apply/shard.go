@@ -27,6 +27,8 @@ func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
 			p.id, next.GetEpoch(), current.GetEpoch()))
 	case next.Epoch == current.GetEpoch() && (current.Closed || next.ReplicaId != current.ReplicaId):
 		return refused(fmt.Errorf("%s: epoch %d is closed, or has a different leader", p.id, next.Epoch))
+	case desc.Partitioned(p.desc) && c.ExpectedGeneration != p.desc.Generation: // it may be meant for a former shard
+		return refused(p.staleError())
 	case next.Epoch > current.GetEpoch() && desc.HasInSyncSet(p.desc):
 		return p.openEpoch(c)
 	}
@@ -89,6 +91,18 @@ func (p *pass) checkChangeOfSet(next *metapb.RangeDescriptor) error {
 	return nil
 }
 
+// checkCut returns an error unless the current command may end the shard. The leader of a later term may already be
+// taking the shard over, and its next command would open an epoch of the wrong shard.
+func (p *pass) checkCut() error {
+	switch {
+	case !desc.Partitioned(p.desc):
+		return errManaged
+	case !p.proposedInOpenEpoch():
+		return fmt.Errorf("the leader of %s has changed", desc.ShardName(p.desc))
+	}
+	return nil
+}
+
 // proposedInOpenEpoch reports whether the current command is from the term of the shard's leader. A term begins with an
 // empty entry, so the previous entry has the same term as the command.
 func (p *pass) proposedInOpenEpoch() bool {
@@ -100,10 +114,16 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	if p.desc.Shard == nil {
 		return refused(fmt.Errorf("%s does not stand for a shard", p.id))
 	}
+	if c.Shard != nil && *c.Shard != desc.ShardNumber(p.desc) { // the sender sees the successor in the response
+		return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
+	}
 	if c.Replacement != nil {
 		p.markReplacement(c.Replacement)
 	}
 	next := proto.CloneOf(p.desc.Shard)
+	if c.SettleEpoch == p.desc.ShardLeader.GetEpoch() && p.proposedInOpenEpoch() {
+		next.Unsettled = false
+	}
 	if c.Paused != nil {
 		next.Paused = *c.Paused
 	}

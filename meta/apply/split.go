@@ -20,7 +20,7 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.staleError())
 	}
-	if ks := base.KeyspaceID(p.desc.KeyspaceId); !desc.CanSplit(p.desc) {
+	if ks := base.KeyspaceID(p.desc.KeyspaceId); !desc.CanSplit(p.desc) && !desc.Partitioned(p.desc) {
 		return refused(fmt.Errorf("%s is always a single range and cannot be split", ks))
 	}
 	if p.bulk != nil {
@@ -30,6 +30,9 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 		return refused(p.lockedError())
 	}
 	left, right, err := desc.Split(p.desc, c.GetKey(), base.RangeID(c.GetRightRangeId()))
+	if desc.Partitioned(p.desc) {
+		left, right, err = desc.SplitShard(p.desc, c.Key, base.RangeID(c.RightRangeId), c.Stop)
+	}
 	if err != nil {
 		return refused(fmt.Errorf("split %s: %w", p.id, err))
 	}

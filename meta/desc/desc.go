@@ -195,6 +195,12 @@ func Format(d *metapb.RangeDescriptor) string {
 		fmt.Fprintf(&b, " frozen for %s gen %d at %s",
 			base.RangeID(f.IntoRangeId), f.IntoGeneration, formatBound(f.IntoStart, "-∞"))
 	}
+	if Partitioned(d) {
+		fmt.Fprintf(&b, " shard %d", d.Shard.Id)
+	}
+	if d.Shard.GetUnsettled() {
+		b.WriteString(" (unsettled)")
+	}
 	if l := d.ShardLeader; l != nil {
 		fmt.Fprintf(&b, " led by %d at epoch %d", l.ReplicaId, l.Epoch)
 		if l.Closed {

@@ -47,6 +47,8 @@ func Mergeable(left, right *metapb.RangeDescriptor) error {
 		return fmt.Errorf("right range: %w", checkIdle(right))
 	case !SameNodes(left, right):
 		return errors.New("the ranges have replicas on different nodes, or learners")
+	case right.Shard != nil:
+		return checkShardsMergeable(left, right)
 	}
 	return nil
 }

@@ -2,13 +2,15 @@ package desc
 
 import (
 	"encoding/binary"
+	"fmt"
+	"math/bits"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// ShardKey returns the key of a shard in its managed keyspace. The shard's range starts at this key, except that the
-// range of shard 0 starts at the empty key.
+// ShardKey returns the key of a shard whose group is not partitioned. The shard's range starts at this key, except
+// that the range of shard 0 starts at the empty key.
 func ShardKey(shard uint32) []byte { return binary.BigEndian.AppendUint32(nil, shard) }
 
 // ShardNumber returns the number of the shard that a range stands for.
@@ -19,9 +21,28 @@ func ShardNumber(d *metapb.RangeDescriptor) uint32 {
 	return base.ShardNumber(d.GetStart())
 }
 
+// ShardName returns the name of the shard that a range stands for, such as "orders/3".
+func ShardName(d *metapb.RangeDescriptor) string {
+	return fmt.Sprintf("%s/%d", d.GetShard().GetGroup(), ShardNumber(d))
+}
+
 // Partitioned reports whether a range stands for a shard that owns a span of keys or hashes, and so may split or merge.
 func Partitioned(d *metapb.RangeDescriptor) bool {
 	return d.GetShard().GetPartition() != metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED
+}
+
+// PartitionedGroup reports whether the shards of a group own spans of keys or hashes. g may be nil.
+func PartitionedGroup(g *metapb.ShardGroup) bool {
+	return g.GetPartition() != metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED
+}
+
+// InitialStart returns the start of the range with which a shard other than shard 0 is created.
+func InitialStart(g *metapb.ShardGroup, shard uint32) []byte {
+	if !PartitionedGroup(g) {
+		return ShardKey(shard)
+	}
+	hash, _ := bits.Div64(uint64(shard), 0, uint64(g.Shards)) // 2^64 * shard / g.Shards
+	return binary.BigEndian.AppendUint64(nil, hash)
 }
 
 // WithShardLeader returns the descriptor with l as the leader of its shard.

@@ -72,6 +72,7 @@ const maxSteps = 16
 type Run struct {
 	left, right *metapb.RangeDescriptor // right is nil in a Run that Finish created
 	frozen      *kvpb.FrozenRange
+	leftStop    *kvpb.ShardStop
 	next        Step
 	abortReason error // why the merge is abandoned
 	budget      int   // how many more lookups and proposals are allowed
@@ -79,12 +80,19 @@ type Run struct {
 
 // Begin merges right into left.
 func Begin(left, right *metapb.RangeDescriptor) *Run {
-	r := &Run{left: left, right: right, budget: maxSteps}
+	return BeginShards(left, right, nil /* leftStop */, nil /* rightStop */)
+}
+
+// BeginShards is Begin for two shards whose leaders have stopped.
+func BeginShards(left, right *metapb.RangeDescriptor, leftStop, rightStop *kvpb.ShardStop) *Run {
+	r := &Run{left: left, right: right, leftStop: leftStop, budget: maxSteps}
 	if err := desc.Mergeable(left, right); err != nil {
 		return r.end(nil, err)
 	}
 	r.propose(right, &kvpb.Command{
-		Body: &kvpb.Command_Freeze{Freeze: &kvpb.Freeze{ExpectedGeneration: right.Generation, Left: left}},
+		Body: &kvpb.Command_Freeze{
+			Freeze: &kvpb.Freeze{ExpectedGeneration: right.Generation, Left: left, Stop: rightStop},
+		},
 	})
 	return r
 }
@@ -188,7 +196,9 @@ func (r *Run) Confirmed(n int) {
 		r.proposeAbort(r.left)
 	default:
 		r.propose(r.left, &kvpb.Command{
-			Body: &kvpb.Command_Merge{Merge: &kvpb.Merge{ExpectedGeneration: r.left.Generation, Right: r.frozen}},
+			Body: &kvpb.Command_Merge{
+				Merge: &kvpb.Merge{ExpectedGeneration: r.left.Generation, Right: r.frozen, Stop: r.leftStop},
+			},
 		})
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // This file has the keys that give the replicas of a shard group different roles.
@@ -31,7 +32,7 @@ func firstSetKey(p *metapb.PlacementPolicy, keys ...[]Key) string {
 // or ignores the fields that it does not know.
 func VersionGate(p *metapb.PlacementPolicy, group *metapb.ShardGroup) (base.Version, bool) {
 	switch inSync := group.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC; {
-	case groupKey(p) != "", inSync, group.GetUpstream() != "", group.GetDataless():
+	case groupKey(p) != "", inSync, group.GetUpstream() != "", group.GetDataless(), desc.PartitionedGroup(group):
 		return base.VersionRoles, true
 	case p.GetFailoverAfterMillis() > 0:
 		return base.VersionFailoverAfter, true

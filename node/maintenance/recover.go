@@ -154,6 +154,16 @@ func raiseCounters(b engine.Batch) error {
 		_, err = applier.Put(env, key, binary.BigEndian.AppendUint64(nil, last+by))
 		return err
 	}
+	start, end := sysrecords.ShardCounterSpan()
+	groups, err := eval.Range(b, env, &pb.RangeRequest{Key: start, RangeEnd: end})
+	if err != nil {
+		return err
+	}
+	for _, kv := range groups.Kvs { // a split takes two shard IDs for each range ID
+		if err := raise(kv.Key, 0 /* first */, 2*skippedIDs); err != nil {
+			return err
+		}
+	}
 	for _, key := range [][]byte{sysrecords.KeyspaceCounterKey(), sysrecords.RangeCounterKey()} {
 		if err := raise(key, base.FirstFreeID, skippedIDs); err != nil {
 			return err

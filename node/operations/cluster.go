@@ -15,7 +15,6 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -74,7 +73,7 @@ func (c remoteCluster) MarkReplacement(
 	ctx context.Context, d *metapb.RangeDescriptor, mark *kvpb.MarkReplacement,
 ) (*metapb.RangeDescriptor, error) {
 	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{Replacement: mark}}}
-	resp, err := c.Write(ctx, base.KeyspaceID(d.KeyspaceId), desc.ShardKey(desc.ShardNumber(d)), cmd)
+	resp, err := c.Write(ctx, base.KeyspaceID(d.KeyspaceId), d.Start, cmd)
 	if err != nil {
 		return nil, err
 	}

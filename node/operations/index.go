@@ -105,7 +105,8 @@ func (m *Manager) findIndexed(ctx context.Context, id base.RangeID) (found *meta
 }
 
 // findShard looks up the range of a shard without scanning the index. The ranges of a shard group have consecutive ids,
-// so the shard's key follows from id. It returns nil if id is not a shard, and after any error.
+// so the shard's key follows from id. It returns nil if id is not a shard, if the group is partitioned, and after
+// any error.
 func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeDescriptor {
 	if id < base.FirstFreeID {
 		return nil
@@ -113,7 +114,7 @@ func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeD
 	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(m.cfg.Cluster))
 	for _, k := range records {
 		n := uint64(id) - k.First.GetRangeId()
-		if n >= uint64(k.ShardGroup.GetShards()) {
+		if n >= uint64(k.ShardGroup.GetShards()) || desc.PartitionedGroup(k.ShardGroup) {
 			continue
 		}
 		start, end := route.IndexSpan(base.KeyspaceID(k.KeyspaceId), desc.ShardKey(uint32(n)))

@@ -66,6 +66,10 @@ func (m *Manager) shardByName(ctx context.Context, group string, shard uint32) (
 		return nil, err
 	}
 	i := slices.IndexFunc(all, func(r *metapb.KeyspaceRecord) bool { return r.Name == group })
+	if i >= 0 && desc.PartitionedGroup(all[i].ShardGroup) {
+		return nil, refuse("Cairn cannot restore or upgrade a shard of "+group+", because its shards split and merge",
+			"load the data into a new group with the tools of your database")
+	}
 	if i < 0 || shard >= all[i].ShardGroup.GetShards() {
 		return nil, &base.Refused{
 			For:     base.RefusedUnknown,

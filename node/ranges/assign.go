@@ -64,7 +64,7 @@ func (c *Controller) nextStep(
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if w, ok := c.alignments[st.Range]; ok {
-		if now < w.until {
+		if now < w.until && w.shard == st.Descriptor.Shard.GetId() {
 			step, done = change.Next(st.Descriptor, seen, w.goal)
 			return step, done, "its replicas move to the nodes of its neighbor, for a merge"
 		}

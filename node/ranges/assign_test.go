@@ -129,7 +129,7 @@ func TestAlignmentExpires(t *testing.T) {
 	w := newWorld(t)
 	st, _, err := w.store.Status(t.Context(), base.RangeDefault)
 	must(t, err)
-	w.controller.align(base.RangeDefault, w.descriptor(base.RangeDefault)) // the range is already on these nodes
+	w.controller.align(st.Descriptor, change.GoalOf(st.Descriptor)) // the range is already on these nodes
 	if resp := w.assign(1, 1, time.Minute, 2); resp.Refused != "" {
 		t.Fatalf("assignment during an alignment: got refusal %q", resp.Refused)
 	}

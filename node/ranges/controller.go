@@ -75,6 +75,7 @@ type Controller struct {
 	queue     *queue
 	publisher *publisher
 	splits    struct{ size, load atomic.Uint64 } // numbers of automatic splits, by reason
+	merging   sync.Map                           // the base.RangeIDs of the right shards in calls of MergeShards
 
 	ctx    context.Context
 	cancel context.CancelFunc

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -28,6 +29,7 @@ func groupSettings(g *metapb.ShardGroup, p *metapb.PlacementPolicy) *metapb.Shar
 		Witnesses: p.GetWitnesses(),
 		Upstream:  g.Upstream,
 		Dataless:  g.Dataless,
+		Partition: g.Partition,
 	}
 }
 
@@ -47,6 +49,15 @@ func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 		return invalid("%d shards: want 1 to %d", g.Shards, maxShards)
 	case metapb.ShardAcks_name[int32(g.Acks)] == "":
 		return invalid("unknown value %d for acks", g.Acks)
+	case metapb.ShardPartition_name[int32(g.Partition)] == "":
+		return invalid("unknown value %d for partition", g.Partition)
+	case desc.PartitionedGroup(g) && elects:
+		return invalid("--partition needs leaders that Cairn elects, because Cairn stops a leader to split its shard")
+	case desc.PartitionedGroup(g) && g.Upstream != "":
+		return invalid("a group that follows a foreign primary cannot split: omit --partition or --follow")
+	case g.Partition == metapb.ShardPartition_SHARD_PARTITION_KEY && g.Shards > 1:
+		return invalid("a group with --partition key starts with one shard, because Cairn does not know its keys: " +
+			"omit --shards, and add shards with cairn shard split --key")
 	case elects && (g.Upstream != "" || g.Dataless):
 		return invalid("--follow and --storage none need leaders that Cairn elects, but this database elects its own")
 	case elects && !majority:

@@ -88,14 +88,18 @@ func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDe
 			Upstream:  g.Upstream,
 			Dataless:  g.Dataless,
 		}
+		if desc.PartitionedGroup(g) {
+			d.Shard.Partition, d.Shard.Id = g.Partition, uint32(i)
+			d.Sticky = i > 0 // the operator has asked for this many shards
+		}
 		if g.Dataless {
 			d.Shard.GroupShards, d.Shard.EpochBase = g.Shards, leadership.EpochBase(rec.CreatedUnixMicros)
 		}
 		if i > 0 {
-			d.Start = desc.ShardKey(uint32(i))
+			d.Start = desc.InitialStart(g, uint32(i))
 		}
 		if i+1 < rangeCount(rec) {
-			d.End = desc.ShardKey(uint32(i + 1))
+			d.End = desc.InitialStart(g, uint32(i+1))
 		}
 		stride := 1
 		if g.Strides > 0 {

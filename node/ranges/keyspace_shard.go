@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // ChangeShard changes the settings of a shard, and returns its descriptor afterwards. It is idempotent.
@@ -21,17 +22,27 @@ func (m *Keyspaces) ChangeShard(
 	if err != nil {
 		return nil, err
 	}
-	if rec == nil || req.Shard >= rec.ShardGroup.GetShards() {
+	key, change := desc.ShardKey(req.Shard), &kvpb.ChangeShard{Paused: req.Paused, AcceptLoss: req.AcceptLoss}
+	if rec != nil && desc.PartitionedGroup(rec.ShardGroup) {
+		indexed, err := sysrecords.FindShard(ctx, m.cfg.Cluster, req.Group, req.Shard)
+		if err != nil {
+			return nil, err
+		}
+		key, change.Shard = indexed.Start, &req.Shard
+	} else if rec == nil || req.Shard >= rec.ShardGroup.GetShards() {
 		return nil, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls",
 			req.Group, req.Shard)
 	}
-	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(rec.KeyspaceId), desc.ShardKey(req.Shard), &kvpb.Command{
-		Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{Paused: req.Paused, AcceptLoss: req.AcceptLoss}},
+	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(rec.KeyspaceId), key, &kvpb.Command{
+		Body: &kvpb.Command_ChangeShard{ChangeShard: change},
 	})
 	if err != nil {
 		return nil, err
 	}
 	d := resp.(*kvpb.ChangeShardResponse).Descriptor_
+	if desc.ShardNumber(d) != req.Shard {
+		return nil, sysrecords.NoShard(req.Group, req.Shard, d)
+	}
 	if req.GetAcceptLoss() && !d.Shard.AcceptLoss {
 		return nil, status.Errorf(codes.FailedPrecondition,
 			"%s/%d is not waiting for lost copies: see cairn shard show %[1]s/%[2]d", req.Group, req.Shard)
@@ -45,7 +56,7 @@ func (m *Keyspaces) PromoteShard(
 	ctx context.Context, d *metapb.RangeDescriptor, at *metapb.ShardPosition,
 ) (*metapb.RangeDescriptor, error) {
 	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{PromotedAt: at}}}
-	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(d.KeyspaceId), desc.ShardKey(desc.ShardNumber(d)), cmd)
+	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(d.KeyspaceId), d.Start, cmd)
 	if err != nil {
 		return nil, err
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -190,6 +191,9 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 				p.ShardGroup, p.Dataless = req.Name, req.ShardGroup.Dataless
 			}
 			t.PutMessage(sysrecords.PolicyKey(base.KeyspaceID(rec.KeyspaceId)), p)
+		}
+		if g := req.ShardGroup; desc.PartitionedGroup(g) {
+			t.PutCounter(sysrecords.ShardCounterKey(base.KeyspaceID(rec.KeyspaceId)), uint64(g.Shards-1))
 		}
 		if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {
 			return nil, err

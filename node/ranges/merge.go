@@ -22,13 +22,16 @@ import (
 func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeDescriptor) (noMerge bool) {
 	id := base.RangeID(d.RangeId)
 	end := c.keyspaces.ResolveMerge
-	switch {
+	switch _, mergingHere := c.merging.Load(id); {
+	case d.Absorbing != 0 && d.Shard.GetUnsettled() && d.ShardLeader.GetClosed():
+		return false // clients wait for the first epoch, and a new generation could make its proposal fail
 	case !desc.IsFrozen(d):
 		s.frozen = frozenSince{}
 		if d.Absorbing == 0 {
 			return true
 		}
 		end = c.keyspaces.FinishMerge
+	case d.Shard != nil && !mergingHere: // only the node that leads a shard merges it, so no merge is running
 	case s.frozen.generation != d.Generation:
 		s.frozen = frozenSince{d.Generation, time.Now()}
 		return false
@@ -70,9 +73,10 @@ func (c *Controller) unpublishMerged(ctx context.Context, index base.KeyspaceID,
 
 // align moves the replicas of a range that this node leads to the nodes of another range. The request expires after
 // alignTime; another call extends it.
-func (c *Controller) align(id base.RangeID, neighbor *metapb.RangeDescriptor) {
+func (c *Controller) align(d *metapb.RangeDescriptor, goal change.Goal) {
+	id := base.RangeID(d.RangeId)
 	c.mu.Lock()
-	c.alignments[id] = alignment{change.GoalOf(neighbor), c.store.Now().Add(alignTime)}
+	c.alignments[id] = alignment{goal, d.Shard.GetId(), c.store.Now().Add(alignTime)}
 	c.mu.Unlock()
 	c.enqueue(id)
 }
@@ -80,6 +84,7 @@ func (c *Controller) align(id base.RangeID, neighbor *metapb.RangeDescriptor) {
 // alignment is a temporary goal for the voters of a range.
 type alignment struct {
 	goal  change.Goal
+	shard uint32 // the goal ends with this shard
 	until base.Instant
 }
 

@@ -18,8 +18,8 @@ import (
 )
 
 // publisher writes the descriptors of shards to the index in batches, so that a failover of many shards takes few
-// writes, and reaches each watcher in few messages. Shards never split or merge, so no visit has to wait for the
-// result.
+// writes, and reaches each watcher in few messages. No visit waits for the result. A shard that has just merged
+// bypasses the publisher, because the entry of its left source must be deleted afterwards.
 type publisher struct {
 	index      sysrecords.KV
 	hasReplica func(base.RangeID) bool // reports whether this node has a replica

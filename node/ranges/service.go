@@ -11,8 +11,10 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // This file implements the gRPC service Ranges, which other nodes call.
@@ -78,7 +80,16 @@ func (c *Controller) Align(_ context.Context, req *nodepb.AlignRequest) (*nodepb
 	if err := c.router.CheckLeads(base.RangeID(req.RangeId)); err != nil {
 		return nil, err
 	}
-	c.align(base.RangeID(req.RangeId), req.With)
+	view := c.store.View(base.RangeID(req.RangeId))
+	if view == nil {
+		return nil, c.router.Absent(base.RangeID(req.RangeId))
+	}
+	if d := view.Descriptor; d.Shard.GetId() != req.Shard {
+		return nil, sysrecords.NoShard(d.Shard.GetGroup(), req.Shard, d)
+	}
+	goal := change.GoalOf(req.With)
+	goal.Leader = base.NodeID(req.Leader)
+	c.align(view.Descriptor, goal)
 	return &nodepb.AlignResponse{}, nil
 }
 

@@ -179,7 +179,7 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 	if todo.tryMerge {
 		c.merge(ctx, id)
 	}
-	return done && stepsDone, err
+	return done && stepsDone && busy == "", err // no event reports that a range is no longer busy
 }
 
 func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.Observed {
@@ -197,7 +197,7 @@ func (c *Controller) publish(ctx context.Context, s *state, d *metapb.RangeDescr
 	if !ok || s.publishedGeneration >= d.Generation {
 		return nil
 	}
-	if base.KeyspaceID(d.KeyspaceId).Managed() {
+	if base.KeyspaceID(d.KeyspaceId).Managed() && d.Absorbing == 0 {
 		c.publisher.add(d)
 	} else if !c.inIndex(ctx, index, d) {
 		key := route.DescriptorKey(d)

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
+	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/load"
 	"github.com/cairndb/cairn/node/store"
@@ -199,7 +200,7 @@ func TestControllerForgetsRemovedRanges(t *testing.T) {
 		_, ok := w.controller.lagging[base.RangeDefault]
 		return ok
 	})
-	w.controller.align(base.RangeDefault, w.descriptor(base.RangeDefault))
+	w.controller.align(w.descriptor(base.RangeDefault), change.GoalOf(w.descriptor(base.RangeDefault)))
 	w.store.RemoveReplica(base.RangeDefault)
 	w.until("nothing is left of the range", func() bool {
 		w.controller.mu.Lock()

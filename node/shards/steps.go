@@ -28,7 +28,7 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 		return unknownEndpoint(l.NodeId)
 	}
 	body := &kvpb.SetShardLeader{Leader: l}
-	if desc.HasInSyncSet(f.Descriptor) {
+	if desc.HasInSyncSet(f.Descriptor) || desc.Partitioned(f.Descriptor) {
 		body.ExpectedGeneration = f.Descriptor.Generation
 		for _, id := range step.Replicas {
 			body.Out = append(body.Out, uint64(id))

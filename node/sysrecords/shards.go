@@ -1,0 +1,110 @@
+package sysrecords
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/route"
+)
+
+// shardCounterPrefix is the prefix of the counters of partitioned groups: counter/shard/<keyspace id>.
+const shardCounterPrefix = "counter/shard/"
+
+// ShardCounterKey returns the key of the highest allocated shard id of a partitioned group.
+func ShardCounterKey(ks base.KeyspaceID) []byte {
+	return binary.BigEndian.AppendUint64([]byte(shardCounterPrefix), uint64(ks))
+}
+
+// ShardCounterSpan returns the span of the shard counters of all groups.
+func ShardCounterSpan() (start, end []byte) { return span(shardCounterPrefix) }
+
+// ShardGroup returns the record of a shard group. If there is none, the error is a *base.Refused.
+func ShardGroup(ctx context.Context, r Reader, name string) (*metapb.KeyspaceRecord, error) {
+	kv, err := Get(ctx, r, KeyspaceKey(name))
+	if err != nil {
+		return nil, err
+	}
+	rec := &metapb.KeyspaceRecord{}
+	if err := Decode(kv, rec); err != nil || rec.ShardGroup != nil {
+		return rec, err
+	}
+	return nil, &base.Refused{
+		For:     base.RefusedUnknown,
+		Reason:  "no shard group " + name,
+		Instead: "list the groups with cairn shard-group ls",
+	}
+}
+
+// FindShard returns the descriptor of a shard from the index. The index lags, so the shard may have ended since. If the
+// index does not list the shard, the error is a *base.Refused. The cost is linear in the size of the group.
+func FindShard(ctx context.Context, r Reader, group string, id uint32) (*metapb.RangeDescriptor, error) {
+	rec, err := ShardGroup(ctx, r, group)
+	if err != nil {
+		return nil, err
+	}
+	live, err := IndexedShards(ctx, r, base.KeyspaceID(rec.KeyspaceId))
+	if err != nil {
+		return nil, err
+	}
+	for _, d := range live {
+		if desc.ShardNumber(d) == id {
+			return d, nil
+		}
+	}
+	return nil, NoShard(group, id, live...)
+}
+
+// IndexedShards returns the shards of a group according to the index, ordered by id.
+func IndexedShards(ctx context.Context, r Reader, ks base.KeyspaceID) ([]*metapb.RangeDescriptor, error) {
+	var all []*metapb.RangeDescriptor
+	for start, end := route.IndexSpan(ks, nil); ; {
+		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: base.IndexPageSize}
+		resp, err := r.Range(ctx, base.KeyspaceMeta, req)
+		if err != nil {
+			return nil, err
+		}
+		page, err := DecodeAll[metapb.RangeDescriptor](resp.Kvs)
+		if all = append(all, page...); err != nil || !resp.More || len(page) == 0 {
+			return desc.LiveShards(all), err
+		}
+		start = append(slices.Clip(resp.Kvs[len(page)-1].Key), 0)
+	}
+}
+
+// NoShard returns the *base.Refused for an id that no live shard has. It names the shard's successors if one of the
+// known descriptors lists them.
+func NoShard(group string, id uint32, known ...*metapb.RangeDescriptor) error {
+	err := &base.Refused{
+		For:     base.RefusedUnknown,
+		Reason:  fmt.Sprintf("no shard %s/%d", group, id),
+		Instead: "list the shards with cairn shard ls " + group,
+	}
+	for _, d := range known {
+		origin := d.GetShard().GetOrigin()
+		if origin != nil && d.Shard.Id > id {
+			err.Reason = fmt.Sprintf("no shard %s/%d; it may have been split or merged", group, id)
+		}
+		if !slices.ContainsFunc(origin.GetFrom(), func(p *metapb.ShardPart) bool { return p.Id == id }) {
+			continue
+		}
+		verb := "split"
+		if len(origin.From) > 1 {
+			verb = "merged"
+		}
+		var names []string
+		for _, p := range origin.To {
+			names = append(names, fmt.Sprintf("%s/%d", group, p.Id))
+		}
+		err.Reason = fmt.Sprintf("shard %s/%d was %s into %s", group, id, verb, strings.Join(names, " and "))
+		break
+	}
+	return err
+}
