@@ -231,6 +231,7 @@ func (n *Node) startMember(m *member) error {
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
 	m.shards.Observe(m.ranges)
+	m.shards.ReshardWith(m.ranges)
 	m.shards.LeadAfter(m.delivery.Ready())
 	m.members.CarryRollouts(m.delivery, m.ops)
 	nodepb.RegisterMembershipServer(m.transport, m.members)

@@ -42,9 +42,11 @@ import (
 // because a recovered range may start with a lower term.
 const termBits = 40
 
-// Epoch returns the epoch of a leader that was elected in the given term.
+// Epoch returns the epoch of a leader that was elected in the given term. The epochs of a shard that a split or
+// merge has created are above those of its sources, although its range may have a lower term.
 func Epoch(d *metapb.RangeDescriptor, term uint64) uint64 {
-	return d.GetRecovery()<<termBits | (d.GetShard().GetEpochBase()+term)&(1<<termBits-1)
+	floor := cmp.Or(d.GetShard().GetEpochFloor(), d.GetShard().GetEpochBase()) // a floor includes the base
+	return d.GetRecovery()<<termBits | (floor+term)&(1<<termBits-1)
 }
 
 // Position is a position in the log of a shard's data: the epoch of the last synced record, and its offset.
@@ -98,6 +100,7 @@ type Facts struct {
 	Down       []base.ReplicaID        // replicas whose node does not support this one
 	Elected    Elected                 // only if the database elects its leaders
 
+	StopForCut   bool // a split or merge waits for the leader to stop
 	UseLeadDelay bool // all nodes report Held.LeadDelay, and choose by it
 
 	Policy *metapb.PlacementPolicy // of the shard's group; nil while it is unknown
@@ -130,6 +133,8 @@ const (
 	Leave                  // ask the node of Leader to call OnLeaveRequested
 	Convert                // like Change, but only if all copies have caught up, and can run with an in-sync set
 	Resign                 // make any replica the Successor that could take over; until there is one, Reason applies
+	Stop                   // stop the local copy for a split or merge, then call OnStoppedForCut
+	Settle                 // propose that the new shard has settled in Epoch
 )
 
 // Step is the next step of a copy.
@@ -203,6 +208,7 @@ func (c *Copy) Next(f Facts) Step {
 		clear(c.answers) // ask again: the setting changes what a copy that lost its data answers
 	}
 	c.trust.observe(f)
+	c.disqualifyUncut(f.Descriptor)
 	if step := c.Review(f); step.Action != Idle {
 		return step
 	}
@@ -210,6 +216,8 @@ func (c *Copy) Next(f Facts) Step {
 	switch {
 	case desc.IsStopped(f.Descriptor):
 		return Step{Reason: desc.ShardStopped}
+	case desc.IsFrozen(f.Descriptor): // the merge may be applied at any time, and would cut off all later writes
+		return Step{Reason: "the shard is being merged into its left neighbor"}
 	case DatabaseElects(f.Descriptor):
 		return c.nextIfDatabaseElects(f, last)
 	case FollowsUpstream(f.Descriptor):
@@ -238,12 +246,16 @@ func (c *Copy) Next(f Facts) Step {
 		return Step{Action: Lead, Epoch: epoch}
 	case c.yieldedAt != nil:
 		return c.propose(f, &metapb.ShardLeader{Position: c.yieldedAt.Proto(), History: last.History, Closed: true})
+	case f.Descriptor.Shard.GetUnsettled(): // only now has Lead shown that enough copies hold the data
+		return Step{Action: Settle, Epoch: epoch}
 	case desc.ConvertingAcks(f.Descriptor):
 		return c.continueConversion(f)
 	case c.confirmedGeneration < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: epoch}
 	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 && f.canLead(f.Successor):
 		return Step{Action: Yield, Epoch: epoch, To: f.Successor}
+	case f.StopForCut:
+		return Step{Action: Stop, Epoch: epoch}
 	}
 	return c.followPolicy(f)
 }

@@ -160,6 +160,9 @@ type Shards interface {
 	RequestBackup(
 		context.Context, *clusterpb.ShardStatus, *clusterpb.BackUpShardRequest,
 	) (*clusterpb.BackUpShardResponse, error)
+	RequestReshard(_ context.Context, _ []*clusterpb.ShardStatus, key []byte, dryRun bool) (*clusterpb.Reshard, error)
+	AwaitReshard(context.Context, *clusterpb.Reshard) (*clusterpb.Reshard, error)
+	ShardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error)
 	FindBackups(context.Context, *clusterpb.ShardStatus) ([]*metapb.ShardBackup, error)
 	Own(context.Context, *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error)
 }

@@ -199,10 +199,11 @@ func (c *localCopy) inspectBackups(out *clusterpb.CopyStatus, archive *shard.Arc
 	}
 }
 
-// sleep waits for a duration, or until ctx ends.
-func sleep(ctx context.Context, d time.Duration) {
+// sleep waits for a duration, or until ctx ends. It reports whether ctx is still live.
+func sleep(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-time.After(d):
 	case <-ctx.Done():
 	}
+	return ctx.Err() == nil
 }

@@ -35,6 +35,8 @@ type localCopy struct {
 
 	postponed postponed // used only by the copy's steps
 
+	stopOrder atomic.Pointer[stopOrder] // set until the copy starts to stop for a split or merge
+
 	mu         sync.Mutex
 	core       leadership.Copy
 	running    bool                    // a goroutine is executing Shards.run for this copy
@@ -52,6 +54,7 @@ type localCopy struct {
 	paused        *bool // the value last passed to SetPaused; nil before the first call
 	failures      failures
 	handOver      handOver
+	preparation   *preparation                // the latest call of PrepareCut
 	peerObstacles map[base.ReplicaID]obstacle // why other copies could not take over (obstacles.go)
 	failover      raftgroup.Failover          // the failover that ended the latest epoch, if this replica took part
 
@@ -218,6 +221,11 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		return false, s.confirm(ctx, c, f, next)
 	case leadership.Yield:
 		return false, s.yield(ctx, c, f, next)
+	case leadership.Stop:
+		s.stopForCut(ctx, c, f)
+		return false, nil
+	case leadership.Settle:
+		return false, s.settle(ctx, c, f, next)
 	case leadership.Transfer:
 		s.transfer(ctx, c, next)
 		return false, nil
@@ -234,6 +242,7 @@ func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.Rep
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
 		Elected: leadership.Elected{Replica: base.ReplicaID(c.status.Leader), Term: uint64(c.status.Term)},
 
+		StopForCut:   c.stopOrder.Load() != nil,
 		UseLeadDelay: s.store.AllowsLeadDelays(),
 		Policy:       s.policyOf(d),
 		NeverLeads:   s.neverLeads(d),

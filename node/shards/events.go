@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/reshard"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -16,6 +17,8 @@ import (
 func (s *Shards) recordEvent(n shardName, e *eventpb.Event) {
 	switch e.Kind {
 	case eventpb.Kind_KIND_LEADER_CHANGED, eventpb.Kind_KIND_COPY_DELETED:
+	case eventpb.Kind_KIND_SHARD_SPLIT, eventpb.Kind_KIND_SHARD_MERGED:
+		s.cfg.Logger.Info("shard split or merged", "shard", n, "change", e.Message)
 	case eventpb.Kind_KIND_BACKUP:
 		s.cfg.Logger.Info("backup of a shard", "shard", n, "state", e.Message)
 	case eventpb.Kind_KIND_IN_SYNC_CHANGED:
@@ -40,6 +43,9 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = "elected by the database: " + l.Endpoint
 	case previous == nil:
 		cause = "first leader"
+	case previous.Epoch == before.Shard.EpochFloor:
+		cause = "first leader, as a successor of " + reshard.Names(c.groupName, before.Shard.Origin.GetFrom())
+		previous = nil // the record names the leader of another shard
 	case desc.BeginsLineage(before):
 		cause = "first leader of the restored or upgraded data"
 	case previous.Closed && previous.Position == nil:

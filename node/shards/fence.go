@@ -89,7 +89,7 @@ func (s *Shards) fenceReplica(c *localCopy, f leadership.Facts, r *metapb.Replic
 	ctx, cancel := context.WithTimeout(s.ctx, fenceTimeout)
 	defer cancel()
 	req := &nodepb.FenceRequest{RangeId: uint64(c.id), ReplicaId: r.ReplicaId, Term: f.Term}
-	req.Lineage = f.Descriptor.Shard.Lineage.GetId()
+	req.Lineage, req.Shard = f.Descriptor.Shard.Lineage.GetId(), f.Descriptor.Shard.Id
 	var resp *nodepb.FenceResponse
 	var err error
 	if to := base.NodeID(r.NodeId); to == s.cfg.Node {
@@ -128,6 +128,8 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 		return nil, fmt.Errorf("replica %s is not on this node", replica)
 	case desc.Replica(view.Descriptor, replica).GetKind() == desc.Witness:
 		return nil, fmt.Errorf("replica %s is a witness", replica)
+	case view.Descriptor.Shard.Id != req.Shard: // the answer would describe a predecessor or a successor
+		return nil, fmt.Errorf("the replica stands for shard %d, not %d", view.Descriptor.Shard.Id, req.Shard)
 	case st.Term != req.Term: // a later leader exists, or this replica has not heard of the calling leader
 		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
 	case view.Descriptor.Shard.Lineage.GetId() != req.Lineage: // the answer would describe other data

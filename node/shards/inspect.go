@@ -137,7 +137,7 @@ func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string)
 		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
 		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
 	}
-	out.Database = latest.Database
+	out.Database, out.Reshard = latest.Database, s.inspectAttempt(c)
 	c.inspectBackups(out, latest.Archive, readAt)
 	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
 	if v := c.serving.Load(); v != nil {

@@ -59,8 +59,26 @@ const (
 	// policyRetry is the pause after a failed conversion, or a failed hand-over for never_lead. It is many times as
 	// long as the attempt can delay clients.
 	policyRetry = 30 * time.Second
-	// prepareTimeout limits PrepareYield, which may write a large buffer pool to disk.
+	// prepareTimeout limits PrepareYield and PrepareCut, which may write a large buffer pool to disk.
 	prepareTimeout = time.Minute
+	// planTimeout limits SplitKey and the allocation of IDs, so that an operator's request gets the reason in time.
+	planTimeout = 4 * time.Second
+	// reshardLongPoll is how long a request about a split or merge waits for news. A node cancels PrepareCut if the
+	// leader has not asked about it for preparationTTL.
+	reshardLongPoll = time.Second
+	preparationTTL  = 4 * reshardLongPoll
+	// reshardPoll is the interval at which a split or merge checks a condition. No client waits during that time.
+	reshardPoll = 25 * time.Millisecond
+	// catchUpTimeout is how long a split or merge waits for copies that lag, while the shards serve.
+	catchUpTimeout = 5 * time.Second
+	// stopStartTimeout is how long a split or merge waits for a leader to finish its previous step, such as a Confirm.
+	stopStartTimeout = time.Second
+	// gatherTimeout limits the move of a shard to its neighbor's nodes. The merge is cancelled earlier if no copy has
+	// been built for gatherStallTimeout, which allows for several failed hand-overs.
+	gatherTimeout      = time.Hour
+	gatherStallTimeout = 30 * time.Second
+	// attemptTTL is how long cairn shard why shows the reason for which a split or merge was cancelled.
+	attemptTTL = 10 * time.Minute
 	// coresPerHandOver limits a node's concurrent hand-overs to one per this many CPU cores. A
 	// hand-over takes some 10 ms of CPU time on the nodes of the shard, so more at once only make all pauses longer.
 	coresPerHandOver = 2

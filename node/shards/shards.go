@@ -8,6 +8,7 @@
 //	steps.go     follow, lead, propose
 //	fence.go     both sides of Fence
 //	handover.go  planned changes of the leader
+//	reshard.go   the leader's side of splits and merges
 //	insync.go    changes of the in-sync set
 //	obstacles.go which copies could not take over
 //	failover.go  how long to wait for an unresponsive leader
@@ -120,6 +121,8 @@ type Shards struct {
 	router     *router.Router
 	nodes      router.Nodes
 	observer   Observer
+	ranges     Ranges
+	attempts   attempts
 	configured <-chan struct{}     // see LeadAfter
 	monitors   map[*Group]*monitor // immutable
 	handOvers  *semaphore.Weighted
@@ -172,6 +175,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 		store:           s,
 		router:          rt,
 		nodes:           n,
+		attempts:        attempts{byID: map[uint64]*attempt{}, byRange: map[base.RangeID]*attempt{}},
 		ctx:             ctx,
 		cancel:          cancel,
 		monitors:        make(map[*Group]*monitor),

@@ -32,8 +32,11 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 	if desc.HasInSyncSet(st.Descriptor) { // Lead or Confirm may be waiting for the very copy that has to be replaced
 		confirmed = c.core.Opened(f)
 	}
+	stopping := f.StopForCut || c.action == leadership.Stop
 	c.mu.Unlock()
 	switch {
+	case stopping:
+		return nil, "the shard is being split or merged"
 	case !confirmed && waiting != "":
 		return nil, notReady + ": " + waiting
 	case !confirmed:

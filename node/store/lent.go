@@ -39,6 +39,9 @@ func (s *Store) NewLender(group string) *Lender {
 	return all.byGroup[group]
 }
 
+// LentUntil returns the time until which an agent may serve under a lease of a range, or 0.
+func (s *Store) LentUntil(id base.RangeID) base.Instant { return s.supports.LentUntil(id) }
+
 // Due returns a channel that signals when Next should be called at once, without waiting for the next renewal.
 func (l *Lender) Due() <-chan struct{} { return l.due }
 

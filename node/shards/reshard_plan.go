@@ -1,0 +1,288 @@
+package shards
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file has the steps of a split or merge during which the shards still serve.
+
+// preparation is a call of PrepareCut on this node, which may outlast many requests of the leader.
+type preparation struct {
+	attempt uint64
+	expiry  *time.Timer // cancels the call
+	done    chan struct{}
+	err     error
+}
+
+// plan checks the request, and chooses the key and the new IDs.
+func (s *Shards) plan(ctx context.Context, a *attempt) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, planTimeout)
+	defer cancel()
+	if err := cmp.Or(s.refresh(a), a.request.Check(), s.checkNodes(a)); err != nil {
+		return err
+	}
+	r := &a.request
+	if !r.IsMerge() && len(r.Key) == 0 {
+		a.setWaiting("the storage is choosing the key")
+		if r.Key, err = s.askForKey(ctx, a); err != nil {
+			return err
+		}
+	}
+	if a.cut = r.Cut(); !a.dryRun {
+		first, err := s.ranges.AllocateShards(ctx, r.Sources[0], len(a.cut.To))
+		if err == nil && !r.IsMerge() {
+			a.rightRange, err = s.ranges.AllocateRange(ctx)
+		}
+		if err != nil {
+			return errors.New("the cluster has not assigned new IDs: " + reasonOf(err))
+		}
+		for i, p := range a.cut.To {
+			p.Id = first + uint32(i)
+		}
+	}
+	a.update(func(st *clusterpb.Reshard) { st.Cut, st.Waiting = a.cut, a.pendingMove() })
+	return nil
+}
+
+// refresh updates the descriptors of the sources that this node leads. It fails if the attempt's epoch is ending.
+func (s *Shards) refresh(a *attempt) error {
+	for i, d := range a.request.Sources {
+		if c := s.servingCopy(d); c != nil {
+			if current := s.descriptorOf(c); current != nil && desc.ShardNumber(current) == uint32(c.shard) {
+				a.request.Sources[i] = current
+			}
+		}
+	}
+	if s.stopping.Load() {
+		return errNodeStopping
+	}
+	if right := a.home.serving.Load(); right == nil || right.epoch != a.epoch {
+		return errLeaderChanged
+	}
+	return nil
+}
+
+// checkNodes returns an error if a node is down that the attempt needs.
+func (s *Shards) checkNodes(a *attempt) error {
+	d := a.request.Sources[a.homeIndex()]
+	return a.request.CheckNodes(d, s.unreachableCopies(d))
+}
+
+func (s *Shards) unreachableCopies(d *metapb.RangeDescriptor) reshard.Absences {
+	absent := reshard.Absences{}
+	for _, r := range d.Replicas {
+		n := base.NodeID(r.NodeId)
+		if answers, known := s.store.Answers(n); n != s.cfg.Node && known && !answers {
+			absent[n] = "is unreachable"
+		}
+	}
+	return absent
+}
+
+func (s *Shards) askForKey(ctx context.Context, a *attempt) ([]byte, error) {
+	splitter, err := a.home.splitter()
+	if err != nil {
+		return nil, err
+	}
+	key, err := splitter.SplitKey(ctx, a.home.shard, a.request.ByLoad)
+	if ctx.Err() != nil {
+		err = noAnswer(planTimeout)
+	}
+	if err != nil {
+		return nil, errors.New("the storage cannot choose a key: " + reasonOf(err))
+	}
+	return a.request.ChooseKey(key)
+}
+
+func (a *attempt) homeIndex() int {
+	isHome := func(d *metapb.RangeDescriptor) bool { return base.RangeID(d.RangeId) == a.home.id }
+	return slices.IndexFunc(a.request.Sources, isHome)
+}
+
+// pendingMove describes the move that a merge still needs, or returns "".
+func (a *attempt) pendingMove() string {
+	sources, home := a.request.Sources, a.homeIndex()
+	if !a.request.IsMerge() || desc.SameNodes(sources[0], sources[1]) {
+		return ""
+	}
+	return fmt.Sprintf("%s has to move to the nodes of %s", desc.ShardName(sources[1-home]), a.home.shardName)
+}
+
+// gather waits until both sources of a merge are on the same nodes, and this node leads them.
+func (s *Shards) gather(ctx context.Context, a *attempt) error {
+	sources, home := a.request.Sources, a.homeIndex()
+	for changedAt, pause := time.Now(), reshardPoll; ; pause = min(2*pause, base.RetryMax) {
+		previous := sources[1-home]
+		if d, err := s.ShardAt(ctx, previous.KeyspaceId, previous.Start); err == nil {
+			if desc.ShardNumber(d) != desc.ShardNumber(previous) {
+				return fmt.Errorf("%s has ended in another split or merge", desc.ShardName(previous))
+			}
+			sources[1-home] = d
+		}
+		if err := cmp.Or(s.refresh(a), desc.CheckReshard(sources[home]), s.checkNodes(a)); err != nil {
+			return err
+		}
+		other := sources[1-home]
+		waiting := cmp.Or(a.pendingMove(), reasonOf(desc.Mergeable(sources[0], sources[1])))
+		if waiting == "" && s.servingCopy(other) != nil {
+			return nil
+		}
+		waiting = cmp.Or(waiting, fmt.Sprintf("the leader of %s has to move to %s", desc.ShardName(other), s.cfg.Node))
+		if err := s.ranges.Gather(ctx, sources[home], other); err != nil {
+			waiting += ": " + reasonOf(err)
+		}
+		if a.setWaiting(waiting); slices.ContainsFunc(other.Replicas, isLearner) {
+			changedAt = time.Now()
+		}
+		switch started := time.UnixMicro(a.snapshot().StartedUnixMicros); {
+		case other.Shard.Paused:
+			return a.request.Check()
+		case time.Since(changedAt) > gatherStallTimeout || time.Since(started) > gatherTimeout:
+			return errors.New("the shards have not come together in time: " + waiting)
+		}
+		if !sleep(ctx, pause) {
+			return ctx.Err()
+		}
+	}
+}
+
+// prepareAll runs PrepareCut on all nodes with a copy, and returns those on which it has succeeded.
+func (s *Shards) prepareAll(ctx context.Context, a *attempt) (prepared reshard.Prepared, _ error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	req := &nodepb.PrepareCutRequest{Id: a.id, Cut: a.cut}
+	for _, d := range a.request.Sources {
+		req.RangeIds = append(req.RangeIds, d.RangeId)
+	}
+	d := a.request.Sources[0]
+	results, down := make(chan reshard.Preparation, len(d.Replicas)), s.unreachableCopies(d)
+	var pending []base.NodeID
+	for _, r := range d.Replicas {
+		if n := base.NodeID(r.NodeId); r.Kind != desc.Witness && down[n] == "" {
+			pending = append(pending, n)
+			go func() { results <- s.prepareOn(ctx, n, req) }()
+		}
+	}
+	for len(pending) > 0 {
+		a.setWaiting(fmt.Sprintf("the storage on %s is preparing the cut", pending[0]))
+		select {
+		case result := <-results:
+			pending = slices.DeleteFunc(pending, func(n base.NodeID) bool { return n == result.Node })
+			if err := cmp.Or(ctx.Err(), prepared.Add(d, result)); err != nil {
+				return nil, err
+			}
+		case <-time.After(base.RetryMax):
+			if err := cmp.Or(s.refresh(a), a.request.Check()); err != nil {
+				return nil, err
+			}
+			if home := a.homeIndex(); a.request.IsMerge() { // keeps the other shard here; the stop checks the result
+				_ = s.ranges.Gather(ctx, a.request.Sources[home], a.request.Sources[1-home])
+			}
+		}
+	}
+	return prepared, nil
+}
+
+func (s *Shards) prepareOn(ctx context.Context, n base.NodeID, req *nodepb.PrepareCutRequest) reshard.Preparation {
+	for deadline := time.Now().Add(prepareTimeout); time.Now().Before(deadline); {
+		resp, err := nodepb.NewShardsClient(s.router.Conn(n)).PrepareCut(ctx, req)
+		if err != nil || resp.Done {
+			return reshard.Preparation{Node: n, Unreachable: err != nil, Refusal: resp.GetRefusal()}
+		}
+	}
+	return reshard.Preparation{Node: n, Refusal: noAnswer(prepareTimeout).Error()}
+}
+
+// PrepareCut implements nodepb.ShardsServer.
+func (s *Shards) PrepareCut(ctx context.Context, req *nodepb.PrepareCutRequest) (*nodepb.PrepareCutResponse, error) {
+	if reshard.Halves(req.Cut) == nil || len(req.RangeIds) != len(req.Cut.From) {
+		return nil, errMalformedCut
+	}
+	var c *localCopy
+	for i, id := range req.RangeIds {
+		if c = s.findCopy(base.RangeID(id)); c == nil || uint32(c.shard) != req.Cut.From[i].Id {
+			return nil, fmt.Errorf("shard %d is not on this node", req.Cut.From[i].Id)
+		}
+	}
+	p := s.startPreparation(c, req)
+	select {
+	case <-p.done:
+		resp := &nodepb.PrepareCutResponse{Done: true}
+		if p.err != nil {
+			resp.Refusal = cmp.Or(reasonOf(p.err), "it gives no reason")
+		}
+		return resp, nil
+	case <-time.After(reshardLongPoll):
+		return &nodepb.PrepareCutResponse{}, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// startPreparation returns the preparation for a request. It starts one, or postpones the expiry of the existing one.
+func (s *Shards) startPreparation(c *localCopy, req *nodepb.PrepareCutRequest) *preparation {
+	c.mu.Lock()
+	p := c.preparation
+	if p != nil && p.attempt == req.Id {
+		c.mu.Unlock()
+		p.expiry.Reset(preparationTTL)
+		return p
+	}
+	if p != nil {
+		p.expiry.Reset(0)
+	}
+	ctx, cancel := context.WithCancel(s.ctx)
+	p = &preparation{attempt: req.Id, expiry: time.AfterFunc(preparationTTL, cancel), done: make(chan struct{})}
+	c.preparation = p
+	c.mu.Unlock()
+	s.spawn(func() {
+		defer close(p.done)
+		splitter, err := c.splitter()
+		if p.err = err; err == nil {
+			p.err = splitter.PrepareCut(ctx, agentwire.DecodeCut(req.Cut))
+		}
+	})
+	return p
+}
+
+// spawn runs f in a goroutine for which Stop waits. It returns false if the node has stopped.
+func (s *Shards) spawn(f func()) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.running {
+		s.wg.Go(f)
+	}
+	return s.running
+}
+
+// ShardAt reads the descriptor of the shard that owns a key, linearizably.
+func (s *Shards) ShardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	return s.router.Descriptor(ctx, base.KeyspaceID(keyspace), key)
+}
+
+func (c *localCopy) splitter() (shard.Splitter, error) {
+	if c.group == nil {
+		return nil, errNoStorage
+	}
+	splitter, ok := c.group.Storage.(shard.Splitter)
+	if !ok {
+		return nil, errors.New("the storage cannot split shards")
+	}
+	return splitter, nil
+}

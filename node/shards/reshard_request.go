@@ -1,0 +1,188 @@
+package shards
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/store"
+)
+
+// This file has both sides of the operators' requests for splits and merges, which any node passes to the leader.
+
+var errMalformedCut = status.Error(codes.InvalidArgument,
+	"invalid split or merge: want one shard that becomes two, or two that become one")
+
+// RequestReshard asks for the split of one shard, or the merge of two, whose status the caller has just collected. The
+// leader of the larger shard runs a merge, so that the smaller one moves.
+func (s *Shards) RequestReshard(
+	ctx context.Context, sources []*clusterpb.ShardStatus, key []byte, dryRun bool,
+) (*clusterpb.Reshard, error) {
+	r, home, homeBytes, busy := reshard.Request{Key: key}, sources[0].Descriptor_, uint64(0), false
+	for _, st := range sources {
+		r.Sources = append(r.Sources, st.Descriptor_)
+		for _, c := range st.Copies {
+			if busy = busy || c.Reshard.GetState() == reshard.Running; c.Serves && c.Bytes > homeBytes {
+				home, homeBytes = st.Descriptor_, c.Bytes
+			}
+		}
+	}
+	if busy {
+		return nil, refuseReshard(r, errResharding)
+	}
+	if err := r.Check(); err != nil {
+		return nil, refuseReshard(r, err)
+	}
+	req := &nodepb.StartReshardRequest{
+		Id:      store.RandomID(),
+		Sources: r.Sources,
+		RangeId: home.RangeId,
+		Key:     key,
+		DryRun:  dryRun,
+	}
+	var resp *nodepb.StartReshardResponse
+	s.router.Learn(home)
+	start := func(ctx context.Context, l router.Leader) (err error) {
+		resp, err = nodepb.NewShardsClient(l.Conn).StartReshard(ctx, req)
+		return err
+	}
+	err := s.router.OnLeader(ctx, base.KeyspaceID(home.KeyspaceId), home.Start, start)
+	return resp.GetReshard(), err
+}
+
+// StartReshard implements nodepb.ShardsServer. The attempt continues if the caller goes away.
+func (s *Shards) StartReshard(
+	ctx context.Context, req *nodepb.StartReshardRequest,
+) (*nodepb.StartReshardResponse, error) {
+	home := slices.IndexFunc(req.Sources, func(d *metapb.RangeDescriptor) bool { return d.RangeId == req.RangeId })
+	if home < 0 || len(req.Sources) > 2 {
+		return nil, errMalformedCut
+	}
+	r := reshard.Request{Sources: req.Sources, Key: req.Key, Reason: "requested by an operator"}
+	a := s.attempts.withID(req.Id)
+	if a == nil {
+		err := s.router.CheckLeads(base.RangeID(req.RangeId))
+		if err != nil {
+			return nil, err
+		}
+		if a, err = s.startAttempt(ctx, req, r, req.Sources[home]); err != nil {
+			return nil, refuseReshard(r, err)
+		}
+	}
+	select {
+	case <-a.planned:
+	case <-a.ended:
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	select {
+	case <-a.planned:
+		return &nodepb.StartReshardResponse{Reshard: a.snapshot()}, nil
+	default:
+		return nil, refuseReshard(r, errors.Unwrap(a.err))
+	}
+}
+
+func (s *Shards) startAttempt(
+	ctx context.Context, req *nodepb.StartReshardRequest, r reshard.Request, home *metapb.RangeDescriptor,
+) (*attempt, error) {
+	a, err := s.newAttempt(req.Id, s.servingCopy(home), r)
+	if err != nil {
+		if c := s.findCopy(base.RangeID(home.RangeId)); c != nil && uint32(c.shard) > desc.ShardNumber(home) {
+			err = errors.New("another split or merge came first")
+		}
+		return nil, err
+	}
+	a.dryRun = req.DryRun
+	switch err := s.attempts.add(a); {
+	case err != nil:
+		return nil, err
+	case a.dryRun:
+		a.status.State = reshard.Planned
+		close(a.planned)
+		return a, s.plan(ctx, a)
+	case !s.spawn(func() { s.runAttempt(s.ctx, a) }):
+		return nil, errNodeStopping
+	}
+	return a, nil
+}
+
+func refuseReshard(r reshard.Request, cause error) error {
+	if errors.Is(cause, reshard.ErrNoKey) {
+		cause = fmt.Errorf("%w: choose one with --key", cause)
+	}
+	return status.Errorf(codes.FailedPrecondition, "cannot %s: %v", r, cause)
+}
+
+// AwaitReshard returns the state of an attempt when it has ended, or else after a short time. It asks the node that
+// runs the attempt, and then the ranges.
+func (s *Shards) AwaitReshard(ctx context.Context, st *clusterpb.Reshard) (*clusterpb.Reshard, error) {
+	if reshard.Halves(st.GetCut()) == nil || !base.KeyspaceID(st.KeyspaceId).Managed() {
+		return nil, errMalformedCut
+	}
+	if st.State == reshard.Running {
+		node := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.NodeId)))
+		if resp, err := node.PollReshard(ctx, &nodepb.PollReshardRequest{Id: st.Id}); err == nil && resp.Reshard != nil {
+			if st = resp.Reshard; st.State == reshard.Running {
+				return st, nil
+			}
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, reshardLongPoll)
+	defer cancel()
+	for (st.State == reshard.Running || st.State == reshard.Committed) && sleep(ctx, reshardPoll) {
+		switch next, err := s.readOutcome(ctx, st); {
+		case err == nil:
+			st = next
+		case errors.Is(err, reshard.ErrForgotten), status.Code(err) == codes.NotFound:
+			return nil, status.Error(codes.NotFound, reasonOf(err))
+		}
+	}
+	return st, nil
+}
+
+// PollReshard implements nodepb.ShardsServer.
+func (s *Shards) PollReshard(ctx context.Context, req *nodepb.PollReshardRequest) (*nodepb.PollReshardResponse, error) {
+	if a := s.attempts.withID(req.Id); a != nil {
+		select {
+		case <-a.ended:
+		case <-time.After(reshardLongPoll):
+		case <-ctx.Done():
+		}
+	}
+	return &nodepb.PollReshardResponse{Reshard: s.attempts.withID(req.Id).snapshot()}, nil
+}
+
+// readOutcome returns the state of an attempt according to the ranges.
+func (s *Shards) readOutcome(ctx context.Context, st *clusterpb.Reshard) (*clusterpb.Reshard, error) {
+	var current []*metapb.RangeDescriptor
+	for _, half := range reshard.Halves(st.Cut) {
+		d, err := s.ShardAt(ctx, st.KeyspaceId, half.GetStart())
+		if err != nil {
+			return nil, err
+		}
+		current = append(current, d)
+	}
+	state, text, err := reshard.Outcome(st, current)
+	if err != nil {
+		return nil, err
+	}
+	st = proto.CloneOf(st)
+	if st.State, st.Waiting = state, text; state == reshard.Cancelled {
+		st.Waiting, st.Refusal = "", text
+	}
+	return st, nil
+}

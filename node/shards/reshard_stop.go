@@ -1,0 +1,235 @@
+package shards
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file has the steps of a split or merge for which clients wait.
+
+// stopOrder asks a leading copy to stop for a cut, and to stay stopped until the attempt releases it.
+type stopOrder struct {
+	copy    *localCopy
+	source  *metapb.RangeDescriptor // the order is valid only for this generation
+	request reshard.Request
+	absent  reshard.Absences
+
+	released <-chan struct{}
+	proposed *atomic.Bool // final once released is closed
+
+	// The copy sets term and position before it sends nil to stopped, which has room for the results of all sources.
+	stopped  chan<- error
+	term     uint64
+	position leadership.Position
+}
+
+var errOutcomeUnknown = errors.New("the outcome is unknown")
+
+// stopAndCommit stops the sources, and proposes the cut. If proposed is set, the cut may succeed despite an error.
+func (s *Shards) stopAndCommit(ctx context.Context, a *attempt, prepared reshard.Prepared) (proposed bool, _ error) {
+	a.setWaiting("other hand-overs on the leader's node come first")
+	if err := s.handOvers.Acquire(ctx, idleHandOvers); err != nil {
+		return false, err
+	}
+	releaseSlot := sync.OnceFunc(func() { s.handOvers.Release(idleHandOvers) })
+	defer releaseSlot()
+	defer time.AfterFunc(handOverSlotTimeout, releaseSlot).Stop()
+	orders, err := s.awaitCopies(ctx, a, prepared)
+	if err != nil {
+		return false, err
+	}
+	a.setWaiting("the leader is stopping")
+	released, stopped, isProposed := make(chan struct{}), make(chan error, len(orders)), new(atomic.Bool)
+	defer close(released)
+	for _, o := range orders {
+		o.released, o.stopped, o.proposed = released, stopped, isProposed
+		o.copy.stopOrder.Store(o)
+		defer o.copy.stopOrder.CompareAndSwap(o, nil)
+		s.wake(o.copy)
+	}
+	// A copy that is busy with another step must not keep the other source stopped.
+	defer time.AfterFunc(stopStartTimeout, func() {
+		for _, o := range orders {
+			if o.copy.stopOrder.CompareAndSwap(o, nil) {
+				stopped <- errors.New("the leader of " + o.copy.String() + " is busy with another change")
+			}
+		}
+	}).Stop()
+	for range orders {
+		if err := <-stopped; err != nil {
+			return false, err
+		}
+	}
+	isProposed.Store(true)
+	return true, s.commit(ctx, a, orders)
+}
+
+// awaitCopies returns the orders for the sources, as soon as a stop is likely to succeed. A copy that is left behind
+// has to receive the shard again, so a prepared copy gets catchUpTimeout to catch up even if the cut does not need it.
+func (s *Shards) awaitCopies(ctx context.Context, a *attempt, prepared reshard.Prepared) ([]*stopOrder, error) {
+	for deadline := time.Now().Add(catchUpTimeout); ; {
+		if err := cmp.Or(s.refresh(a), a.request.Check(), s.checkNodes(a)); err != nil {
+			return nil, err
+		}
+		var orders []*stopOrder
+		var shortage error
+		catchingUp := false
+		for _, d := range a.request.Sources {
+			o := &stopOrder{copy: s.servingCopy(d), source: d, request: a.request, absent: s.unreachableCopies(d)}
+			if o.copy == nil {
+				return nil, errLeaderChanged
+			}
+			s.store.KeepAwake(o.copy.id)
+			lagging, err := s.Lagging(ctx, d)
+			if err != nil {
+				return nil, errors.New("the leader's storage does not answer: " + reasonOf(err))
+			}
+			prepared.Exclude(d, o.absent)
+			for _, id := range lagging {
+				if n := base.NodeID(desc.Replica(d, id).NodeId); o.absent[n] == "" {
+					o.absent[n], catchingUp = "has not caught up", true
+					a.setWaiting("the copy on " + n.String() + " is catching up")
+				}
+			}
+			orders, shortage = append(orders, o), cmp.Or(shortage, a.request.CheckQuorum(d, o.absent))
+		}
+		if a.request.IsMerge() {
+			shortage = cmp.Or(shortage, desc.Mergeable(orders[0].source, orders[1].source))
+		}
+		if !catchingUp || time.Now().After(deadline) {
+			return orders, shortage
+		}
+		if !sleep(ctx, reshardPoll) {
+			return nil, ctx.Err()
+		}
+	}
+}
+
+// stopForCut is the step of a leading copy that obeys a stopOrder.
+func (s *Shards) stopForCut(ctx context.Context, c *localCopy, f leadership.Facts) {
+	o := c.stopOrder.Swap(nil)
+	if o == nil {
+		return
+	}
+	if f.Descriptor.Generation != o.source.Generation {
+		o.stopped <- errors.New("the copies or the leader of " + c.String() + " have just changed")
+		return
+	}
+	c.setServing(nil)
+	at, err := s.yieldToAll(ctx, c, o)
+	if err == nil {
+		o.term, o.position = f.Term, *at
+	}
+	o.stopped <- err
+	mayBeProposed := err == nil
+	if mayBeProposed {
+		select {
+		case <-o.released:
+			mayBeProposed = o.proposed.Load()
+		case <-ctx.Done():
+		}
+	}
+	c.updateUnlessRestarted(func() { c.core.OnStoppedForCut(f, at, mayBeProposed) })
+}
+
+// yieldToAll stops the storage, and returns the position that enough copies have reached.
+func (s *Shards) yieldToAll(ctx context.Context, c *localCopy, o *stopOrder) (*leadership.Position, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	type answer struct {
+		node base.NodeID
+		at   shard.Position
+		err  error
+	}
+	d := o.source
+	stop, answers := reshard.NewStop(o.request, d, o.absent, s.store.Now()), make(chan answer, len(d.Replicas))
+	for _, n := range stop.Targets() {
+		s.wg.Go(func() {
+			to := s.member(c, d, desc.ReplicaOn(d, n))
+			at, err := c.group.Storage.Yield(ctx, c.shard, shard.Epoch(d.ShardLeader.Epoch), to)
+			answers <- answer{n, at, err}
+		})
+	}
+	for {
+		now := s.store.Now()
+		at, again, err := stop.Next(now, s.store.LentUntil(c.id))
+		if at != nil || err != nil {
+			return at, err
+		}
+		select {
+		case a := <-answers:
+			if a.err != nil {
+				stop.OnFailed(a.node, reasonOf(a.err))
+			} else {
+				stop.OnYielded(a.node, positionOf(a.at))
+			}
+		case <-time.After(again.Sub(now)):
+		case <-o.released: // the other source could not stop
+			return nil, context.Canceled
+		case <-ctx.Done():
+			return nil, errLeaderChanged
+		}
+	}
+}
+
+// commit proposes the cut of sources that have stopped.
+func (s *Shards) commit(ctx context.Context, a *attempt, orders []*stopOrder) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	a.setWaiting("the cut is being committed")
+	var stops []*kvpb.ShardStop
+	for _, o := range orders {
+		stops = append(stops, &kvpb.ShardStop{Epoch: o.source.ShardLeader.Epoch, Position: o.position.Proto()})
+	}
+	left := orders[0]
+	stops[0].Reason = a.cut.Reason
+	for _, p := range a.cut.To {
+		stops[0].NewShards = append(stops[0].NewShards, p.Id)
+	}
+	if a.request.IsMerge() {
+		_, err := s.ranges.MergeShards(ctx, left.source, orders[1].source, stops[0], stops[1])
+		return err
+	}
+	return s.proposeInTerm(ctx, left.copy, left.term, &kvpb.Command{Body: &kvpb.Command_Split{Split: &kvpb.Split{
+		ExpectedGeneration: left.source.Generation,
+		Key:                a.request.Key,
+		RightRangeId:       uint64(a.rightRange),
+		Sticky:             !a.request.Automatic,
+		Stop:               stops[0],
+	}}})
+}
+
+// resolve finds out whether a proposal that has returned an error was applied. If so, it returns nil.
+func (s *Shards) resolve(ctx context.Context, a *attempt, cause error) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	for sleep(ctx, reshardPoll) {
+		switch st, _ := s.readOutcome(ctx, a.snapshot()); st.GetState() {
+		case reshard.Committed, reshard.Done:
+			return nil
+		case reshard.Cancelled:
+			return errors.New("the cut was not committed: " + reasonOf(cause))
+		}
+	}
+	return errOutcomeUnknown
+}
+
+// settle records that enough copies of a new shard have its data.
+func (s *Shards) settle(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	body := &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{SettleEpoch: step.Epoch}}
+	return s.proposeInTerm(ctx, c, f.Term, &kvpb.Command{Body: body})
+}
