@@ -36,6 +36,8 @@ type eventView struct {
 	Message  string  `json:"message"`
 	Caller   string  `json:"caller,omitempty"`  // set for the audit events "called" and "denied"
 	Address  string  `json:"address,omitempty"` // the caller's address
+
+	Related []uint32 `json:"related_shards,omitempty"` // the other sources and results of a split or merge
 }
 
 func newEvents(e env) *cobra.Command {
@@ -49,6 +51,7 @@ latest 20,000 events; a crash may lose the very last ones.
 Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		Example: `  cairn events --since 10m
   cairn events --shard orders/112 --follow
+  cairn events --group orders --kind shard-split,shard-merged
   cairn events --kind called,denied
   cairn events --kind possible-loss -o json | jq .message`,
 		Args: cobra.NoArgs,
@@ -160,6 +163,15 @@ func eventTime(unixMicros int64) string {
 }
 
 func (p printer) eventView(e *eventpb.Event) eventView {
+	message := e.Message
+	if e.Shard != nil { // after a split or merge, the directory has another shard for the event's range
+		message = rangeIDs.ReplaceAllStringFunc(message, func(id string) string {
+			if id == fmt.Sprint("r", e.RangeId) {
+				return shardName(e.Group, *e.Shard)
+			}
+			return id
+		})
+	}
 	return eventView{
 		Time:     eventTime(e.UnixMicros),
 		Node:     e.NodeId,
@@ -170,9 +182,10 @@ func (p printer) eventView(e *eventpb.Event) eventView {
 		Range:    e.RangeId,
 		Epoch:    e.Epoch,
 		Peer:     e.PeerNodeId,
-		Message:  p.nodes.withNames(e.Message),
+		Message:  p.nodes.withNames(message),
 		Caller:   e.Caller,
 		Address:  e.CallerAddress,
+		Related:  e.RelatedShards,
 	}
 }
 

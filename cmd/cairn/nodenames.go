@@ -21,6 +21,8 @@ import (
 type nodeDirectory struct {
 	records func() ([]*metapb.NodeRecord, error)
 	groups  func() []*metapb.KeyspaceRecord // to name shards; may be nil
+	// partitions returns the shards of the partitioned groups by range ID.
+	partitions func() map[uint64]*metapb.RangeDescriptor
 }
 
 // directoryTimeout limits the request for the names, which any node answers from memory.
@@ -39,7 +41,16 @@ func fetchDirectory(ctx context.Context, cl clusterpb.ClusterClient) *nodeDirect
 		groups, _ := fetchShardGroups(ctx, cl) // without them, shards keep their range ids
 		return groups
 	})
-	return &nodeDirectory{records: records, groups: groups}
+	partitions := sync.OnceValue(func() map[uint64]*metapb.RangeDescriptor {
+		ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
+		defer cancel()
+		byRange := map[uint64]*metapb.RangeDescriptor{}
+		for _, d := range fetchPartitions(ctx, cl, groups()...) {
+			byRange[d.RangeId] = d
+		}
+		return byRange
+	})
+	return &nodeDirectory{records: records, groups: groups, partitions: partitions}
 }
 
 func directoryOf(records []*metapb.NodeRecord) *nodeDirectory {

@@ -188,24 +188,24 @@ appears next to the first rule that excludes it. If all nodes are excluded, the 
 		if err != nil {
 			return err
 		}
-		return out.explanation(req.RangeId, resp, shardOutage(ctx, cl, resp.Explanation.GetRange()))
+		return out.explanation(req.RangeId, resp, shardStatus(ctx, cl, resp.Explanation.GetRange()))
 	}
 	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
-// shardOutage returns why a shard serves no clients. It returns "" if the shard serves, or if d is not a shard.
-func shardOutage(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDescriptor) string {
+// shardStatus asks the copies of a shard. It returns nil if that fails, or if d is not a shard.
+func shardStatus(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDescriptor) *clusterpb.ShardStatus {
 	if d.GetShard() == nil {
-		return ""
+		return nil
 	}
 	resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{
 		Group: d.Shard.Group, First: desc.ShardNumber(d), Limit: 1,
 	})
-	if err != nil || toShardView(resp.Shards[0]).Leader != 0 {
-		return ""
+	if err != nil {
+		return nil
 	}
-	return whyNotReady(resp.Shards[0])
+	return resp.Shards[0]
 }
 
 // requireNodes marks a flag for nodes as required, and sets its completion.
@@ -231,6 +231,7 @@ type whyView struct {
 	From uint64 `json:"from"`
 	// Rules lists the rules that a node must pass to get that replica, and the nodes that each rule excludes.
 	Rules []ruleView `json:"sieve"`
+	splitsView
 }
 
 type ruleView struct {
@@ -248,13 +249,12 @@ type candidateView struct {
 	Against  []string `json:"against"`
 }
 
-func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) whyView {
+func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, st *clusterpb.ShardStatus) whyView {
 	x := resp.Explanation
 	v := whyView{
 		Range:      id,
 		Generation: x.GetRange().GetGeneration(),
 		Scheduler:  resp.Scheduler,
-		Outage:     outage,
 		Decision:   x.GetDecision(),
 		Reason:     x.GetReason(),
 		Goal:       x.GetGoal(),
@@ -264,6 +264,13 @@ func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) w
 		Stuck:      x.GetStuck(),
 		From:       x.GetFromNode(),
 		Rules:      []ruleView{},
+		splitsView: toSplitsView(st),
+	}
+	if st != nil && toShardView(st).Leader == 0 {
+		v.Outage = whyNotReady(st)
+	}
+	if v.running != "" { // a merge may include a move, so one line describes both
+		v.InProgress, v.running = strings.TrimSuffix(v.running+"; "+v.InProgress, "; "), ""
 	}
 	for _, r := range x.GetSieve() {
 		v.Rules = append(v.Rules, ruleView{r.Name, r.Text, append([]uint64{}, r.Excluded...)})
@@ -285,9 +292,9 @@ func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) w
 	return v
 }
 
-// explanation prints the output of cairn range why and cairn shard why.
-func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) error {
-	v := toWhyView(id, resp, outage)
+// explanation prints the output of cairn range why and cairn shard why. st may be nil.
+func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, st *clusterpb.ShardStatus) error {
+	v := toWhyView(id, resp, st)
 	if p.json {
 		return p.encode(v)
 	}
@@ -311,6 +318,9 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 		{"decision", decision},
 		{"reason", orDash(p.nodes.withNames(v.Reason))},
 		{"in progress", cmp.Or(p.nodes.withNames(v.InProgress), "none")},
+	}
+	if v.Span != nil {
+		head = append(slices.Insert(head, 1, []string{"span", v.Span.sentence()}), p.splitRows(v.splitsView)...)
 	}
 	if v.Outage != "" {
 		head = slices.Insert(head, 1, []string{"outage", p.nodes.withNames(v.Outage)})

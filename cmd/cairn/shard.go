@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -84,9 +85,11 @@ copies when they return.`,
 // shardGroupView is the output for a shard group. Scripts rely on its JSON: fields may only be added.
 type shardGroupView struct {
 	Name   string `json:"name"`
-	Shards uint32 `json:"shards"`
-	Acks   string `json:"acks"`  // majority, in-sync or async
-	State  string `json:"state"` // creating, active or dropping
+	Shards uint32 `json:"shards"` // 0 if the number could not be read
+	Acks   string `json:"acks"`   // majority, in-sync or async
+	State  string `json:"state"`  // creating, active or dropping
+
+	Partition string `json:"partition,omitempty"` // key or hash; empty for a modulo group
 
 	// The numbers that the group's policy asks for. All are 0 if the policy could not be read.
 	Replicas  uint32 `json:"replicas,omitempty"`
@@ -104,8 +107,11 @@ func describeGroups(ctx context.Context, cl clusterpb.ClusterClient, recs []*met
 		wg.Go(func() {
 			p, _ := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: r.Name})
 			views[i] = toShardGroupView(r, p.GetEffective().GetPlacement())
+			if isPartitioned(r) { // the record has only the initial number
+				views[i].Shards = uint32(len(fetchPartitions(ctx, cl, r)))
+			}
 			if views[i].Witnesses > 0 || r.ShardGroup.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC {
-				list, _ := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: r.Name, Limit: 1})
+				list, _ := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: r.Name, Limit: anyShard})
 				views[i].Acks = currentAcks(r, list)
 			}
 		})
@@ -115,7 +121,7 @@ func describeGroups(ctx context.Context, cl clusterpb.ClusterClient, recs []*met
 }
 
 func toShardGroupView(r *metapb.KeyspaceRecord, p *metapb.PlacementPolicy) shardGroupView {
-	return shardGroupView{
+	v := shardGroupView{
 		Name:      r.Name,
 		Shards:    r.ShardGroup.GetShards(),
 		Acks:      currentAcks(r, nil /* list */),
@@ -124,17 +130,31 @@ func toShardGroupView(r *metapb.KeyspaceRecord, p *metapb.PlacementPolicy) shard
 		Witnesses: p.GetWitnesses(),
 		Observers: p.GetObservers(),
 	}
+	if isPartitioned(r) {
+		v.Partition = partitionName(r)
+	}
+	return v
 }
 
-// shardGroups prints groups. The table has columns for the roles only if a group uses them.
+// shardGroups prints groups. The table has columns for the partition and the roles only if a group uses them.
 func (p printer) shardGroups(views ...shardGroupView) error {
 	hasRoles := slices.ContainsFunc(views, func(v shardGroupView) bool { return v.Witnesses+v.Observers > 0 })
 	rows := [][]string{{"GROUP", "SHARDS", "ACKS", "STATE"}}
+	hasSpans := slices.ContainsFunc(views, func(v shardGroupView) bool { return v.Partition != "" })
+	if hasSpans {
+		rows[0] = append(rows[0], "PARTITION")
+	}
 	if hasRoles {
 		rows[0] = append(rows[0], "REPLICAS", "WITNESSES", "OBSERVERS")
 	}
 	for _, v := range views {
 		row := []string{v.Name, fmt.Sprint(v.Shards), v.Acks, v.State}
+		if v.Shards == 0 {
+			row[1] = "unknown"
+		}
+		if hasSpans {
+			row = append(row, cmp.Or(v.Partition, "modulo"))
+		}
 		if hasRoles {
 			row = append(row, fmt.Sprint(v.Replicas), fmt.Sprint(v.Witnesses), fmt.Sprint(v.Observers))
 		}
@@ -145,9 +165,10 @@ func (p printer) shardGroups(views ...shardGroupView) error {
 
 // newShard returns the commands for shards.
 func newShard(e env) *cobra.Command {
-	c := &cobra.Command{Use: "shard", Short: "List, inspect and move the shards of a database"}
+	c := &cobra.Command{Use: "shard", Short: "List, inspect, move, split and merge the shards of a database"}
 	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject),
-		newMove(e, shardSubject), newTransfer(e, shardSubject), newShardBackup(e), newShardBackups(e),
+		newMove(e, shardSubject), newTransfer(e, shardSubject), newShardSplit(e), newShardMerge(e),
+		newShardBackup(e), newShardBackups(e),
 		newShardPause(e), newShardResume(e), newShardRecover(e), newShardPromote(e),
 		newShardRestore(e), newShardUpgrade(e))
 	return c

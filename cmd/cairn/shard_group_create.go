@@ -18,13 +18,20 @@ const manyShards = 2000
 const shardGroupCreateHelp = `Create a group of shards, and return when they exist.
 
 Start the database first: each copy and each observer needs a node with a storage agent. A witness needs only
-cairn start, in a zone without a copy. The number of shards is fixed. Change the numbers and the placement of
-copies, witnesses and observers later with cairn policy set --keyspace NAME.`
+cairn start, in a zone without a copy. Change the numbers and the placement of copies, witnesses and observers
+later with cairn policy set --keyspace NAME.
+
+--partition decides which shard owns a key, and cannot be changed later:
+  modulo  the number of shards is fixed, and the database assigns the keys
+  key     each shard owns a span of keys, so scans are ordered; the group starts with one shard
+  hash    each shard owns a span of the keys' hashes, so consecutive keys spread over the shards
+
+With key and hash, shards split and merge as their size and load change. The database must support that.`
 
 // groupFlags are the flags that describe a new shard group.
 type groupFlags struct {
 	shards, replicas, witnesses, minCopies, observers uint32
-	storage, acks, election, follow                   string
+	storage, acks, election, follow, partition        string
 
 	constraints, witnessConstraints, observerConstraints, leaders []string
 }
@@ -36,6 +43,8 @@ func newShardGroupCreate(e env) *cobra.Command {
 		Long:  shardGroupCreateHelp,
 		Example: `  cairn shard-group create orders --shards 256
   cairn shard-group create orders --shards 256 --replicas 5 --constraint +region=eu:3 --leaders ~zone=a
+  cairn shard-group create orders --partition key
+  cairn shard-group create orders --partition hash --shards 16
   cairn shard-group create pg --storage postgres --wait
   cairn shard-group create pg --storage postgres --replicas 2 --witnesses 1
   cairn shard-group create pg --storage postgres --observers 1 --observer-constraint +region=us
@@ -89,7 +98,9 @@ func newShardGroupCreate(e env) *cobra.Command {
 
 func (f *groupFlags) register(c *cobra.Command) {
 	set := c.Flags()
-	set.Uint32Var(&f.shards, "shards", 0, "create `N` shards, from 1 to 100000 (required without --storage)")
+	set.Uint32Var(&f.shards, "shards", 0,
+		"create `N` shards, from 1 to 100000 (required without --storage or --partition)")
+	set.StringVar(&f.partition, "partition", "modulo", "assign keys to shards by `SCHEME`: modulo, key or hash")
 	set.StringVar(&f.storage, "storage", "",
 		"use the defaults for a `DATABASE`: postgres or etcd, where each shard is one cluster of that database; "+
 			"or none, where a shard has an owner but no data")
@@ -112,9 +123,10 @@ func (f *groupFlags) register(c *cobra.Command) {
 	set.StringSliceVar(&f.observerConstraints, "observer-constraint", nil,
 		"place the observers on nodes that satisfy `CONSTRAINT`")
 	set.StringSliceVar(&f.leaders, "leaders", nil, "prefer leaders on nodes that match `PREFERENCE`, such as +zone=a")
-	c.MarkFlagsOneRequired("shards", "storage")
+	c.MarkFlagsOneRequired("shards", "storage", "partition")
 	c.MarkFlagsMutuallyExclusive("election", "storage")
 	completeValues(c, "storage", "postgres", "etcd", "none")
+	completeValues(c, "partition", "modulo", "key", "hash")
 	completeValues(c, "acks", "majority", "in-sync", "async")
 	completeValues(c, "election", "cairn", "database")
 }
@@ -125,7 +137,19 @@ func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {
 	if g.Election == 0 {
 		problems = append(problems, fmt.Errorf("--election: unknown value %q (valid: cairn, database)", f.election))
 	}
-	if f.storage != "" {
+	switch f.partition {
+	case "modulo":
+	case "key":
+		g.Partition = metapb.ShardPartition_SHARD_PARTITION_KEY
+	case "hash":
+		g.Partition = metapb.ShardPartition_SHARD_PARTITION_HASH
+	default:
+		problems = append(problems, fmt.Errorf("--partition: unknown value %q (valid: modulo, key, hash)", f.partition))
+	}
+	if f.partition != "modulo" && (f.storage == "postgres" || f.storage == "etcd") {
+		problems = append(problems, fmt.Errorf("--storage %s cannot split its shards: omit --partition", f.storage))
+	}
+	if f.storage != "" || f.partition != "modulo" {
 		g.Shards = max(g.Shards, 1)
 	}
 	switch f.storage {

@@ -13,6 +13,10 @@ import (
 	"github.com/cairndb/cairn/meta/policy"
 )
 
+// anyShard is the limit of a request for some shard of a group. A limit of 1 would insist on shard 0, which may have
+// split.
+const anyShard = 2
+
 // groupStatusView is the output for the state of a shard group. Scripts rely on its JSON: fields may only be added.
 type groupStatusView struct {
 	Name       string            `json:"name"`
@@ -50,7 +54,7 @@ func newShardGroupShow(e env) *cobra.Command {
 	}
 	completeArgs(c, e, listShardGroups)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0], Limit: 1})
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0], Limit: anyShard})
 		if err != nil {
 			return err
 		}
@@ -64,6 +68,9 @@ func newShardGroupShow(e env) *cobra.Command {
 			v.Settings[name], rows = value, append(rows, []string{name, orDash(value)})
 		}
 		add("state", enumString("KEYSPACE_STATE_", rec.GetState().String()))
+		if isPartitioned(rec) {
+			add("partition", partitionName(rec))
+		}
 		add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
 		add("acks", currentAcks(rec, resp))
 		if v.Following > 0 {
@@ -108,8 +115,13 @@ func currentAcks(rec *metapb.KeyspaceRecord, list *clusterpb.ListShardsResponse)
 	return strings.ReplaceAll(enumString("SHARD_ACKS_", acks.String()), "_", "-")
 }
 
+// shardCount returns the present number of a group's shards. A node of version 0.2 sends only the group's record.
+func shardCount(g *clusterpb.ShardGroupStatus) uint32 {
+	return cmp.Or(g.GetShards(), g.GetRecord().GetShardGroup().GetShards())
+}
+
 func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
-	shards := g.GetRecord().GetShardGroup().GetShards()
+	shards := shardCount(g)
 	v := groupStatusView{Name: g.GetRecord().GetName(), Shards: shards, Leaderless: shards, Agents: []agentView{}}
 	for _, a := range g.GetAgents() {
 		// The nodes answer at different times, so two may claim to lead the same shard. Do not count below zero.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -16,7 +17,8 @@ import (
 )
 
 // The cluster identifies a shard by the ID of its range (r212), whereas users identify it by its group and number
-// (orders/112). The ranges of a group have consecutive IDs, so the group's record is enough to translate both ways.
+// (orders/112). The ranges of a modulo group have consecutive IDs, so the group's record is enough to translate both
+// ways. A partitioned group needs the descriptors, because a split or merge passes a range on to a new shard.
 
 func shardName(group string, n uint32) string { return fmt.Sprintf("%s/%d", group, n) }
 
@@ -50,13 +52,23 @@ func (n *nodeDirectory) withShardNames(text string) string {
 		m := rangeIDs.FindStringSubmatch(s)
 		id, _ := strconv.ParseUint(m[2], 10, 64) // after an overflow it matches no group
 		for _, g := range n.groups() {
-			if number := id - g.First.GetRangeId(); number < uint64(g.ShardGroup.Shards) {
-				return strings.Replace(m[1], "range", "shard", 1) + shardName(g.Name, uint32(number)) +
+			if number, ok := n.shardOf(g, id); ok {
+				return strings.Replace(m[1], "range", "shard", 1) + shardName(g.Name, number) +
 					strings.TrimSuffix(m[3], " of "+g.Name)
 			}
 		}
 		return s
 	})
+}
+
+// shardOf returns the shard that a range stands for now. It returns false if the range is not in the group.
+func (n *nodeDirectory) shardOf(g *metapb.KeyspaceRecord, rangeID uint64) (uint32, bool) {
+	if isPartitioned(g) {
+		d := n.partitions()[rangeID]
+		return desc.ShardNumber(d), d != nil && d.KeyspaceId == g.KeyspaceId
+	}
+	number := rangeID - g.First.GetRangeId()
+	return uint32(number), number < uint64(g.ShardGroup.Shards)
 }
 
 // resolveRange parses a range ID, or a shard such as orders/112.
@@ -76,6 +88,13 @@ func resolveShard(ctx context.Context, cl clusterpb.ClusterClient, text string) 
 	g, err := findShardGroup(ctx, cl, name)
 	if err != nil {
 		return 0, err
+	}
+	if isPartitioned(g) {
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: name, First: n, Limit: 1})
+		if err != nil {
+			return 0, err
+		}
+		return resp.Shards[0].Descriptor_.GetRangeId(), nil
 	}
 	if n >= g.ShardGroup.Shards {
 		return 0, status.Errorf(codes.NotFound, "no shard %s: the last one is %s",
@@ -107,6 +126,22 @@ func fetchShardGroups(ctx context.Context, cl clusterpb.ClusterClient) (out []*m
 	return out, err
 }
 
+// fetchPartitions reads the shards of those groups that are partitioned from the index. It omits a group whose shards
+// cannot be read.
+func fetchPartitions(
+	ctx context.Context, cl clusterpb.ClusterClient, groups ...*metapb.KeyspaceRecord,
+) (out []*metapb.RangeDescriptor) {
+	for _, g := range groups {
+		if isPartitioned(g) {
+			resp, _ := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: g.Name})
+			for _, r := range resp.GetRanges() {
+				out = append(out, r.Descriptor_)
+			}
+		}
+	}
+	return out
+}
+
 func listShardGroups(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
 	groups, err := fetchShardGroups(ctx, cl)
 	for _, g := range groups {
@@ -117,10 +152,24 @@ func listShardGroups(ctx context.Context, cl clusterpb.ClusterClient) (out []str
 
 func listShards(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
 	groups, err := fetchShardGroups(ctx, cl)
-	for _, g := range groups {
+	out = describePartitions(fetchPartitions(ctx, cl, groups...))
+	for _, g := range slices.DeleteFunc(groups, isPartitioned) {
 		for n := range g.ShardGroup.Shards {
 			out = append(out, shardName(g.Name, n))
 		}
 	}
 	return out, err
+}
+
+func listPartitionedShards(ctx context.Context, cl clusterpb.ClusterClient) ([]string, error) {
+	groups, err := fetchShardGroups(ctx, cl)
+	return describePartitions(fetchPartitions(ctx, cl, groups...)), err
+}
+
+// describePartitions returns the completions for shards that have spans.
+func describePartitions(shards []*metapb.RangeDescriptor) (out []string) {
+	for _, d := range shards {
+		out = append(out, rangeName(d)+"\t"+toSpanView(d.Shard.GetPartition(), d.Start, d.End).sentence())
+	}
+	return out
 }

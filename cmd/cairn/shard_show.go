@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -37,6 +38,7 @@ type shardView struct {
 	Observers []uint64 `json:"observers,omitempty"`
 	InSync    []uint64 `json:"in_sync,omitempty"`  // only for a shard with an in-sync set
 	Upstream  string   `json:"upstream,omitempty"` // the foreign primary that the shard follows
+	splitsView
 
 	// Only in cairn shard show.
 	Members  []copyView        `json:"members,omitempty"`
@@ -62,10 +64,12 @@ func newShardLs(e env) *cobra.Command {
 		Use: "ls GROUP", Aliases: []string{"list"},
 		Short: "List the shards of a group",
 		Long: `List the shards of a group, as their nodes report them now. EPOCH increases with each new leader.
+The shards of a partitioned group are sorted by key. Each owns the keys or hashes from START to just before END.
 
 STATE:
   led           a copy serves clients
   handing over  the leader has stopped, and another copy is about to lead
+  opening       a split or merge has just created the shard, and a copy is about to lead
   stopped       a restore or an upgrade is about to switch the data; see cairn op ls
   following     the copies follow a foreign primary, until cairn shard promote
   no leader     the node at --host cannot reach a serving copy: see cairn shard show`,
@@ -76,11 +80,11 @@ STATE:
 	completeArgs(c, e, listShardGroups)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		var views []shardView
-		for more := true; more; {
+		for first, more := uint32(0), true; more; {
 			reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
 			resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{
 				Group: args[0],
-				First: uint32(len(views)),
+				First: first,
 				Limit: math.MaxUint32,
 			})
 			if cancel(); err != nil {
@@ -89,12 +93,26 @@ STATE:
 			for _, st := range resp.Shards {
 				views = append(views, toShardView(st))
 			}
-			more = len(views) < int(resp.Group.GetRecord().GetShardGroup().GetShards())
+			first, more = nextPage(first, resp)
+		}
+		if len(views) > 0 && views[0].Span != nil {
+			slices.SortFunc(views, func(a, b shardView) int {
+				return bytes.Compare(a.descriptor.GetStart(), b.descriptor.GetStart())
+			})
 		}
 		return out.rows(views, out.shardRows(args[0], views...))
 	}
 	runWithClient(c, e, groupTimeout, action)
 	return c
+}
+
+// nextPage returns where a listing continues after the page that starts at first, or false after the last page.
+func nextPage(first uint32, resp *clusterpb.ListShardsResponse) (next uint32, more bool) {
+	if isPartitioned(resp.Group.GetRecord()) {
+		return resp.Next, resp.Next != 0
+	}
+	next = first + uint32(len(resp.Shards)) // a node of version 0.2 does not set resp.Next
+	return next, next < shardCount(resp.Group)
 }
 
 func newShardShow(e env) *cobra.Command {
@@ -116,7 +134,8 @@ func newShardShow(e env) *cobra.Command {
 For PostgreSQL, the table uses that database's terms. The leader is the primary, the other voters are standbys, a
 standby that has caught up is streaming, and the position is a TIMELINE and an LSN. The JSON is the same for all.
 
-If the storage has a repository, the command also prints the last backup and the times that can be restored.`,
+If the storage has a repository, the command also prints the last backup and the times that can be restored. In a
+partitioned group, it prints the split or merge that created the shard, and whether another one is due.`,
 		Example: `  cairn shard show orders/112
   cairn shard show orders/112 -o json | jq .members`,
 		Args: cobra.ExactArgs(1),
@@ -166,6 +185,7 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 		Observers:  desc.NodesOfKind(d, desc.Observer),
 		InSync:     desc.InSyncNodes(d),
 		Upstream:   d.GetShard().GetUpstream(),
+		splitsView: toSplitsView(st),
 		descriptor: d,
 	}
 	for _, c := range st.Copies {
@@ -178,6 +198,8 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 		v.State = "following"
 	case desc.IsStopped(d):
 		v.State = "stopped"
+	case c != nil && d.GetShard().GetUnsettled():
+		v.State = "opening"
 	case c != nil && l.Closed && !desc.BeginsLineage(d):
 		v.State = "handing over"
 	}
@@ -232,6 +254,9 @@ func toCopyView(d *metapb.RangeDescriptor, r *metapb.Replica, c, leader *cluster
 
 func (p printer) shardRows(group string, views ...shardView) [][]string {
 	rows := [][]string{{"SHARD", "STATE", "LEADER", "EPOCH", "SIZE", "QPS", "COPIES"}}
+	if len(views) > 0 && views[0].Span != nil {
+		rows[0] = append(rows[0], "START", "END")
+	}
 	for _, v := range views {
 		leader := "-"
 		if v.Leader != 0 {
@@ -240,10 +265,17 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 		if v.Paused {
 			v.State += ", paused"
 		}
-		rows = append(rows, []string{
+		if v.Hot {
+			v.State += ", hot"
+		}
+		row := []string{
 			shardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes),
 			fmt.Sprintf("%.0f", v.QPS), orDash(p.replicaList(v.descriptor)),
-		})
+		}
+		if v.Span != nil {
+			row = append(row, v.Span.cells()...)
+		}
+		rows = append(rows, row)
 	}
 	return rows
 }
@@ -268,6 +300,9 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 		v.Events = append(v.Events, p.eventView(e))
 	}
 	rows := slices.Concat(p.summaryRows(group, st, v), p.copyRows(st, v.Members), v.Backups.rows())
+	if splits := p.splitRows(v.splitsView); len(splits) > 0 {
+		rows = slices.Concat(rows, [][]string{nil}, splits)
+	}
 	if err := p.rows(v, rows); err != nil || p.json {
 		return err
 	}

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -45,15 +46,18 @@ func newShardWait(e env, cl clusterpb.ClusterClient, out printer) *shardWait {
 // awaitComplete waits until all shards of a group serve and have all their copies.
 func (w *shardWait) awaitComplete(ctx context.Context, group string) error {
 	req := &clusterpb.ListShardsRequest{Group: group, Limit: math.MaxUint32}
+	ready := 0
 	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
-		total := resp.Group.GetRecord().GetShardGroup().GetShards()
 		for _, st := range resp.Shards {
 			if reason := whyNotReady(st); reason != "" {
-				return fmt.Sprintf("%s (%d of %d shards are ready)", reason, req.First, total), false
+				req.First = st.Shard
+				return fmt.Sprintf("%s (%d of %d shards are ready)", reason, ready, shardCount(resp.Group)), false
 			}
-			req.First++
+			ready++
 		}
-		return "", req.First >= total
+		next, more := nextPage(req.First, resp)
+		req.First = next
+		return "", !more
 	})
 }
 
@@ -110,6 +114,8 @@ func (w *shardWait) poll(
 				return nil
 			}
 			w.reason = cmp.Or(reason, w.reason)
+		} else if req.Limit == 1 && status.Code(err) == codes.NotFound {
+			return err // the shard has split or merged, or its group was dropped
 		} else if ctx.Err() == nil {
 			w.reason = status.Convert(err).Message()
 		}

@@ -106,9 +106,9 @@ func listSmallGroups(
 	}
 	left := uint32(maxInspectedShards)
 	for _, g := range status.GetShardGroups() {
-		if n := g.Record.GetShardGroup().GetShards(); n <= left {
+		if n := shardCount(g); n <= left {
 			left -= n
-			req := &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: n}
+			req := &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: max(n, anyShard)}
 			if list, err := cl.ListShards(context.WithValue(ctx, noNotice{}, true), req); err == nil {
 				lists = append(lists, list)
 			}

@@ -152,6 +152,11 @@ func (d *diagnosis) checkDatabases() {
 		d.checkInSync(v)
 		for _, a := range g.Agents {
 			d.checkBackups(a)
+			for _, id := range a.HotShards {
+				name := shardName(v.Name, id)
+				d.add("cairn shard why "+name+" shows its keys. Cache or spread their requests, or raise split_load",
+					"%s is hot, and splits cannot spread its load", name)
+			}
 		}
 		var detached []uint64
 		for _, a := range v.Agents {

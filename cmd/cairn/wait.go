@@ -105,14 +105,8 @@ func (w waitFlags) follow(
 func awaitOperation(
 	ctx context.Context, e env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
 ) error {
-	if limit > 0 {
-		// Use a timer instead of a deadline. gRPC would send a deadline to the node, which could then end the stream
-		// just before ctx expires here, with a misleading error.
-		limited, cancel := context.WithCancelCause(ctx)
-		defer time.AfterFunc(limit, func() { cancel(fmt.Errorf("--timeout %s exceeded", limit)) }).Stop()
-		defer cancel(nil)
-		ctx = limited
-	}
+	ctx, cancel := withWaitLimit(ctx, limit)
+	defer cancel()
 	p := newProgress(e.err, out.nodes)
 	last, err := watchOperation(ctx, cl, id, p.show)
 	p.end()
@@ -139,6 +133,20 @@ func awaitOperation(
 		}
 	}
 	return nil
+}
+
+// withWaitLimit applies --timeout, where 0 means no limit. It uses a timer instead of a deadline. gRPC would send a
+// deadline to the node, which could then end the call just before ctx expires here, with a misleading error.
+func withWaitLimit(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if limit <= 0 {
+		return context.WithCancel(ctx)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	timer := time.AfterFunc(limit, func() { cancel(fmt.Errorf("--timeout %s exceeded", limit)) })
+	return ctx, func() {
+		timer.Stop()
+		cancel(nil)
+	}
 }
 
 // watchOperation calls show for each change of an operation, and returns its last state. It restarts the watch when the

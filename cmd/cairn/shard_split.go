@@ -1,0 +1,219 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
+)
+
+const (
+	reshardPlanned   = clusterpb.ReshardState_RESHARD_STATE_PLANNED
+	reshardDone      = clusterpb.ReshardState_RESHARD_STATE_DONE
+	reshardCancelled = clusterpb.ReshardState_RESHARD_STATE_CANCELLED
+
+	// hashBytes is the length of a boundary in a hash group.
+	hashBytes = 8
+)
+
+// reshardView is the output for an attempt to split or merge. Scripts rely on its JSON: fields may only be added.
+type reshardView struct {
+	Group string `json:"group"`
+	cutView
+	State   string `json:"state"` // planned, running, committed, done or cancelled
+	Waiting string `json:"waiting,omitempty"`
+	Refusal string `json:"refusal,omitempty"` // why it was cancelled
+	DryRun  bool   `json:"dry_run"`
+}
+
+// startReshard requests the split or merge of a shard.
+type startReshard func(
+	ctx context.Context, cl clusterpb.ClusterClient, group *metapb.KeyspaceRecord, id uint32, dryRun bool,
+) (*clusterpb.Reshard, error)
+
+func newShardSplit(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "split SHARD",
+		Short: "Split a shard in two while it serves",
+		Long: `Split a shard of a group that was created with --partition key or hash. The shard ends, and two shards
+with new numbers take over its keys on the same nodes. No data is copied, and requests pause about as long as for a
+transfer. Without --key or --hex, the database chooses a key that halves the data.
+
+Large and busy shards split automatically: see split_size and split_load in cairn policy set --help. Split a shard
+manually to prepare for a load, or to isolate a tenant. Only cairn shard merge removes the boundary again.`,
+		Example: `  cairn shard split orders/3 --dry-run
+  cairn shard split orders/3 --wait
+  cairn shard split orders/3 --key customer/5000 --wait
+  cairn shard split orders/3 --hex 38 --wait -o json | jq '.to[].shard'`,
+	}
+	key := c.Flags().String("key", "", "start the right shard at `KEY`, or in a hash group at the hash of KEY")
+	digits := c.Flags().String("hex", "",
+		"start the right shard at a binary key or at a hash, given as hexadecimal `BYTES`; zeros complete a short hash")
+	c.MarkFlagsMutuallyExclusive("key", "hex")
+	var boundary []byte
+	c.PreRunE = func(*cobra.Command, []string) (err error) {
+		if boundary, err = hex.DecodeString(strings.TrimPrefix(*digits, "0x")); err != nil {
+			return usageErrorf("--hex: invalid bytes %q: want pairs of hexadecimal digits, such as 3f80", *digits)
+		}
+		if (c.Flags().Changed("key") || c.Flags().Changed("hex")) && *key == "" && len(boundary) == 0 {
+			return usageErrorf("the split key is empty: give a key, or omit the flag to let the database choose one")
+		}
+		return nil
+	}
+	return reshardCommand(c, e, func(
+		ctx context.Context, cl clusterpb.ClusterClient, group *metapb.KeyspaceRecord, id uint32, dryRun bool,
+	) (*clusterpb.Reshard, error) {
+		req := &clusterpb.SplitShardRequest{Group: group.Name, Shard: id, Key: boundary, DryRun: dryRun}
+		if partition := shard.Partition(group.ShardGroup.Partition); *key != "" {
+			req.Key = partition.RoutingKey([]byte(*key))
+		} else if partition == shard.ByHash && len(boundary) > 0 {
+			req.Key = append(req.Key, make([]byte, max(0, hashBytes-len(boundary)))...)
+		}
+		resp, err := cl.SplitShard(ctx, req)
+		return resp.GetReshard(), err
+	})
+}
+
+func newShardMerge(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "merge SHARD",
+		Short: "Merge a shard with its right neighbour",
+		Long: `Merge a shard with its right neighbour, which is the next one in cairn shard ls. Both shards end, and a
+shard with a new number takes over their keys. The smaller shard first moves to the nodes of the other one, while both
+serve. Requests then pause briefly. All voters of both shards must be up.
+
+Small, idle neighbours merge automatically, unless they were split manually. A merged shard splits again if it
+exceeds split_size or split_load: see cairn policy set --help.`,
+		Example: `  cairn shard merge orders/17 --dry-run
+  cairn shard merge orders/17 --wait --timeout 10m`,
+	}
+	return reshardCommand(c, e, func(
+		ctx context.Context, cl clusterpb.ClusterClient, group *metapb.KeyspaceRecord, id uint32, dryRun bool,
+	) (*clusterpb.Reshard, error) {
+		resp, err := cl.MergeShards(ctx, &clusterpb.MergeShardsRequest{Group: group.Name, Shard: id, DryRun: dryRun})
+		return resp.GetReshard(), err
+	})
+}
+
+// reshardCommand sets up c to start a split or merge of the shard that its argument names, and to print the result.
+func reshardCommand(c *cobra.Command, e env, start startReshard) *cobra.Command {
+	c.Args = cobra.ExactArgs(1)
+	completeArgs(c, e, listPartitionedShards)
+	flags := addWaitFlags(c)
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		name, id, err := parseShard(args[0])
+		if err != nil {
+			return err
+		}
+		startCtx, cancel := context.WithTimeout(ctx, changeTimeout)
+		defer cancel()
+		group, err := findShardGroup(startCtx, cl, name)
+		if err != nil {
+			return err
+		}
+		r, err := start(startCtx, cl, group, id, *flags.dryRun)
+		if status.Code(err) == codes.Unimplemented {
+			err = cmp.Or(requireVersion(startCtx, cl, base.VersionRoles), err)
+		}
+		if err == nil && *flags.wait && !*flags.dryRun {
+			r, err = newShardWait(e, cl, out).awaitReshard(ctx, r, *flags.limit)
+		}
+		if err != nil {
+			return err
+		}
+		return out.reshard(group.ShardGroup.Partition, r)
+	}
+	runWithClient(c, e, waitTimeout, action)
+	return c
+}
+
+// awaitReshard waits until a split or merge is done or cancelled. A limit of 0 means no limit.
+func (w *shardWait) awaitReshard(
+	ctx context.Context, r *clusterpb.Reshard, limit time.Duration,
+) (*clusterpb.Reshard, error) {
+	ctx, cancel := withWaitLimit(context.WithValue(ctx, noNotice{}, true), limit)
+	defer cancel()
+	for failures := 0; r.State != reshardDone && r.State != reshardCancelled; {
+		if w.reason = r.Waiting; w.reason != "" {
+			w.report("the " + cutTitle(r.Group, r.Cut))
+		}
+		reqCtx, cancel := context.WithTimeout(ctx, changeTimeout)
+		resp, err := w.client.AwaitReshard(reqCtx, &clusterpb.AwaitReshardRequest{Reshard: r})
+		if cancel(); err == nil {
+			r, failures = resp.Reshard, 0
+			continue
+		}
+		if code := status.Code(err); ctx.Err() == nil && code != codes.Unavailable && code != codes.DeadlineExceeded {
+			return nil, err
+		}
+		select {
+		case <-time.After(waitPause):
+		case <-ctx.Done():
+			err = context.Cause(ctx)
+		}
+		if failures++; failures == waitTries || ctx.Err() != nil {
+			return nil, &exitError{exitStillRunning, fmt.Sprintf(
+				"stopped waiting (%s), but the %s may still complete: see cairn shard show %s",
+				status.Convert(err).Message(), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard))}
+		}
+	}
+	return r, nil
+}
+
+func toReshardView(partition metapb.ShardPartition, r *clusterpb.Reshard) *reshardView {
+	v := &reshardView{
+		Group:   r.Group,
+		cutView: toCutView(partition, r.Cut),
+		State:   enumString("RESHARD_STATE_", r.State.String()),
+		Waiting: r.Waiting,
+		Refusal: r.Refusal,
+		DryRun:  r.State == reshardPlanned,
+	}
+	if v.DryRun {
+		for i := range v.To {
+			v.To[i].Shard = nil
+		}
+	}
+	return v
+}
+
+// reshard prints a split or merge. It returns an error if the attempt was cancelled.
+func (p printer) reshard(partition metapb.ShardPartition, r *clusterpb.Reshard) error {
+	v, title, source := toReshardView(partition, r), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard)
+	if r.State == reshardCancelled {
+		return cmp.Or[error](p.rows(v, nil), &exitError{exitUnsuccessful, fmt.Sprintf(
+			"the %s was cancelled, and no keys have changed their shard: %s. "+
+				"Check the copies with cairn shard show %s, and try again",
+			title, oneLine(p.nodes.withNames(r.Refusal)), source)})
+	}
+	verb, footer := "started", "show its progress with cairn shard show "+source
+	switch r.State {
+	case reshardPlanned:
+		verb, footer = "would start", p.nodes.withNames(r.Waiting)
+	case reshardDone:
+		verb, footer = "completed", ""
+	}
+	rows := [][]string{{verb + " the " + title + " into:"}, {"SHARD", "START", "END"}}
+	for _, part := range v.To {
+		name := "(new)"
+		if part.Shard != nil {
+			name = shardName(r.Group, *part.Shard)
+		}
+		rows = append(rows, append([]string{name}, part.cells()...))
+	}
+	if footer != "" {
+		rows = append(rows, []string{footer})
+	}
+	return p.rows(v, rows)
+}
