@@ -28,9 +28,12 @@ suites = $(sort $(patsubst $@.%,%,$(filter $@.%,$(.VARIABLES))))
 help: ## list these targets; docs/contributing/testing.md explains when to run which test
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z0-9-]+:.*## / {printf "  %-14s %s\n", $$1, $$2}' Makefile
 
+demo.default = bin/cairn demo --database bin/shardkv
+demo.splits  = $(demo.default) --hot-spot
+
 .PHONY: demo
-demo: build etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
-	bin/cairn demo --database bin/shardkv
+demo: build etcdctl ## run a small sharded database in three processes; SUITE=splits adds a hot spot that splits it
+	$(suite)
 
 ##@ Build
 

@@ -35,6 +35,7 @@ are deleted when it ends.`,
 		Example: `  cairn demo
   cairn demo --nodes 5
   cairn demo --database bin/shardkv     # then run: cairn demo kill --busiest
+  cairn demo --database bin/shardkv --hot-spot
   cairn demo --listen-keyspace shards   # then run: cairn keyspace create shards --sharded`,
 		Args: cobra.NoArgs,
 	}
@@ -43,10 +44,15 @@ are deleted when it ends.`,
 		"open an additional port on each node for clients of the keyspace `NAME`")
 	database := c.Flags().String("database", "",
 		"run `PROGRAM` for each node; it must be a database that embeds Cairn, such as bin/shardkv")
+	hotSpot := c.Flags().Bool("hot-spot", false,
+		"with --database, start with one shard, and run a load whose hot spot makes shards split and merge")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if *nodes < 1 || *nodes > maxDemoNodes {
 			return usageErrorf("--nodes: invalid number %d (valid: 1 to %d)", *nodes, maxDemoNodes)
+		}
+		if *hotSpot && *database == "" {
+			return usageErrorf("--hot-spot needs a database: add --database bin/shardkv")
 		}
 		if err := platform.CheckNode(); err != nil {
 			return err
@@ -56,7 +62,7 @@ are deleted when it ends.`,
 		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
 		defer stop()
 		if *database != "" {
-			return runDatabaseDemo(ctx, e.out, *database, *nodes)
+			return runDatabaseDemo(ctx, e.out, *database, *nodes, *hotSpot)
 		}
 		logger := slog.New(slog.DiscardHandler)
 		if *logs {

@@ -43,7 +43,7 @@ type demoDatabase struct {
 
 // runDatabaseDemo runs count processes of a database until ctx ends, or until one of them fails. The program must
 // accept the same flags as shardkv.
-func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count int) (err error) {
+func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count int, hotSpot bool) (err error) {
 	d, err := newDemoDatabase(program, count)
 	if err != nil {
 		return fmt.Errorf("demo: %w", err)
@@ -53,7 +53,9 @@ func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count i
 	for i := range d.processes {
 		wg.Go(func() { fail(d.keepRunning(running, &d.processes[i])) })
 	}
-	if err = d.createShards(running); err == nil {
+	if hotSpot {
+		err = d.runHotSpot(running, out)
+	} else if err = d.createShards(running, &metapb.ShardGroup{Shards: demoShards}); err == nil {
 		err = d.printUsage(out)
 	}
 	if err != nil {
@@ -150,7 +152,7 @@ func (d *demoDatabase) setPID(p *demoProcess, pid int) error {
 }
 
 // createShards creates the group once the nodes have joined, and waits until all shards have a leader.
-func (d *demoDatabase) createShards(ctx context.Context) error {
+func (d *demoDatabase) createShards(ctx context.Context, group *metapb.ShardGroup) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	copies := uint32(3)
@@ -159,7 +161,7 @@ func (d *demoDatabase) createShards(ctx context.Context) error {
 	}
 	req := &clusterpb.CreateKeyspaceRequest{
 		Name:       demoGroup,
-		ShardGroup: &metapb.ShardGroup{Shards: demoShards},
+		ShardGroup: group,
 		Placement:  &metapb.PlacementPolicy{Replicas: copies},
 	}
 	create := func(cl clusterpb.ClusterClient) error {
@@ -208,6 +210,8 @@ Cairn also serves etcd's API:
   export ETCDCTL_ENDPOINTS=%[10]s
   %[11]s put greeting hello
   %[11]s member list -w table
+
+To watch shards split and merge, start the demo with --hot-spot, or with make demo SUITE=splits.
 `, len(d.addresses), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program,
 		cairnFlag, demoRestartDelay, strings.Join(d.addresses, ","), etcdctl, d.addresses[0])
 	return err

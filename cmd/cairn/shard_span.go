@@ -46,7 +46,7 @@ type splitsView struct {
 }
 
 func isPartitioned(rec *metapb.KeyspaceRecord) bool {
-	return rec.GetShardGroup().GetPartition() != metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED
+	return desc.PartitionedGroup(rec.GetShardGroup())
 }
 
 // partitionName returns the value of --partition with which a group was created.

@@ -13,7 +13,6 @@ import (
 	"os/signal"
 	"path/filepath"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -35,6 +34,7 @@ const usage = `shardkv is a small database whose shards Cairn manages.
   shardkv delete KEY           delete a key
   shardkv scan [FROM [TO]]     print the keys from FROM up to, but not including, TO, with their values
   shardkv load                 write continuously, and print the rate and the longest wait of each second
+  shardkv load --hot 1m        write 400 keys a second, most of them in a hot spot that moves every minute
 
 Create its shards first:  cairn shard-group create demo --shards 24
 `
@@ -76,6 +76,8 @@ func run(ctx context.Context, args []string) error {
 		"serve: let the Cairn node of another process manage the shards, through this Unix socket; "+
 			"--cairn, --join and --group are unused")
 	group := f.String("group", "demo", "name of the shard group")
+	hot := f.Duration("hot", 0, "load: send most writes to a hot spot, which moves after this time")
+	duration := f.Duration("for", 0, "load: stop after this time")
 	if err := f.Parse(args[1:]); err != nil {
 		return err
 	}
@@ -130,7 +132,7 @@ func run(ctx context.Context, args []string) error {
 	case args[0] == "scan" && f.NArg() <= 2:
 		return scan(ctx, kv, f.Arg(0), f.Arg(1))
 	case args[0] == "load" && f.NArg() == 0:
-		return load(ctx, kv)
+		return load(ctx, kv, *hot, *duration)
 	}
 	return fmt.Errorf("unknown command %q\n\n%s", strings.Join(args, " "), usage)
 }
@@ -212,43 +214,4 @@ func withNode(cfg cairn.Config, group string) func(context.Context, *shardkv.DB,
 		}
 		return errRestart
 	}
-}
-
-// load writes with a few clients until ctx ends.
-func load(ctx context.Context, kv *shardkv.Client) error {
-	const clients = 32
-	var mu sync.Mutex
-	var writes, failed int
-	var longest time.Duration
-	var wg sync.WaitGroup
-	for i := range clients {
-		wg.Go(func() {
-			for n := 0; ctx.Err() == nil; n++ {
-				start := time.Now()
-				err := kv.Put(ctx, fmt.Sprintf("load/%d/%d", i, n%1000), []byte(start.String()))
-				mu.Lock()
-				writes++
-				longest = max(longest, time.Since(start))
-				if err != nil && ctx.Err() == nil {
-					failed++
-				}
-				mu.Unlock()
-			}
-		})
-	}
-	tick := time.NewTicker(time.Second)
-	defer tick.Stop()
-	for ctx.Err() == nil {
-		select {
-		case <-tick.C:
-			mu.Lock()
-			fmt.Printf("%s  %6d writes/s  longest wait %6s  unknown outcome %d\n",
-				time.Now().Format(time.TimeOnly), writes, longest.Round(time.Millisecond), failed)
-			writes, failed, longest = 0, 0, 0
-			mu.Unlock()
-		case <-ctx.Done():
-		}
-	}
-	wg.Wait()
-	return nil
 }
