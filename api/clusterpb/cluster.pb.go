@@ -4251,6 +4251,7 @@ type NodeStatusRequest struct {
 	RangeId       uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"` // with ranges: return only the replica of this range; 0: all replicas
 	Shards        *ListShardsRequest     `protobuf:"bytes,3,opt,name=shards,proto3" json:"shards,omitempty"`                   // also return agents and shards; an empty group selects all agents
 	Events        *ListEventsRequest     `protobuf:"bytes,4,opt,name=events,proto3" json:"events,omitempty"`                   // also return events
+	Load          *LoadQuery             `protobuf:"bytes,40,opt,name=load,proto3" json:"load,omitempty"`                      // also return the recent load of shards
 	Ahead         bool                   `protobuf:"varint,30,opt,name=ahead,proto3" json:"ahead,omitempty"`                   // also look for ranges whose revisions are ahead of the time
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4314,6 +4315,13 @@ func (x *NodeStatusRequest) GetEvents() *ListEventsRequest {
 	return nil
 }
 
+func (x *NodeStatusRequest) GetLoad() *LoadQuery {
+	if x != nil {
+		return x.Load
+	}
+	return nil
+}
+
 func (x *NodeStatusRequest) GetAhead() bool {
 	if x != nil {
 		return x.Ahead
@@ -4332,6 +4340,7 @@ type NodeStatusResponse struct {
 	Security      Security               `protobuf:"varint,20,opt,name=security,proto3,enum=cairn.cluster.v1.Security" json:"security,omitempty"`
 	Copying       []*ShardCopying        `protobuf:"bytes,7,rep,name=copying,proto3" json:"copying,omitempty"`
 	Events        *ListEventsResponse    `protobuf:"bytes,8,opt,name=events,proto3" json:"events,omitempty"`
+	Load          []*LoadBand            `protobuf:"bytes,40,rep,name=load,proto3" json:"load,omitempty"`
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
 	UnixMicros    int64                  `protobuf:"varint,21,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // as in NodeEntry
 	Alarms        []string               `protobuf:"bytes,22,rep,name=alarms,proto3" json:"alarms,omitempty"`
@@ -4429,6 +4438,13 @@ func (x *NodeStatusResponse) GetCopying() []*ShardCopying {
 func (x *NodeStatusResponse) GetEvents() *ListEventsResponse {
 	if x != nil {
 		return x.Events
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetLoad() []*LoadBand {
+	if x != nil {
+		return x.Load
 	}
 	return nil
 }
@@ -5378,13 +5394,14 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12\x1c\n" +
 	"\treachable\x18\x06 \x01(\bR\treachable\x12\x18\n" +
 	"\acopying\x18\a \x01(\bR\acopying\x12\x14\n" +
-	"\x05unfit\x18\b \x01(\bR\x05unfit\"\xd6\x01\n" +
+	"\x05unfit\x18\b \x01(\bR\x05unfit\"\x87\x02\n" +
 	"\x11NodeStatusRequest\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
 	"\x06shards\x18\x03 \x01(\v2#.cairn.cluster.v1.ListShardsRequestR\x06shards\x12;\n" +
-	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\x12\x14\n" +
-	"\x05ahead\x18\x1e \x01(\bR\x05ahead\"\xb3\x05\n" +
+	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\x12/\n" +
+	"\x04load\x18( \x01(\v2\x1b.cairn.cluster.v1.LoadQueryR\x04load\x12\x14\n" +
+	"\x05ahead\x18\x1e \x01(\bR\x05ahead\"\xe3\x05\n" +
 	"\x12NodeStatusResponse\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.cairn.cluster.v1.ReplicaStatusR\breplicas\x124\n" +
@@ -5394,7 +5411,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x06 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\x126\n" +
 	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x128\n" +
 	"\acopying\x18\a \x03(\v2\x1e.cairn.cluster.v1.ShardCopyingR\acopying\x12<\n" +
-	"\x06events\x18\b \x01(\v2$.cairn.cluster.v1.ListEventsResponseR\x06events\x121\n" +
+	"\x06events\x18\b \x01(\v2$.cairn.cluster.v1.ListEventsResponseR\x06events\x12.\n" +
+	"\x04load\x18( \x03(\v2\x1a.cairn.cluster.v1.LoadBandR\x04load\x121\n" +
 	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x12\x1f\n" +
 	"\vunix_micros\x18\x15 \x01(\x03R\n" +
 	"unixMicros\x12\x16\n" +
@@ -5500,7 +5518,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xa2\"\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x8b#\n" +
 	"\aCluster\x12Y\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
@@ -5542,7 +5560,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"SplitShard\x12#.cairn.cluster.v1.SplitShardRequest\x1a$.cairn.cluster.v1.SplitShardResponse\"\x05\u0083\x1c\x01\x06\x12a\n" +
 	"\vMergeShards\x12$.cairn.cluster.v1.MergeShardsRequest\x1a%.cairn.cluster.v1.MergeShardsResponse\"\x05\u0083\x1c\x01\x06\x12d\n" +
 	"\fAwaitReshard\x12%.cairn.cluster.v1.AwaitReshardRequest\x1a&.cairn.cluster.v1.AwaitReshardResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
-	"\vBackUpShard\x12$.cairn.cluster.v1.BackUpShardRequest\x1a%.cairn.cluster.v1.BackUpShardResponse\"\x05\u0083\x1c\x01\x06\x12a\n" +
+	"\vBackUpShard\x12$.cairn.cluster.v1.BackUpShardRequest\x1a%.cairn.cluster.v1.BackUpShardResponse\"\x05\u0083\x1c\x01\x06\x12g\n" +
+	"\rListShardLoad\x12&.cairn.cluster.v1.ListShardLoadRequest\x1a'.cairn.cluster.v1.ListShardLoadResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
 	"\vListBackups\x12$.cairn.cluster.v1.ListBackupsRequest\x1a%.cairn.cluster.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\x05\x12I\n" +
 	"\x03Own\x12\x1c.cairn.cluster.v1.OwnRequest\x1a\x1d.cairn.cluster.v1.OwnResponse\"\x05\u0083\x1c\x01\x06\x12^\n" +
 	"\n" +
@@ -5668,43 +5687,47 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(metapb.ReplicaRole)(0),           // 93: cairn.meta.v1.ReplicaRole
 	(*ListShardsRequest)(nil),         // 94: cairn.cluster.v1.ListShardsRequest
 	(*ListEventsRequest)(nil),         // 95: cairn.cluster.v1.ListEventsRequest
-	(*AgentStatus)(nil),               // 96: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),               // 97: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),              // 98: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),        // 99: cairn.cluster.v1.ListEventsResponse
-	(*ReplaceShardDataRequest)(nil),   // 100: cairn.cluster.v1.ReplaceShardDataRequest
-	(*SplitShardRequest)(nil),         // 101: cairn.cluster.v1.SplitShardRequest
-	(*MergeShardsRequest)(nil),        // 102: cairn.cluster.v1.MergeShardsRequest
-	(*AwaitReshardRequest)(nil),       // 103: cairn.cluster.v1.AwaitReshardRequest
-	(*BackUpShardRequest)(nil),        // 104: cairn.cluster.v1.BackUpShardRequest
-	(*ListBackupsRequest)(nil),        // 105: cairn.cluster.v1.ListBackupsRequest
-	(*OwnRequest)(nil),                // 106: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 107: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 108: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 109: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 110: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 111: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 112: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 113: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 114: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 115: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 116: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 117: cairn.cluster.v1.ListShardsResponse
-	(*SplitShardResponse)(nil),        // 118: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsResponse)(nil),       // 119: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardResponse)(nil),      // 120: cairn.cluster.v1.AwaitReshardResponse
-	(*BackUpShardResponse)(nil),       // 121: cairn.cluster.v1.BackUpShardResponse
-	(*ListBackupsResponse)(nil),       // 122: cairn.cluster.v1.ListBackupsResponse
-	(*OwnResponse)(nil),               // 123: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 124: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 125: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 126: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 127: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 128: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 129: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 130: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 131: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 132: cairn.cluster.v1.BundleResponse
+	(*LoadQuery)(nil),                 // 96: cairn.cluster.v1.LoadQuery
+	(*AgentStatus)(nil),               // 97: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),               // 98: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),              // 99: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),        // 100: cairn.cluster.v1.ListEventsResponse
+	(*LoadBand)(nil),                  // 101: cairn.cluster.v1.LoadBand
+	(*ReplaceShardDataRequest)(nil),   // 102: cairn.cluster.v1.ReplaceShardDataRequest
+	(*SplitShardRequest)(nil),         // 103: cairn.cluster.v1.SplitShardRequest
+	(*MergeShardsRequest)(nil),        // 104: cairn.cluster.v1.MergeShardsRequest
+	(*AwaitReshardRequest)(nil),       // 105: cairn.cluster.v1.AwaitReshardRequest
+	(*BackUpShardRequest)(nil),        // 106: cairn.cluster.v1.BackUpShardRequest
+	(*ListShardLoadRequest)(nil),      // 107: cairn.cluster.v1.ListShardLoadRequest
+	(*ListBackupsRequest)(nil),        // 108: cairn.cluster.v1.ListBackupsRequest
+	(*OwnRequest)(nil),                // 109: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 110: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 111: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 112: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 113: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 114: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 115: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 116: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 117: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 118: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 119: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 120: cairn.cluster.v1.ListShardsResponse
+	(*SplitShardResponse)(nil),        // 121: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 122: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 123: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 124: cairn.cluster.v1.BackUpShardResponse
+	(*ListShardLoadResponse)(nil),     // 125: cairn.cluster.v1.ListShardLoadResponse
+	(*ListBackupsResponse)(nil),       // 126: cairn.cluster.v1.ListBackupsResponse
+	(*OwnResponse)(nil),               // 127: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 128: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 129: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 130: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 131: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 132: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 133: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 134: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 135: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 136: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5764,120 +5787,124 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	93,  // 54: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
 	94,  // 55: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
 	95,  // 56: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	79,  // 57: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	73,  // 58: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	72,  // 59: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	66,  // 60: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	96,  // 61: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	97,  // 62: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	3,   // 63: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
-	98,  // 64: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	99,  // 65: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	92,  // 66: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
-	64,  // 67: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
-	86,  // 68: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	74,  // 69: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	68,  // 70: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	86,  // 71: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	76,  // 72: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	4,   // 73: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	86,  // 74: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	89,  // 75: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
-	52,  // 76: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	54,  // 77: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	56,  // 78: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	58,  // 79: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	60,  // 80: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	62,  // 81: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	70,  // 82: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	35,  // 83: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	39,  // 84: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	41,  // 85: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
-	43,  // 86: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	45,  // 87: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	48,  // 88: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	29,  // 89: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	49,  // 90: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	36,  // 91: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	5,   // 92: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	8,   // 93: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	10,  // 94: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	100, // 95: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
-	12,  // 96: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	14,  // 97: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	16,  // 98: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	18,  // 99: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	20,  // 100: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	22,  // 101: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	25,  // 102: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	27,  // 103: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	94,  // 104: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	101, // 105: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
-	102, // 106: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
-	103, // 107: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
-	104, // 108: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
-	105, // 109: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	106, // 110: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	95,  // 111: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	107, // 112: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	108, // 113: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	109, // 114: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	110, // 115: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	111, // 116: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	112, // 117: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	113, // 118: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	114, // 119: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	115, // 120: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 121: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 122: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 123: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 124: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 125: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 126: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 127: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 128: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 129: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 130: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 131: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 132: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 133: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 134: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 135: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 136: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 137: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 138: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 139: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	116, // 140: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 141: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 142: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 143: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 144: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 145: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 146: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 147: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 148: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	117, // 149: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	118, // 150: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
-	119, // 151: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
-	120, // 152: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
-	121, // 153: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	122, // 154: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	123, // 155: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	99,  // 156: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	124, // 157: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	125, // 158: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	126, // 159: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	127, // 160: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	128, // 161: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	129, // 162: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	130, // 163: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	131, // 164: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	132, // 165: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	121, // [121:166] is the sub-list for method output_type
-	76,  // [76:121] is the sub-list for method input_type
-	76,  // [76:76] is the sub-list for extension type_name
-	76,  // [76:76] is the sub-list for extension extendee
-	0,   // [0:76] is the sub-list for field type_name
+	96,  // 57: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
+	79,  // 58: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	73,  // 59: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	72,  // 60: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	66,  // 61: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	97,  // 62: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	98,  // 63: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,   // 64: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	99,  // 65: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	100, // 66: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	101, // 67: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
+	92,  // 68: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
+	64,  // 69: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	86,  // 70: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	74,  // 71: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	68,  // 72: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	86,  // 73: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	76,  // 74: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,   // 75: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	86,  // 76: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	89,  // 77: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
+	52,  // 78: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	54,  // 79: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	56,  // 80: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	58,  // 81: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	60,  // 82: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	62,  // 83: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	70,  // 84: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35,  // 85: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39,  // 86: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41,  // 87: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
+	43,  // 88: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	45,  // 89: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	48,  // 90: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29,  // 91: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	49,  // 92: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36,  // 93: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,   // 94: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,   // 95: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10,  // 96: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	102, // 97: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
+	12,  // 98: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14,  // 99: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16,  // 100: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18,  // 101: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20,  // 102: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22,  // 103: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25,  // 104: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27,  // 105: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	94,  // 106: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	103, // 107: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
+	104, // 108: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
+	105, // 109: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
+	106, // 110: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
+	107, // 111: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
+	108, // 112: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
+	109, // 113: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	95,  // 114: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	110, // 115: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	111, // 116: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	112, // 117: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	113, // 118: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	114, // 119: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	115, // 120: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	116, // 121: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	117, // 122: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	118, // 123: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 124: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 125: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 126: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 127: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 128: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 129: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 130: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 131: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 132: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 133: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 134: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 135: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 136: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 137: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 138: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 139: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 140: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 141: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 142: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	119, // 143: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 144: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 145: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 146: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 147: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 148: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 149: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 150: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 151: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	120, // 152: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	121, // 153: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	122, // 154: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	123, // 155: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	124, // 156: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	125, // 157: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
+	126, // 158: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	127, // 159: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	100, // 160: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	128, // 161: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	129, // 162: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	130, // 163: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	131, // 164: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	132, // 165: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	133, // 166: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	134, // 167: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	135, // 168: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	136, // 169: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	124, // [124:170] is the sub-list for method output_type
+	78,  // [78:124] is the sub-list for method input_type
+	78,  // [78:78] is the sub-list for extension type_name
+	78,  // [78:78] is the sub-list for extension extendee
+	0,   // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }

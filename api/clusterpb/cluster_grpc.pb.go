@@ -54,6 +54,7 @@ const (
 	Cluster_MergeShards_FullMethodName       = "/cairn.cluster.v1.Cluster/MergeShards"
 	Cluster_AwaitReshard_FullMethodName      = "/cairn.cluster.v1.Cluster/AwaitReshard"
 	Cluster_BackUpShard_FullMethodName       = "/cairn.cluster.v1.Cluster/BackUpShard"
+	Cluster_ListShardLoad_FullMethodName     = "/cairn.cluster.v1.Cluster/ListShardLoad"
 	Cluster_ListBackups_FullMethodName       = "/cairn.cluster.v1.Cluster/ListBackups"
 	Cluster_Own_FullMethodName               = "/cairn.cluster.v1.Cluster/Own"
 	Cluster_ListEvents_FullMethodName        = "/cairn.cluster.v1.Cluster/ListEvents"
@@ -138,6 +139,9 @@ type ClusterClient interface {
 	// BackUpShard asks the leader of a shard for a backup, and returns without waiting for it. With since_unix_micros it is idempotent. A change of the
 	// leader ends the backup, and repeating the request then starts it again.
 	BackUpShard(ctx context.Context, in *BackUpShardRequest, opts ...grpc.CallOption) (*BackUpShardResponse, error)
+	// ListShardLoad returns the load of the last hour on the spans of a partitioned group, including shards that have since split or merged. Each node
+	// keeps its part in memory, and loses it at a restart.
+	ListShardLoad(ctx context.Context, in *ListShardLoadRequest, opts ...grpc.CallOption) (*ListShardLoadResponse, error)
 	// ListBackups reads the backups of a shard from its repository. It needs one copy, but no leader.
 	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
 	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
@@ -519,6 +523,16 @@ func (c *clusterClient) BackUpShard(ctx context.Context, in *BackUpShardRequest,
 	return out, nil
 }
 
+func (c *clusterClient) ListShardLoad(ctx context.Context, in *ListShardLoadRequest, opts ...grpc.CallOption) (*ListShardLoadResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListShardLoadResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListShardLoad_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListBackupsResponse)
@@ -727,6 +741,9 @@ type ClusterServer interface {
 	// BackUpShard asks the leader of a shard for a backup, and returns without waiting for it. With since_unix_micros it is idempotent. A change of the
 	// leader ends the backup, and repeating the request then starts it again.
 	BackUpShard(context.Context, *BackUpShardRequest) (*BackUpShardResponse, error)
+	// ListShardLoad returns the load of the last hour on the spans of a partitioned group, including shards that have since split or merged. Each node
+	// keeps its part in memory, and loses it at a restart.
+	ListShardLoad(context.Context, *ListShardLoadRequest) (*ListShardLoadResponse, error)
 	// ListBackups reads the backups of a shard from its repository. It needs one copy, but no leader.
 	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
 	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
@@ -858,6 +875,9 @@ func (UnimplementedClusterServer) AwaitReshard(context.Context, *AwaitReshardReq
 }
 func (UnimplementedClusterServer) BackUpShard(context.Context, *BackUpShardRequest) (*BackUpShardResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BackUpShard not implemented")
+}
+func (UnimplementedClusterServer) ListShardLoad(context.Context, *ListShardLoadRequest) (*ListShardLoadResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListShardLoad not implemented")
 }
 func (UnimplementedClusterServer) ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListBackups not implemented")
@@ -1496,6 +1516,24 @@ func _Cluster_BackUpShard_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_ListShardLoad_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListShardLoadRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListShardLoad(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListShardLoad_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListShardLoad(ctx, req.(*ListShardLoadRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_ListBackups_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListBackupsRequest)
 	if err := dec(in); err != nil {
@@ -1828,6 +1866,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "BackUpShard",
 			Handler:    _Cluster_BackUpShard_Handler,
+		},
+		{
+			MethodName: "ListShardLoad",
+			Handler:    _Cluster_ListShardLoad_Handler,
 		},
 		{
 			MethodName: "ListBackups",

@@ -1977,6 +1977,280 @@ func (x *OwnResponse) GetLeaseMicros() uint32 {
 	return 0
 }
 
+type ListShardLoadRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Seconds       uint32                 `protobuf:"varint,2,opt,name=seconds,proto3" json:"seconds,omitempty"` // how far to look back; 0 or above 3,600: 3,600
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListShardLoadRequest) Reset() {
+	*x = ListShardLoadRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListShardLoadRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListShardLoadRequest) ProtoMessage() {}
+
+func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListShardLoadRequest.ProtoReflect.Descriptor instead.
+func (*ListShardLoadRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ListShardLoadRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ListShardLoadRequest) GetSeconds() uint32 {
+	if x != nil {
+		return x.Seconds
+	}
+	return 0
+}
+
+type ListShardLoadResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Bands         []*LoadBand            `protobuf:"bytes,1,rep,name=bands,proto3" json:"bands,omitempty"`                              // idle shards have none. In a large group, only the busiest shards have one
+	UnixMicros    int64                  `protobuf:"varint,2,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // the time from which the ages of the bands count
+	StepMillis    uint32                 `protobuf:"varint,3,opt,name=step_millis,json=stepMillis,proto3" json:"step_millis,omitempty"` // the time that one rate covers
+	Unreachable   []uint64               `protobuf:"varint,4,rep,packed,name=unreachable,proto3" json:"unreachable,omitempty"`          // nodes whose bands are missing
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListShardLoadResponse) Reset() {
+	*x = ListShardLoadResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListShardLoadResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListShardLoadResponse) ProtoMessage() {}
+
+func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListShardLoadResponse.ProtoReflect.Descriptor instead.
+func (*ListShardLoadResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *ListShardLoadResponse) GetBands() []*LoadBand {
+	if x != nil {
+		return x.Bands
+	}
+	return nil
+}
+
+func (x *ListShardLoadResponse) GetUnixMicros() int64 {
+	if x != nil {
+		return x.UnixMicros
+	}
+	return 0
+}
+
+func (x *ListShardLoadResponse) GetStepMillis() uint32 {
+	if x != nil {
+		return x.StepMillis
+	}
+	return 0
+}
+
+func (x *ListShardLoadResponse) GetUnreachable() []uint64 {
+	if x != nil {
+		return x.Unreachable
+	}
+	return nil
+}
+
+// LoadBand is the load of one shard while one node led it.
+type LoadBand struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Shard          uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Start          []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"` // the span of the shard; an empty bound is open
+	End            []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	NodeId         uint64                 `protobuf:"varint,4,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	AgeMillis      uint32                 `protobuf:"varint,5,opt,name=age_millis,json=ageMillis,proto3" json:"age_millis,omitempty"` // how long ago the band started
+	DurationMillis uint32                 `protobuf:"varint,6,opt,name=duration_millis,json=durationMillis,proto3" json:"duration_millis,omitempty"`
+	Rates          []uint32               `protobuf:"varint,7,rep,packed,name=rates,proto3" json:"rates,omitempty"` // requests per second in each step, oldest first
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *LoadBand) Reset() {
+	*x = LoadBand{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LoadBand) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LoadBand) ProtoMessage() {}
+
+func (x *LoadBand) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LoadBand.ProtoReflect.Descriptor instead.
+func (*LoadBand) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *LoadBand) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *LoadBand) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *LoadBand) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *LoadBand) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *LoadBand) GetAgeMillis() uint32 {
+	if x != nil {
+		return x.AgeMillis
+	}
+	return 0
+}
+
+func (x *LoadBand) GetDurationMillis() uint32 {
+	if x != nil {
+		return x.DurationMillis
+	}
+	return 0
+}
+
+func (x *LoadBand) GetRates() []uint32 {
+	if x != nil {
+		return x.Rates
+	}
+	return nil
+}
+
+// LoadQuery asks one node for the bands that it has recorded.
+type LoadQuery struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId    uint64                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Seconds       uint32                 `protobuf:"varint,2,opt,name=seconds,proto3" json:"seconds,omitempty"`
+	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"` // number of bands
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LoadQuery) Reset() {
+	*x = LoadQuery{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LoadQuery) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LoadQuery) ProtoMessage() {}
+
+func (x *LoadQuery) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LoadQuery.ProtoReflect.Descriptor instead.
+func (*LoadQuery) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *LoadQuery) GetKeyspaceId() uint64 {
+	if x != nil {
+		return x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *LoadQuery) GetSeconds() uint32 {
+	if x != nil {
+		return x.Seconds
+	}
+	return 0
+}
+
+func (x *LoadQuery) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
 type ListEventsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Filter        *eventpb.Filter        `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
@@ -1988,7 +2262,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2000,7 +2274,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2013,7 +2287,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
@@ -2049,7 +2323,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2335,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2348,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
@@ -2286,7 +2560,31 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a9\n" +
 	"\vLeasedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd9\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"F\n" +
+	"\x14ListShardLoadRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
+	"\aseconds\x18\x02 \x01(\rR\aseconds\"\xad\x01\n" +
+	"\x15ListShardLoadResponse\x120\n" +
+	"\x05bands\x18\x01 \x03(\v2\x1a.cairn.cluster.v1.LoadBandR\x05bands\x12\x1f\n" +
+	"\vunix_micros\x18\x02 \x01(\x03R\n" +
+	"unixMicros\x12\x1f\n" +
+	"\vstep_millis\x18\x03 \x01(\rR\n" +
+	"stepMillis\x12 \n" +
+	"\vunreachable\x18\x04 \x03(\x04R\vunreachable\"\xbf\x01\n" +
+	"\bLoadBand\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12\x17\n" +
+	"\anode_id\x18\x04 \x01(\x04R\x06nodeId\x12\x1d\n" +
+	"\n" +
+	"age_millis\x18\x05 \x01(\rR\tageMillis\x12'\n" +
+	"\x0fduration_millis\x18\x06 \x01(\rR\x0edurationMillis\x12\x14\n" +
+	"\x05rates\x18\a \x03(\rR\x05rates\"\\\n" +
+	"\tLoadQuery\x12\x1f\n" +
+	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
+	"keyspaceId\x12\x18\n" +
+	"\aseconds\x18\x02 \x01(\rR\aseconds\x12\x14\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\"\xd9\x01\n" +
 	"\x11ListEventsRequest\x12.\n" +
 	"\x06filter\x18\x01 \x01(\v2\x16.cairn.event.v1.FilterR\x06filter\x12D\n" +
 	"\x05after\x18\x02 \x03(\v2..cairn.cluster.v1.ListEventsRequest.AfterEntryR\x05after\x12\x14\n" +
@@ -2330,7 +2628,7 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_api_clusterpb_shard_proto_goTypes = []any{
 	(BackupProblemKind)(0),           // 0: cairn.cluster.v1.BackupProblemKind
 	(ReshardState)(0),                // 1: cairn.cluster.v1.ReshardState
@@ -2359,67 +2657,72 @@ var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*ReplaceShardDataResponse)(nil), // 24: cairn.cluster.v1.ReplaceShardDataResponse
 	(*OwnRequest)(nil),               // 25: cairn.cluster.v1.OwnRequest
 	(*OwnResponse)(nil),              // 26: cairn.cluster.v1.OwnResponse
-	(*ListEventsRequest)(nil),        // 27: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),       // 28: cairn.cluster.v1.ListEventsResponse
-	nil,                              // 29: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	nil,                              // 30: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                              // 31: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                              // 32: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                              // 33: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                              // 34: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                              // 35: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                              // 36: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),    // 37: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),   // 38: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),     // 39: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),      // 40: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),       // 41: cairn.meta.v1.ShardBackup
-	(*metapb.ShardCut)(nil),          // 42: cairn.meta.v1.ShardCut
-	(*metapb.Operation)(nil),         // 43: cairn.meta.v1.Operation
-	(*eventpb.Filter)(nil),           // 44: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),            // 45: cairn.event.v1.Event
+	(*ListShardLoadRequest)(nil),     // 27: cairn.cluster.v1.ListShardLoadRequest
+	(*ListShardLoadResponse)(nil),    // 28: cairn.cluster.v1.ListShardLoadResponse
+	(*LoadBand)(nil),                 // 29: cairn.cluster.v1.LoadBand
+	(*LoadQuery)(nil),                // 30: cairn.cluster.v1.LoadQuery
+	(*ListEventsRequest)(nil),        // 31: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),       // 32: cairn.cluster.v1.ListEventsResponse
+	nil,                              // 33: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                              // 34: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                              // 35: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                              // 36: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                              // 37: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                              // 38: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                              // 39: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                              // 40: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),    // 41: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),   // 42: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),     // 43: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),      // 44: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),       // 45: cairn.meta.v1.ShardBackup
+	(*metapb.ShardCut)(nil),          // 46: cairn.meta.v1.ShardCut
+	(*metapb.Operation)(nil),         // 47: cairn.meta.v1.Operation
+	(*eventpb.Filter)(nil),           // 48: cairn.event.v1.Filter
+	(*eventpb.Event)(nil),            // 49: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
 	6,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	37, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	41, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
 	5,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
 	10, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	38, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	7,  // 6: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	39, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	43, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 8: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
 	17, // 9: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
-	40, // 10: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	44, // 10: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	9,  // 11: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
 	10, // 12: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	41, // 13: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	45, // 13: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
 	0,  // 14: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
 	17, // 15: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
 	17, // 16: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
 	17, // 17: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
 	17, // 18: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	42, // 19: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
+	46, // 19: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
 	1,  // 20: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
-	41, // 21: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	41, // 22: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	38, // 23: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	29, // 24: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	43, // 25: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
-	30, // 26: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	31, // 27: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	32, // 28: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	33, // 29: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	34, // 30: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	44, // 31: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	35, // 32: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	45, // 33: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	36, // 34: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	45, // 21: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	45, // 22: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	42, // 23: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	33, // 24: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	47, // 25: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	34, // 26: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	35, // 27: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	36, // 28: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	37, // 29: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	38, // 30: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	29, // 31: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
+	48, // 32: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	39, // 33: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	49, // 34: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	40, // 35: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	36, // [36:36] is the sub-list for method output_type
+	36, // [36:36] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -2433,7 +2736,7 @@ func file_api_clusterpb_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   35,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

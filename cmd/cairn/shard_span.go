@@ -2,7 +2,7 @@ package main
 
 import (
 	"cmp"
-	"encoding/hex"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -59,7 +59,7 @@ func partitionName(rec *metapb.KeyspaceRecord) string {
 
 func toSpanView(partition metapb.ShardPartition, start, end []byte) spanView {
 	if partition == metapb.ShardPartition_SHARD_PARTITION_HASH {
-		return spanView{hex.EncodeToString(start), hex.EncodeToString(end)}
+		return spanView{fmt.Sprintf("%#x", start), fmt.Sprintf("%#x", end)}
 	}
 	return spanView{keyString(start), keyString(end)}
 }

@@ -53,10 +53,10 @@ func CheckSplitKey(d *metapb.RangeDescriptor, key []byte) error {
 	case d.Shard.GetPartition() == metapb.ShardPartition_SHARD_PARTITION_HASH && len(key) != hashBytes:
 		return fmt.Errorf("split key %q is not a hash of %d bytes", key, hashBytes)
 	case bytes.Equal(key, d.Start):
-		return fmt.Errorf("the shard already starts at %s", formatPoint(d, key, "-∞"))
+		return fmt.Errorf("the shard already starts at %s", FormatPoint(d, key, "-∞"))
 	case !Contains(d, base.KeyspaceID(d.KeyspaceId), key):
 		return fmt.Errorf("split key %s is outside [%s, %s)",
-			formatPoint(d, key, `""`), formatPoint(d, d.Start, "-∞"), formatPoint(d, d.End, "+∞"))
+			FormatPoint(d, key, `""`), formatPoint(d, d.Start, "-∞"), formatPoint(d, d.End, "+∞"))
 	}
 	return nil
 }
@@ -174,8 +174,8 @@ func partOf(d *metapb.RangeDescriptor) *metapb.ShardPart {
 	}
 }
 
-// formatPoint formats a key or a hash of a shard.
-func formatPoint(d *metapb.RangeDescriptor, point []byte, empty string) string {
+// FormatPoint formats a key or a hash of a shard. It returns empty for an open bound.
+func FormatPoint(d *metapb.RangeDescriptor, point []byte, empty string) string {
 	switch {
 	case len(point) == 0:
 		return empty

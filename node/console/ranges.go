@@ -22,7 +22,7 @@ type keyspace struct {
 // addKeyspaces adds the keyspaces, and returns them by id.
 func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 	all := map[uint64]keyspace{}
-	add := func(id base.KeyspaceID, name string, shards uint32) {
+	add := func(id base.KeyspaceID, name string, group *metapb.ShardGroup) {
 		stored := policy.Of(r.policies, id)
 		// Leave out the name of the shard group, which would add an implicit constraint for the group's agent.
 		placementOnly := &metapb.PolicyRecord{Placement: stored.GetPlacement()}
@@ -31,14 +31,18 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 		for _, own := range stored.GetShards() {
 			k.shardConstraints[own.RangeId] = own.Placement.GetConstraints()
 		}
+		entry, shards := keyspaceEntry{Constraints: formatConstraints(p.Constraints)}, group.GetShards()
+		if desc.PartitionedGroup(group) { // its record has only the initial number of shards
+			entry.Partition, shards = enumName("SHARD_PARTITION_", group.Partition), uint32(len(r.ranges))
+		}
 		all[uint64(id)], s.maxGroupShards = k, max(s.maxGroupShards, shards)
-		s.view["keyspace/"+name] = keyspaceEntry{Constraints: formatConstraints(p.Constraints)}
+		s.view["keyspace/"+name] = entry
 	}
 	for id := base.KeyspaceRoot; id <= base.KeyspaceDefault; id++ {
-		add(id, id.String(), 0 /* shards */)
+		add(id, id.String(), nil /* group */)
 	}
 	for _, k := range r.keyspaces {
-		add(base.KeyspaceID(k.KeyspaceId), k.Name, k.ShardGroup.GetShards())
+		add(base.KeyspaceID(k.KeyspaceId), k.Name, k.ShardGroup)
 	}
 	return all
 }
@@ -99,6 +103,9 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 	}
 	if base.KeyspaceID(d.KeyspaceId).Managed() {
 		e.Shard = new(desc.ShardNumber(d))
+		if desc.Partitioned(d) {
+			e.Span = "from " + formatBound(d, d.Start, "the start") + " to " + formatBound(d, d.End, "the end")
+		}
 		e.Leader = d.ShardLeader.GetNodeId()
 		// Without a leader of `sys`, the cluster may have lost its majority. Shards then still fail over, but the index
 		// cannot record their new leaders.
@@ -123,6 +130,11 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 		e.Violates = formatConstraints(constraints[i : i+1])
 	}
 	return e
+}
+
+// formatBound formats a bound of a shard's span. It returns open if the bound is empty.
+func formatBound(d *metapb.RangeDescriptor, bound []byte, open string) string {
+	return desc.FormatPoint(d, bound[:min(len(bound), maxKeyBytes)], open)
 }
 
 // misplaced reports whether a range has to move, but no move is under way.

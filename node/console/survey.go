@@ -140,6 +140,8 @@ func (s *survey) mergeEvents(after map[uint64]uint64) {
 			Range: e.RangeId,
 			Peer:  e.PeerNodeId,
 			Text:  text,
+
+			Related: e.RelatedShards,
 		})
 	}
 }

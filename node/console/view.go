@@ -71,6 +71,7 @@ type loadEntry struct {
 // JavaScript number.
 type keyspaceEntry struct {
 	Constraints string `json:"constraints,omitempty"`
+	Partition   string `json:"partition,omitempty"` // key or hash, if it is a group whose shards can split
 }
 
 // rangeEntry has the key "range/ID". Its lists and Leader hold node IDs.
@@ -93,6 +94,8 @@ type rangeEntry struct {
 	MinCopies  uint32   `json:"minCopies,omitempty"`
 	SharedZone string   `json:"sharedZone,omitempty"` // a zone with both a witness and a copy
 	Upstream   string   `json:"upstream,omitempty"`   // the foreign primary that the shard follows
+
+	Span string `json:"span,omitempty"` // describes the keys or hashes of a shard, if its group is partitioned
 }
 
 // usageEntry has the key "usage/RANGE". Its numbers have two significant digits.
@@ -152,4 +155,6 @@ type event struct {
 	Range uint64  `json:"range,omitempty"`
 	Peer  uint64  `json:"peer,omitempty"`
 	Text  string  `json:"text"`
+
+	Related []uint32 `json:"related,omitempty"` // the other shards of a split or merge
 }

@@ -93,6 +93,9 @@ func (c *services) nodeStatus(
 			Limit: min(s.Limit, maxListedShards),
 		})
 	}
+	if req.Load != nil {
+		resp.Load = c.node().Shards.RecentLoad(req.Load)
+	}
 	if req.Ahead {
 		resp.Ahead = c.node().Maintenance.KeyspacesAheadOfClock()
 	}

@@ -157,6 +157,7 @@ type Shards interface {
 	SurveyCopies(context.Context, *recoverypb.Survey)
 	Inspect(context.Context, *clusterpb.ListShardsRequest) ([]*clusterpb.AgentStatus, []*clusterpb.ShardStatus)
 	Copying() []*clusterpb.ShardCopying
+	RecentLoad(*clusterpb.LoadQuery) []*clusterpb.LoadBand
 	RequestBackup(
 		context.Context, *clusterpb.ShardStatus, *clusterpb.BackUpShardRequest,
 	) (*clusterpb.BackUpShardResponse, error)

@@ -26,19 +26,11 @@ import (
 func (s *clusterService) ListShards(
 	ctx context.Context, req *clusterpb.ListShardsRequest,
 ) (*clusterpb.ListShardsResponse, error) {
-	records, err := s.services.shardGroups(ctx)
+	rec, err := s.services.shardGroup(ctx, req.Group)
 	if err != nil {
 		return nil, err
 	}
-	i := slices.IndexFunc(records, func(r *metapb.KeyspaceRecord) bool { return r.Name == req.Group })
-	if i < 0 {
-		return nil, &base.Refused{
-			For:     base.RefusedUnknown,
-			Reason:  "no shard group " + req.Group,
-			Instead: "list the groups with cairn shard-group ls",
-		}
-	}
-	rec, total := records[i], records[i].ShardGroup.Shards
+	total := rec.ShardGroup.Shards
 	if req.First >= total {
 		return nil, &base.Refused{
 			For:     base.RefusedUnknown,
@@ -119,6 +111,23 @@ func (s *clusterService) checkPromotion(
 // Own tells a service which shards it owns. It also works while the node stops, which waits for their release.
 func (s *clusterService) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
 	return s.services.node().Shards.Own(ctx, req)
+}
+
+// shardGroup returns the record of one shard group, like shardGroups.
+func (c *services) shardGroup(ctx context.Context, name string) (*metapb.KeyspaceRecord, error) {
+	records, err := c.shardGroups(ctx)
+	if err != nil {
+		return nil, err
+	}
+	i := slices.IndexFunc(records, func(r *metapb.KeyspaceRecord) bool { return r.Name == name })
+	if i < 0 {
+		return nil, &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  "no shard group " + name,
+			Instead: "list the groups with cairn shard-group ls",
+		}
+	}
+	return records[i], nil
 }
 
 // shardGroups returns the records of all shard groups. Without a quorum of `sys` they may be stale.

@@ -34,6 +34,8 @@ type monitor struct {
 	pacer     scheduler.Pacer
 	limit     int64 // the limit for copying, in bytes per second, that the storage has accepted
 
+	load loadHistory
+
 	agentIsNew atomic.Bool // an agent has attached since the limit was last sent
 
 	mu          sync.Mutex
@@ -90,7 +92,9 @@ func (m *monitor) run() {
 func (m *monitor) onTick(sweep bool) {
 	var active []shard.ID
 	inUse := m.shards.hasOwners() // some shard on this node serves requests, in any group
-	for id := range m.shards.store.Rates() {
+	rates := m.shards.store.Rates()
+	m.recordLoad(rates)
+	for id := range rates {
 		if c := m.shards.findCopy(id); c != nil {
 			if inUse = true; c.group == m.group {
 				active = append(active, c.shard)

@@ -109,7 +109,7 @@ function build(entries: Map<string, unknown>, stopped: Set<number>): Cluster {
   c.nodes = [...c.node.values()].sort((a, b) => collator.compare(a.zone, b.zone) || collator.compare(a.rack, b.rack) || collator.compare(a.name, b.name))
   c.operations.sort((a, b) => b.id - a.id)
   c.documents.sort((a, b) => collator.compare(a.name, b.name))
-  ranges.sort(([a], [b]) => a - b) // the shards of a group have ascending ids
+  ranges.sort(([a], [b]) => a - b) // this sorts the shards of a group too, unless they have split
   for (const [id, entry] of ranges) addRange(c, id, entry)
   return c
 }
@@ -138,7 +138,7 @@ function addRange(c: Cluster, id: number, entry: Entries['range']) {
     keyspace: entry.keyspace, shard: entry.shard, start: entry.start, voters: entry.voters, learners: entry.learners, epoch: entry.epoch,
     paused: entry.paused, constraints: entry.constraints, violates: entry.violates, stuck: entry.stuck, // not spread, which is ten times slower
     witnesses: entry.witnesses, observers: entry.observers, inSync: entry.inSync, minCopies: entry.minCopies,
-    sharedZone: entry.sharedZone, upstream: entry.upstream,
+    sharedZone: entry.sharedZone, upstream: entry.upstream, span: entry.span,
     id, kind, live, quorum, served,
     name: kind === 'shards' ? `${entry.keyspace}/${entry.shard}` : `r${id}`,
     leader: served && leader?.up ? leader.id : undefined,

@@ -25,11 +25,12 @@ export interface Entries {
     documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
   }
   load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }
-  keyspace: { constraints?: string }
+  keyspace: { constraints?: string; partition?: string }
   range: {
     keyspace: string
     shard?: number
     start?: string
+    span?: string
     voters: number[]
     learners?: number[]
     leader?: number
@@ -86,6 +87,7 @@ export interface Event {
   kind: string
   group?: string
   shard?: number
+  related?: number[]
   range?: number
   peer?: number
   text: string

@@ -4,19 +4,27 @@ import { Facts, Verdict } from '../parts/common'
 
 /** ShardStatus is a part of the message of that name in the REST API. */
 export interface ShardStatus {
-  descriptor?: { replicas: { replica_id: string; node_id: string }[] }
+  descriptor?: { replicas: { replica_id: string; node_id: string }[]; shard?: { origin?: Cut } }
   copies: {
     node_id: string
     serves: boolean
     database: string
     position?: { epoch: string; offset: string }
     waiting: string
+    triggers: string
+    hot: boolean
+    reshard?: { cut?: Cut; state: string; waiting: string; refusal: string }
     warnings: string[]
     followers: { replica_id: string; caught_up: boolean; bytes_left: string; bytes_unapplied: string }[]
     archive?: { repository: string }
     backups?: BackupStatus
     backup_problems: { cause: string }[]
   }[]
+}
+
+export interface Cut {
+  from: { id: number }[]
+  reason: string
 }
 
 interface BackupStatus {

@@ -1,4 +1,4 @@
-import { mainKind } from '../cluster'
+import { cluster, mainKind } from '../cluster'
 import { clock, count, number } from '../format'
 import { Page } from '../parts/common'
 import { Mark, type MarkKind } from '../parts/Mark'
@@ -12,6 +12,7 @@ const PAGE = 60 // events
 const MARKS: Record<string, MarkKind> = {
   health: 'cut', agent_detached: 'cut', possible_loss: 'dead', copy_lost: 'dead', refused: 'stuck', denied: 'stuck', slow_request: 'stuck',
   operation: 'in', rollout: 'in', placement: 'out', leader_changed: 'lead', election: 'lead',
+  shard_split: 'in', shard_merged: 'out', hot_shard: 'stuck',
 }
 
 export const markOf = (e: Event) => MARKS[e.kind] ?? 'copy'
@@ -19,7 +20,9 @@ const label = (kind: string) => kind.replaceAll('_', ' ')
 const hiddenKinds = () => param('hide').split(',').filter(Boolean)
 
 export function describe(e: Event) {
-  const subject = e.range ? `r${e.range}` : e.shard === undefined ? e.group : `${e.group}/${e.shard}`
+  // After a split or a merge, the range of an event stands for another shard.
+  const sameShard = e.shard === undefined || cluster().range.get(e.range ?? 0)?.shard === e.shard
+  const subject = e.range && sameShard ? `r${e.range}` : e.shard === undefined ? e.group : `${e.group}/${e.shard}`
   if (e.kind === 'leader_changed') return `n${e.node} leads ${subject}${e.peer ? ` after n${e.peer}` : ''}: ${e.text}`
   if (e.kind === 'operation' || e.text.startsWith('operation ')) return e.text
   return `${e.kind === 'placement' && subject ? subject : `n${e.node}${subject ? `, ${subject}` : ''}`}: ${e.text || label(e.kind)}`
@@ -76,11 +79,11 @@ export function Events() {
 }
 
 /** Story lists the latest events about something. */
-export function Story({ about }: { about: (e: Event) => boolean }) {
+export function Story({ about, title = 'What happened to it' }: { about: (e: Event) => boolean; title?: string }) {
   const events = state.timeline.events.filter(e => about(e) && (!isPast() || e.time <= moment())).slice(-8).reverse()
   return (
     <section>
-      <h2>What happened to it</h2>
+      <h2>{title}</h2>
       {events.length === 0 && <p class="soft">No event of the last hour is known.</p>}
       <ul class="log">{events.map(e => <li key={e.id}><Ago time={e.time} /><Mark kind={markOf(e)} /><span><Linked text={describe(e)} /></span></li>)}</ul>
     </section>

@@ -4,16 +4,27 @@ import { bytes, number, sentence } from '../format'
 import { Facts, Missing, Page, Pending, Verdict } from '../parts/common'
 import { Mark } from '../parts/Mark'
 import { Linked, nodeList, verb } from '../parts/text'
-import { idsParam, isPast, param, setParams, state, toggleId } from '../state'
-import { Backups, isPostgres, lagOf, type ShardStatus } from './Database'
+import { href, idsParam, isPast, moment, param, setParams, state, toggleId } from '../state'
+import type { Event } from '../view'
+import { Backups, isPostgres, lagOf, type Cut, type ShardStatus } from './Database'
 import { Story } from './Events'
 import { Sieve } from './Sieve'
+
+const involves = (e: Event, name: string) => [e.shard, ...(e.related ?? [])].some(id => `${e.group}/${id}` === name)
 
 /** ShardPage answers, for a shard or a range: why is it here, why does it not move, and what if? */
 export function ShardPage({ name }: { name: string }) {
   const { shards, ranges } = cluster()
   const range = ranges.find(r => r.name === name) ?? shards.find(r => r.name === name)
-  return range ? <Details range={range} /> : <Missing what="shard or range" name={name} command="cairn status --ranges" />
+  if (range) return <Details range={range} />
+  const cut = state.timeline.events.findLast(e => (e.kind === 'shard_split' || e.kind === 'shard_merged') && e.time <= moment() && involves(e, name))
+  if (!cut) return <Missing what="shard or range" name={name} command="cairn status --ranges" />
+  return (
+    <Page title={name} headline={`${name} ${verb('has')} ended in a ${cut.kind === 'shard_split' ? 'split' : 'merge'}.`} command={`cairn events --shard ${name}`}>
+      <p>Its keys belong to <a href={href('shards', { q: `${cut.group}/` })}>other shards of {cut.group}</a>.</p>
+      <Story about={e => involves(e, name)} />
+    </Page>
+  )
 }
 
 function Details({ range }: { range: Range }) {
@@ -25,7 +36,7 @@ function Details({ range }: { range: Range }) {
   return (
     <Page title={range.name} headline={`r${range.id} ${condition(range)}.`} command={`cairn ${range.kind === 'shards' ? 'shard' : 'range'} why ${range.name}`}>
       <Facts facts={{
-        [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.keyspace, 'From key': range.start, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
+        [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.keyspace, 'From key': range.start, Span: range.span, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
         Load: usage && `${number(usage.rate)} requests/s`, Constraints: constraintsOf(range) ?? 'none',
       }} />
       <div class="two lead">
@@ -41,11 +52,29 @@ function Details({ range }: { range: Range }) {
         </div>
         <div>
           <Backups status={status} />
+          {range.span && status && <Splits group={range.keyspace} status={status} />}
           <IfStopped range={range} leader={isPostgres(status) ? 'primary' : 'leader'} />
-          <Story about={e => e.range === range.id || (e.group === range.keyspace && e.shard !== undefined && e.shard === range.shard)} />
+          <Story about={e => (e.shard === undefined ? e.range === range.id : involves(e, range.name))} />
         </div>
       </div>
     </Page>
+  )
+}
+
+function Splits({ group, status }: { group: string; status: ShardStatus }) {
+  const title = (cut?: Cut) => `${cut?.from.length === 2 ? 'merge' : 'split'} of ${cut?.from.map(part => `${group}/${part.id}`).join(' and ')}`
+  const origin = status.descriptor?.shard?.origin
+  const leader = status.copies.find(c => c.serves)
+  return (
+    <section>
+      <h2>Splits and merges</h2>
+      {origin && <Verdict mark="copy" text={sentence(`the ${title(origin)} created it: ${origin.reason}`)} />}
+      {status.copies.map(({ reshard: r }) => r && (r.state === 'RESHARD_STATE_CANCELLED'
+        ? <Verdict mark="stuck" text={sentence(`the ${title(r.cut)} was cancelled: ${r.refusal}`)} />
+        : <Verdict mark="in" text={sentence(`the ${title(r.cut)} is under way: ${r.waiting || r.cut?.reason}`)} />))}
+      {leader?.triggers && <Verdict mark={leader.hot ? 'stuck' : 'copy'} text={sentence(leader.triggers)} />}
+      <p class="foot"><a href={href('shards', { view: 'keys', group })}>See the load on the keys of {group}</a></p>
+    </section>
   )
 }
 

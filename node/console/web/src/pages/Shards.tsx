@@ -9,6 +9,7 @@ import { lensValue } from '../picture/stones'
 import { shownRows } from '../picture/rows'
 import { href, moment, param, setParams, state } from '../state'
 import { SPAN } from '../timeline'
+import { KeyLoad, partitionedGroups } from './KeyLoad'
 import { servedText } from './Overview'
 
 const PAGE = 50 // rows of the table
@@ -30,6 +31,7 @@ export function Shards() {
     return c[kind].filter(r => (!match || match(r)) && (!param('at') || r.voters.some(id => inRack.has(id)))).sort((a, b) => order(b) - order(a))
   }, [c, kind, param('q'), param('at'), sort, sort && state.timeline.position])
   const shown = Number(param('rows')) || PAGE
+  const groups = useMemo(() => (shards ? partitionedGroups() : []), [c, shards])
 
   const served = c.troubled.filter(r => r.kind === kind && r.served)
   const [short, stuck] = [served.filter(r => r.live < r.voters.length).length, served.filter(r => r.stuck).length]
@@ -44,7 +46,7 @@ export function Shards() {
     <Page title="Shards" headline={`${servedText(kind)}${but && '; ' + but}.`} command={shards ? `cairn shard ls ${(hits[0] ?? c.shards[0]).keyspace}` : 'cairn range ls'}>
       <div class="bar top">
         {c.shards.length > 0 && <Choice label="What to show" name="kind" options={{ shards: 'Shards', ranges: 'Metadata ranges' }} />}
-        <Choice label="View" name="view" options={{ placement: 'Placement', heat: 'Load over time' }} />
+        <Choice label="View" name="view" options={{ placement: 'Placement', heat: 'Load over time', ...(groups.length > 0 && { keys: 'Load over keys' }) }} />
         <label class="field">
           <span class="sr">Filter</span>
           <input placeholder="Filter: a name, a node, leader:NODE, moving, stuck" value={param('q')} spellcheck={false} onInput={e => setParams({ q: e.currentTarget.value })} />
@@ -52,7 +54,9 @@ export function Shards() {
         <OnlyRack />
         {match && <span class="soft">{count(hits.length, 'match', 'matches')}</span>}
       </div>
-      {param('view') === 'heat' ? <Heat ranges={hits} /> : <Picture rows={rows} kind={kind} match={match} tools />}
+      {param('view') === 'heat' ? <Heat ranges={hits} />
+        : param('view') === 'keys' && groups.length > 0 ? <KeyLoad groups={groups} />
+        : <Picture rows={rows} kind={kind} match={match} tools />}
       <section>
         <table class="list">
           <thead>
@@ -98,7 +102,7 @@ function Line({ range }: { range: Range }) {
   const usage = usageOf(range)
   return (
     <tr>
-      <td><a href={href(rangePath(range))}><b>{range.name}</b></a> {range.kind === 'ranges' && <span class="soft long">{range.keyspace} {range.start}</span>}</td>
+      <td><a href={href(rangePath(range))}><b>{range.name}</b></a> {range.kind === 'ranges' && <span class="soft long">{range.keyspace} {range.start}</span>}{range.span && <span class="soft x">{range.span}</span>}</td>
       <td class="copies">
         {holders(range).map(id => (
           <span>

@@ -1,0 +1,123 @@
+// Package heat keeps the recent load of shards, from which the console draws load over keys and time.
+//
+// The span of a shard never changes. So the load of one shard under one leader is a band in that picture: the span
+// gives its height, and a series of rates its length. Each node records the bands of the shards that it leads, and
+// sends nothing until it is asked. The package has no goroutines, locks, clocks or I/O.
+package heat
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+const (
+	// Step is the time that one rate of a band covers.
+	Step = 5 * time.Second
+	// Retention is how far a history reaches back.
+	Retention = time.Hour
+	// MaxBands limits the bands of a history. Their rates then take about 750 kB.
+	MaxBands = 256
+
+	// weightHalfLife is how fast past load loses its claim to a place in a full history.
+	weightHalfLife = 5 * time.Minute
+)
+
+// Shard identifies a shard. The keyspace distinguishes a group from an earlier one with the same name.
+type Shard struct {
+	Keyspace base.KeyspaceID
+	ID       uint32
+}
+
+// Sample is the present load of a shard that this node leads.
+type Sample struct {
+	Shard
+	Start, End []byte  // the history keeps these slices
+	Rate       float64 // requests per second
+}
+
+// History holds the bands with the most recent load. Its zero value is empty. It is not safe for concurrent use.
+type History struct {
+	bands []*band // by descending weight
+	last  base.Instant
+}
+
+// band is the load of a shard during [from, until].
+type band struct {
+	Shard
+	start, end  []byte
+	from, until base.Instant
+	// rates[i] is the highest rate during [from+i*Step, from+(i+1)*Step).
+	// Invariant: len(rates) == (until-from)/Step + 1
+	rates  []uint32
+	weight float64 // the highest rate, after each rate has decayed since its time
+}
+
+// Record adds the load of all shards that this node leads now. A band ends if a call omits its shard, or if more than
+// Step passes between two calls. The time must not go back.
+func (h *History) Record(now base.Instant, samples []Sample) {
+	elapsed := now.Sub(h.last)
+	decay := math.Exp2(-elapsed.Seconds() / weightHalfLife.Seconds())
+	open := map[Shard]*band{}
+	for _, b := range h.bands {
+		if b.weight *= decay; b.until == h.last && elapsed <= Step {
+			open[b.Shard] = b
+		}
+	}
+	for _, s := range samples {
+		b := open[s.Shard]
+		if b == nil {
+			b = &band{Shard: s.Shard, start: s.Start, end: s.End, from: now}
+			h.bands = append(h.bands, b)
+		}
+		b.extend(now, s.Rate)
+	}
+	h.bands = slices.DeleteFunc(h.bands, func(b *band) bool { return !b.trim(now.Add(-Retention)) })
+	slices.SortFunc(h.bands, func(a, b *band) int {
+		return cmp.Or(cmp.Compare(b.weight, a.weight), cmp.Compare(a.from, b.from), cmp.Compare(a.ID, b.ID))
+	})
+	h.bands, h.last = slices.Delete(h.bands, min(len(h.bands), MaxBands), len(h.bands)), now
+}
+
+// Bands returns the load of a group during the period that ends now, in at most limit bands, the busiest first. Their
+// times are ages, so the bands of different nodes fit together even if the nodes' clocks disagree.
+func (h *History) Bands(
+	now base.Instant, group base.KeyspaceID, period time.Duration, limit int,
+) (out []*clusterpb.LoadBand) {
+	for _, kept := range h.bands {
+		if b := *kept; b.Keyspace == group && len(out) < limit && b.trim(now.Add(-period)) {
+			out = append(out, &clusterpb.LoadBand{
+				Shard:          b.ID,
+				Start:          b.start,
+				End:            b.end,
+				AgeMillis:      uint32(now.Sub(b.from).Milliseconds()),
+				DurationMillis: uint32(b.until.Sub(b.from).Milliseconds()),
+				Rates:          slices.Clone(b.rates),
+			})
+		}
+	}
+	return out
+}
+
+func (b *band) extend(now base.Instant, rate float64) {
+	i := int(now.Sub(b.from) / Step)
+	if i == len(b.rates) {
+		b.rates = append(b.rates, 0)
+	}
+	b.rates[i] = max(b.rates[i], uint32(min(math.Round(rate), math.MaxUint32)))
+	b.until, b.weight = now, max(b.weight, rate)
+}
+
+// trim drops the steps that have ended at a time. It returns false if the whole band is older.
+func (b *band) trim(oldest base.Instant) bool {
+	if b.until < oldest {
+		return false
+	}
+	steps := max(0, oldest.Sub(b.from)/Step)
+	b.from, b.rates = b.from.Add(steps*Step), b.rates[steps:]
+	return true
+}
