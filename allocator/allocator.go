@@ -132,6 +132,9 @@ type Range struct {
 	// BackingUp reports that the leader is taking a backup, which a hand-over would end. Balancing and the preferences
 	// for leaders wait for the backup. Repairs, drains and requested moves do not.
 	BackingUp bool `json:",omitzero"`
+	// Unmeasured reports that a split or merge has just created the shard, so its Load is not known yet. Only balancing
+	// waits for that.
+	Unmeasured bool `json:",omitzero"`
 	// Busy is the reason why the range must not change now, such as a merge. It is empty if the range may change.
 	Busy string
 	// Wanted and WantedLeader are the voters and the leader that an operation has requested. Their zero values leave

@@ -115,6 +115,8 @@ func (p *pass) whyNotBalanced(v *view) string {
 	switch {
 	case v.extra.backingUp:
 		return "balancing and the preferences for leaders wait for the running backup"
+	case v.extra.unmeasured:
+		return "balancing waits until the load of the new shard is known"
 	case p.snap.policy.NoBalance:
 		return "well placed; the policy turns balancing off"
 	case v.extra.hasRequestedVoters:

@@ -79,7 +79,7 @@ func (s *Snapshot) newRow() row {
 func (s *Snapshot) putExtra(at row, r *Range) {
 	e := &s.entries[at]
 	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 && len(r.Unfit) == 0 &&
-		!r.BackingUp {
+		!r.BackingUp && !r.Unmeasured {
 		if e.flags&hasExtra != 0 {
 			delete(s.extra, at)
 			e.flags &^= hasExtra
@@ -87,7 +87,7 @@ func (s *Snapshot) putExtra(at row, r *Range) {
 		return
 	}
 	x := extra{busy: r.Busy, refused: maps.Clone(r.Refused), hasRequestedVoters: r.Wanted != nil, requestedLeader: none}
-	x.backingUp = r.BackingUp
+	x.backingUp, x.unmeasured = r.BackingUp, r.Unmeasured
 	for _, id := range r.Wanted {
 		x.requested = append(x.requested, s.slotOf(id))
 	}
@@ -201,7 +201,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 	if e.flags&hasExtra != 0 {
 		x := s.extra[at]
 		r.Busy, r.Refused, r.WantedLeader = x.busy, maps.Clone(x.refused), s.idOf(x.requestedLeader)
-		r.BackingUp = x.backingUp
+		r.BackingUp, r.Unmeasured = x.backingUp, x.unmeasured
 		if x.hasRequestedVoters {
 			r.Wanted = s.ids(x.requested)
 		}

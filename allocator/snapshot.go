@@ -146,6 +146,7 @@ type extra struct {
 	refused            map[base.NodeID]string
 	requested          []slot
 	unfit              []slot
+	unmeasured         bool
 	backingUp          bool
 	hasRequestedVoters bool // an operation has chosen the voters
 	requestedLeader    slot

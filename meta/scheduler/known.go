@@ -36,6 +36,7 @@ type rangeInfo struct {
 	reportedLoad     float64      // requests per second in the last report
 	reporter         base.NodeID  // the node that reported it
 	provisionalUntil base.Instant // until then the report may be too low, because the leader is new
+	unmeasured       bool         // the shard is new, and load is still that of its source, or 0
 }
 
 // pendingLoad records when the load reported by a range's new leader can be trusted.
@@ -91,12 +92,22 @@ func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
 			}
 		}
 	}
-	r.desc = proto.CloneOf(m)
+	s.setDescriptor(r, m)
 	if desc.ReplicaOn(m, r.leader) == nil {
 		s.setLeader(id, r, unknownLeader)
 	}
 	s.updatePlanner(id)
 	s.due = true
+}
+
+// setDescriptor stores a newer descriptor. After a split, the left range keeps the load of the whole shard until both
+// parts are measured. The sum of their node so remains right.
+func (s *Scheduler) setDescriptor(r *rangeInfo, d *metapb.RangeDescriptor) {
+	if d.Shard.GetOrigin() != nil && d.Shard.Id != r.desc.GetShard().GetId() {
+		r.unmeasured, r.provisionalUntil = true, s.now.Add(cutWarmup)
+		s.holdShardLoad(d, 0 /* delta */)
+	}
+	r.desc = proto.CloneOf(d)
 }
 
 // Forget removes a range that this index range no longer lists. Its assignment expires by itself.
@@ -130,7 +141,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	out := PlannerRange(r.desc)
 	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
 	out.Behind, out.Unfit, out.Busy, out.Refused = r.behind, r.cannotLead, s.whyBusy(id, r), s.refusals[id].reasons
-	out.BackingUp = r.backingUp
+	out.BackingUp, out.Unmeasured = r.backingUp, r.unmeasured || r.desc.Shard.GetUnsettled()
 	if op := s.relocations[id]; op != nil {
 		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
 	}
@@ -403,20 +414,25 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 		return // not listed here, or a former leader
 	}
 	if r.desc.Shard != nil && m.RequestsPerSecond != r.reportedLoad {
-		s.holdShardLoad(id, m.RequestsPerSecond-r.reportedLoad)
+		s.holdShardLoad(r.desc, m.RequestsPerSecond-r.reportedLoad)
 	}
-	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
+	if m.Bytes > 0 || !m.Descriptor_.Shard.GetUnsettled() { // the size of a new shard is unknown until it leads
+		r.bytes = int64(m.Bytes)
+	}
+	r.reportedLoad, r.behind, r.busy = m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
 	r.copyTime, r.cannotLead = time.Duration(m.CopyMicros)*time.Microsecond, sortedNodeIDs(m.Unfit)
 	r.backingUp = m.BackingUp
 	// The descriptor in a report usually has only a generation, and no replicas.
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {
-		r.desc = proto.CloneOf(m.Descriptor_)
+		s.setDescriptor(r, m.Descriptor_)
 	}
 	if desc.ReplicaOn(r.desc, reporter) == nil {
 		reporter = 0
 	}
 	if reporter != 0 && reporter != r.reporter {
-		if r.reporter != 0 {
+		if desc.Partitioned(r.desc) {
+			r.provisionalUntil = max(r.provisionalUntil, s.now.Add(partitionedWarmup))
+		} else if r.reporter != 0 {
 			r.provisionalUntil = s.now.Add(loadWarmup)
 			s.pendingLoads = append(s.pendingLoads, pendingLoad{id, r.provisionalUntil})
 		}
@@ -424,7 +440,7 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 	}
 	if r.desc.Shard == nil {
 		r.updateLoad(s.now)
-	} else if r.bytes < ReserveSmallBytes {
+	} else if r.bytes < SizeResolution(r.desc) {
 		r.bytes = 0 // reports omit changes this small, so the sizes are not comparable
 	}
 	if r.bytes < negligibleBytes {
@@ -438,9 +454,18 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 // requests only for a moment. Its node would seem idle, receive more than its share of leaders, and have to give them
 // back later.
 func (r *rangeInfo) updateLoad(now base.Instant) {
-	if now >= r.provisionalUntil || r.reportedLoad > r.load {
-		r.load = r.reportedLoad
+	if now >= r.provisionalUntil || r.reportedLoad > r.load && !r.unmeasured {
+		r.load, r.unmeasured = r.reportedLoad, false
 	}
+}
+
+// SizeResolution returns the smallest change in the size of a range that its leader reports. Smaller changes are
+// irrelevant for balance.
+func SizeResolution(d *metapb.RangeDescriptor) int64 {
+	if desc.Partitioned(d) {
+		return partitionedResolution
+	}
+	return ReserveSmallBytes
 }
 
 // applyPendingLoads adopts the loads that new leaders have reported, once loadWarmup has passed.

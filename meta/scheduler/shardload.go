@@ -5,26 +5,32 @@ import (
 	"math"
 	"slices"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // shardLoads holds back the reported loads of shards until they are steady, and then passes them to the planner
 // together. Nodes report at different times, so a load that rises or falls on all nodes looks unbalanced until all have
 // reported. The planner would move leaders needlessly, and each hand-over pauses a shard.
 type shardLoads struct {
-	pending map[base.RangeID]struct{}
-	since   base.Instant // when the oldest pending report arrived
-	checkAt base.Instant
-	change  float64 // change in the total load since the last check, in requests per second
+	pending   map[base.RangeID]struct{}
+	overdueAt base.Instant
+	checkAt   base.Instant
+	change    float64 // change in the total load since the last check, in requests per second
 }
 
 // holdShardLoad records that the reported load of a shard has changed by delta.
-func (s *Scheduler) holdShardLoad(id base.RangeID, delta float64) {
+func (s *Scheduler) holdShardLoad(d *metapb.RangeDescriptor, delta float64) {
 	l := &s.shardLoads
 	if l.pending == nil {
-		*l = shardLoads{pending: make(map[base.RangeID]struct{}), since: s.now, checkAt: s.now.Add(shardLoadWindow)}
+		l.pending = make(map[base.RangeID]struct{})
+		l.overdueAt, l.checkAt = s.now.Add(shardLoadOverdue), s.now.Add(shardLoadWindow)
 	}
-	l.pending[id] = struct{}{}
+	if desc.Partitioned(d) {
+		l.overdueAt = min(l.overdueAt, s.now.Add(partitionedOverdue))
+	}
+	l.pending[base.RangeID(d.RangeId)] = struct{}{}
 	l.change += delta
 }
 
@@ -42,15 +48,15 @@ func (s *Scheduler) applyShardLoads() {
 		total += s.ranges[id].reportedLoad
 		measuring = measuring || s.now < s.ranges[id].provisionalUntil
 	}
-	if (measuring || math.Abs(l.change) > shardLoadSteady*total) && s.now.Sub(l.since) < shardLoadOverdue {
+	if (measuring || math.Abs(l.change) > shardLoadSteady*total) && s.now < l.overdueAt {
 		l.checkAt, l.change = s.now.Add(shardLoadWindow), 0
 		return
 	}
 	*l = shardLoads{}
 	for _, id := range ids {
 		r := s.ranges[id]
-		if r.updateLoad(s.now); r.load != r.reportedLoad {
-			s.holdShardLoad(id, 0 /* delta */)
+		if r.updateLoad(s.now); r.load != r.reportedLoad || r.unmeasured {
+			s.holdShardLoad(r.desc, 0 /* delta */)
 		}
 		s.updatePlanner(id)
 	}

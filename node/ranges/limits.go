@@ -35,10 +35,8 @@ const (
 	// sizeInterval is the interval at which a node measures the ranges that had writes.
 	sizeInterval = 5 * time.Second
 	// reportShare is the relative change of a range's size or rate above which the leader's node reports it to the
-	// scheduler. reportBytes and reportRate are the minimum absolute changes, because smaller ones are irrelevant for
-	// balance.
+	// scheduler. reportRate is the minimum absolute change of a rate, because smaller ones are irrelevant for balance.
 	reportShare = 0.1
-	reportBytes = 1 << 20
 	reportRate  = 1.0
 	// reportShardRate replaces reportRate for shards: a database spreads its load over so many shards that small errors
 	// add up.

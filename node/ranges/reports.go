@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -40,6 +41,7 @@ type ledRange struct {
 	keyspace   base.KeyspaceID
 	generation base.Generation
 	bytes      int64 // unknownSize until the first request
+	resolution int64 // see scheduler.SizeResolution
 	copyTime   time.Duration
 	rate       float64
 	behind     []base.NodeID // nodes whose replica lags behind the leader
@@ -86,7 +88,7 @@ func (r *Reports) OnReplicaChanged(c raftgroup.StateChange) {
 		}
 	case c.Descriptor == nil:
 	case !wasLeader:
-		l = ledRange{bytes: unknownSize}
+		l = ledRange{bytes: unknownSize, resolution: scheduler.SizeResolution(c.Descriptor)}
 		fallthrough
 	case l.generation != base.Generation(c.Descriptor.Generation):
 		if wasLeader && l.bytes != unknownSize {
@@ -107,7 +109,7 @@ func (r *Reports) SetSize(id base.RangeID, bytes int64) {
 	case l.bytes == unknownSize: // the latest version was not reported yet, so it can carry the size
 		l.bytes = bytes
 		r.led[id] = l
-	case changedSignificantly(float64(l.bytes), float64(bytes), reportBytes):
+	case changedSignificantly(float64(l.bytes), float64(bytes), float64(l.resolution)):
 		l.bytes = bytes
 		r.record(id, l)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -125,7 +126,7 @@ func TestReportsAreComplete(t *testing.T) {
 				is := led[base.RangeID(id)]
 				if x.Descriptor_.Generation != is.generation ||
 					changedSignificantly(x.RequestsPerSecond, is.rate, 2*reportRate) ||
-					changedSignificantly(float64(x.Bytes), float64(is.bytes), 2*reportBytes) {
+					changedSignificantly(float64(x.Bytes), float64(is.bytes), 2*scheduler.ReserveSmallBytes) {
 					t.Fatalf("report on r%d: got %v, want %+v", id, x, is)
 				}
 			}
