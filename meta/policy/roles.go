@@ -50,8 +50,7 @@ func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
 // CheckGroup returns a *base.Refused if a placement asks for roles that a group with these settings cannot have.
 func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 	hasInSyncSet := p.GetWitnesses() > 0 || g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
-	isModulo := g.GetPartition() == metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED
-	if key := firstSetKey(p, splitKeys()); key != "" && isModulo {
+	if key := firstSetKey(p, splitKeys()); key != "" && !desc.PartitionedGroup(g) {
 		return malformed(key+" applies only to a group whose shards can split",
 			"create a group with --partition key or --partition hash")
 	}

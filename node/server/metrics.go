@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/meta/triggers"
 )
 
 // This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a
@@ -99,6 +100,7 @@ type Group struct {
 	Bytes                   uint64
 	Rate                    float64
 	Backups                 backup.Summary
+	Triggers                triggers.Summary
 
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
 	DisconnectedObservers                            uint32

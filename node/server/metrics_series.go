@@ -91,6 +91,7 @@ func (s *sink) shardGroups(m *Member) {
 			"Recent request rate of the copies of the group's shards on this node.",
 			g.Rate, "group", g.Group)
 		s.shardRoles(g)
+		s.shardTriggers(g)
 		s.shardBackups(g.Group, &g.Backups)
 	}
 }
@@ -111,6 +112,21 @@ func (s *sink) shardBackups(group string, b *backup.Summary) {
 	s.gauge("cairn_shard_group_last_backup_timestamp_seconds",
 		"End of the latest backup: the minimum over the shards that this node leads, or 0 if none has a backup.",
 		float64(b.LastBackupMicros)/1e6, "group", group)
+}
+
+func (s *sink) shardTriggers(g Group) {
+	const splits = "cairn_shard_group_automatic_splits_total"
+	const splitsHelp = "Shards that this node has split because of split_size or split_load."
+	s.counter(splits, splitsHelp, g.Triggers.SplitsBySize, "group", g.Group, "reason", "size")
+	s.counter(splits, splitsHelp, g.Triggers.SplitsByLoad, "group", g.Group, "reason", "load")
+	s.counter("cairn_shard_group_automatic_merges_total", "Pairs of cold shards that this node has merged.",
+		g.Triggers.Merges, "group", g.Group)
+	s.gauge("cairn_shard_group_hot_shards",
+		"Shards led by this node whose load is above split_load, and cannot be spread by splits.",
+		float64(len(g.Triggers.Hot)), "group", g.Group)
+	s.gauge("cairn_shard_group_split_overdue_shards",
+		"Shards led by this node that should split, but cannot, for example because of max_shards or a lagging copy.",
+		float64(g.Triggers.Overdue), "group", g.Group)
 }
 
 func (s *sink) shardRoles(g Group) {

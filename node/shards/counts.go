@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/triggers"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -21,6 +22,7 @@ type GroupCounts struct {
 	Bytes                   uint64
 	Rate                    float64 // requests per second
 	Backups                 backup.Summary
+	Triggers                triggers.Summary
 
 	// The remaining fields cover the shards whose ranges this node leads. See clusterpb.AgentStatus.
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
@@ -57,6 +59,7 @@ func (s *Shards) Counts() (out []GroupCounts) {
 				n.AtRisk++
 			}
 		}
+		n.Triggers = s.monitors[g].resizer.summary()
 		out = append(out, n)
 	}
 	return out

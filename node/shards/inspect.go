@@ -41,6 +41,7 @@ func (s *Shards) Inspect(
 				a.Leaders++
 			}
 			if isRequested(c, req) {
+				st.Triggers, st.Hot = s.monitors[g].resizer.explain(c.shard)
 				shards = append(shards, &clusterpb.ShardStatus{
 					Shard:       uint32(c.shard),
 					Descriptor_: s.descriptorOf(c),
@@ -50,6 +51,7 @@ func (s *Shards) Inspect(
 		}
 		a.Following, a.OutOfSync, a.Alone = counts.Following, counts.OutOfSync, counts.Alone
 		a.Blocked, a.SharedZone = counts.Blocked, counts.SharedZone
+		a.HotShards = s.monitors[g].resizer.summary().Hot
 		a.BackupProblems = counts.Backups.Problems
 		agents = append(agents, a)
 	}

@@ -24,6 +24,7 @@ import (
 type monitor struct {
 	shards   *Shards
 	group    *Group
+	resizer  *resizer
 	notified chan struct{} // wakes run; capacity 1
 
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
@@ -49,6 +50,7 @@ func newMonitor(s *Shards, g *Group) *monitor {
 	return &monitor{
 		shards:   s,
 		group:    g,
+		resizer:  newResizer(s),
 		notified: make(chan struct{}, 1),
 		stale:    make(map[shard.ID]bool),
 		copying:  make(map[shard.ID]int64),
@@ -102,6 +104,7 @@ func (m *monitor) onTick(sweep bool) {
 		}
 	}
 	m.shards.store.SetInUse(inUse)
+	m.markStale(m.resizer.onTick()...)
 	m.pace(len(active) > 0, m.readCopying())
 	if !sweep {
 		return

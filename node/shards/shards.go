@@ -17,6 +17,7 @@
 //	recovery.go  before and after cairn recover
 //	replace.go   restores and upgrades
 //	monitor.go   reads the status of a storage, and paces its copying
+//	triggers.go  starts automatic splits and merges
 //	backups.go   takes backups; backups_request.go has the requests of operators
 //	status.go    answers for node/ranges and node/placement
 //	inspect.go   answers for operators

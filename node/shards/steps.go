@@ -150,6 +150,7 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	if _, err := s.markMayAck(ctx, c, f.Replica); err != nil {
 		return err
 	}
+	s.monitors[c.group].resizer.onLeading(c, f.Descriptor)
 	c.updateUnlessRestarted(func() {
 		c.started, c.creating = true, false
 		if c.core.OnLeading(epoch, goal.Generation); c.core.Serves(f) {

@@ -1,0 +1,50 @@
+package triggers
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/reshard"
+)
+
+// CheckBoundary returns an error unless Cairn may remove the boundary between two shards without an operator.
+func CheckBoundary(left, right *metapb.RangeDescriptor, group *metapb.PolicyRecord) error {
+	override := func(d *metapb.RangeDescriptor) *metapb.PlacementPolicy {
+		return policy.Shard(group, desc.ShardNumber(d), nil /* inherited */).Placement
+	}
+	switch {
+	case !desc.Adjacent(left, right) || group == nil:
+		return errors.New("it has just changed")
+	case right.Sticky:
+		return errors.New("an operator has created the boundary")
+	case !proto.Equal(override(left), override(right)):
+		return errors.New("it has another policy")
+	}
+	return nil
+}
+
+// OutcomeOf classifies the error of an attempt to split or merge a shard, and returns the obstacle for operators.
+func OutcomeOf(d *metapb.RangeDescriptor, err error) (Outcome, error) {
+	switch {
+	case err == nil:
+		return Done, nil
+	case !errors.Is(err, reshard.ErrNoKey):
+		return Failed, cmp.Or(errors.Unwrap(err), err) // without the name of the shard
+	case d.Shard.Partition == metapb.ShardPartition_SHARD_PARTITION_HASH && hasOneHash(d):
+		return NoKey, fmt.Errorf("the shard has only the keys with the hash %x", d.Start)
+	case string(d.End) == string(d.Start)+"\x00":
+		return NoKey, fmt.Errorf("the shard has only the key %.64q", d.Start)
+	}
+	return NoKey, errors.New("the database knows no key at which a split would help")
+}
+
+func hasOneHash(d *metapb.RangeDescriptor) bool {
+	return len(d.Start) == 8 && len(d.End) == 8 && binary.BigEndian.Uint64(d.End)-binary.BigEndian.Uint64(d.Start) == 1
+}
