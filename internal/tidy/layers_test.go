@@ -56,7 +56,7 @@ var layers = []struct {
 	{layer: 6, packages: []string{"node/console"}},
 	{layer: 7, packages: []string{"node/server"}},
 	{layer: 8, packages: []string{"node"}},
-	{layer: 9, packages: []string{"linearizability/sim", "linearizability/jepsen"}},
+	{layer: 9, packages: []string{"linearizability/sim", "linearizability/jepsen", "linearizability/elastic"}},
 	{layer: 9, packages: []string{"cairntest"}},
 	{layer: 9, packages: []string{"."}},
 	{layer: 10, packages: []string{"examples"}, sees: []string{".", "api", "client", "examples/shardkv", "shard"}},
