@@ -56,7 +56,7 @@ func CheckSplitKey(d *metapb.RangeDescriptor, key []byte) error {
 		return fmt.Errorf("the shard already starts at %s", FormatPoint(d, key, "-∞"))
 	case !Contains(d, base.KeyspaceID(d.KeyspaceId), key):
 		return fmt.Errorf("split key %s is outside [%s, %s)",
-			FormatPoint(d, key, `""`), formatPoint(d, d.Start, "-∞"), formatPoint(d, d.End, "+∞"))
+			FormatPoint(d, key, `""`), FormatPoint(d, d.Start, "-∞"), FormatPoint(d, d.End, "+∞"))
 	}
 	return nil
 }
