@@ -108,6 +108,9 @@ type ShardGroup struct {
 	// Shards is the number of shards, if Storage is a shard.Owner. Start then creates the group, or fails if it exists
 	// with another number. Endpoint is optional for such a group. See docs/how-to/owners.md.
 	Shards int
+	// Partition lets the shards of such a group split and merge. Shards is then only their initial number, which must
+	// be 1 for shard.ByKey. Start fails if the group exists with another partition.
+	Partition shard.Partition
 }
 
 // Node is a running node.

@@ -88,7 +88,8 @@ func (n *Node) ensureGroup(ctx context.Context, g *shards.Group, awaitFounders b
 		return err
 	}
 	if rec.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
-		if err := g.CheckSettings(rec.ShardGroup.GetDataless(), rec.ShardGroup.GetShards()); err != nil {
+		found := rec.ShardGroup
+		if err := g.CheckSettings(found.GetDataless(), found.GetShards(), found.GetPartition()); err != nil {
 			return configError{err}
 		}
 		return nil
@@ -104,8 +105,12 @@ func (n *Node) ensureGroup(ctx context.Context, g *shards.Group, awaitFounders b
 		return fmt.Errorf("shard group %s waits for the first %d nodes", g.Name, n.cfg.BootstrapExpect)
 	}
 	_, err = m.ranges.Keyspaces().Create(ctx, &clusterpb.CreateKeyspaceRequest{
-		Name:       g.Name,
-		ShardGroup: &metapb.ShardGroup{Shards: uint32(g.Shards), Dataless: true},
+		Name: g.Name,
+		ShardGroup: &metapb.ShardGroup{
+			Shards:    uint32(g.Shards),
+			Dataless:  true,
+			Partition: metapb.ShardPartition(g.Partition),
+		},
 	})
 	if err == nil {
 		return nil

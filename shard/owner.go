@@ -67,6 +67,9 @@ var (
 // where it is, and Cairn reports the reason. A failover cannot wait for run, so call [Ownership.Wait] before each piece
 // of work, and pass [Ownership.Epoch] to other systems.
 //
+// In a partitioned group, a split or a merge ends the calls for the old shards like a hand-over. Each new shard then
+// gets a call with its [Ownership.Span].
+//
 // If run returns early or panics, Cairn records the reason as an event and chooses another owner. This process then
 // refuses the shard for half a second, and for up to a minute after repeated failures. The stack of a panic goes to the
 // default logger of package slog.
@@ -160,7 +163,7 @@ func (o *owner) status(id ID) Status {
 	if s == nil {
 		return st
 	}
-	st.Requests, st.Failure = s.load.Load(), s.failure
+	st.Span, st.Requests, st.Failure = s.copy.Span, s.load.Load(), s.failure
 	obstacle := s.resting()
 	if c != nil && c.overdue {
 		obstacle = errOverdue
@@ -209,11 +212,18 @@ func (o *owner) accept(ctx context.Context, id ID, e Epoch) (*ownedShard, error)
 func (o *owner) start(s *ownedShard) {
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &call{
-		Ownership: Ownership{ID: s.copy.ID, Epoch: s.epoch, ctx: ctx, hasLease: s.copy.HasLease, load: &s.load},
-		shard:     s,
-		cancel:    cancel,
-		returned:  make(chan struct{}),
-		heldAt:    time.Now().Add(firstLeaseTimeout),
+		Ownership: Ownership{
+			ID:       s.copy.ID,
+			Epoch:    s.epoch,
+			Span:     s.copy.Span,
+			ctx:      ctx,
+			hasLease: s.copy.HasLease,
+			load:     &s.load,
+		},
+		shard:    s,
+		cancel:   cancel,
+		returned: make(chan struct{}),
+		heldAt:   time.Now().Add(firstLeaseTimeout),
 	}
 	s.called, o.calls[c.ID] = c.Epoch, c
 	go o.invoke(c)

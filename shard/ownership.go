@@ -13,6 +13,9 @@ type Ownership struct {
 	// between a check of Held and the next instruction. So send Epoch with each write to another system, and let that
 	// system refuse a token below the highest that it has seen for the shard.
 	Epoch Epoch
+	// Span is the keys of the shard, or their hashes, if the group is partitioned. Each owner of a key has a higher
+	// Epoch than all before it, also across splits and merges.
+	Span Span
 
 	ctx      context.Context
 	hasLease func() bool

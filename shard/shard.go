@@ -187,6 +187,8 @@ type Status struct {
 	ID    ID
 	Held  Held
 	Bytes int64
+	// Span is Copy.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
+	Span Span
 	// Requests counts the requests that the copy has served without a call of Copy.Leads. The count is cumulative, and
 	// it does not matter when counting started. Optional.
 	Requests uint64

@@ -164,7 +164,7 @@ type LendRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`                                    // counts the calls of a session, from 1
 	Until         uint64                 `protobuf:"varint,2,opt,name=until,proto3" json:"until,omitempty"`                                      // deadline of all rights; may be earlier than the previous one
-	Changes       []*Right               `protobuf:"bytes,3,rep,name=changes,proto3" json:"changes,omitempty"`                                   // since the previous call
+	Changes       []*Right               `protobuf:"bytes,3,rep,name=changes,proto3" json:"changes,omitempty"`                                   // since the previous call; apply them in order
 	HandedOver    bool                   `protobuf:"varint,4,opt,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"`          // answers LendResponse.stopping: the database may stop now
 	FailoverAfter uint64                 `protobuf:"varint,5,opt,name=failover_after,json=failoverAfter,proto3" json:"failover_after,omitempty"` // nanoseconds for which a right that has ended may return at the same epoch
 	Leading       bool                   `protobuf:"varint,6,opt,name=leading,proto3" json:"leading,omitempty"`                                  // some copy leads, whether or not it has its right now
@@ -247,7 +247,7 @@ func (x *LendRequest) GetLeading() bool {
 // Right is the right of a shard's copy to serve clients.
 type Right struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"` // in a partitioned group: Copy.slot
 	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"` // 0: it has ended
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -495,20 +495,25 @@ func (x *Member) GetObserver() bool {
 }
 
 type Copy struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	Replica       uint64                 `protobuf:"varint,3,opt,name=replica,proto3" json:"replica,omitempty"`
-	Epoch         uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	History       uint64                 `protobuf:"varint,5,opt,name=history,proto3" json:"history,omitempty"`
-	Leader        *Member                `protobuf:"bytes,6,opt,name=leader,proto3" json:"leader,omitempty"`
-	Members       []*Member              `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`
-	Generation    uint64                 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
-	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`
-	Async         bool                   `protobuf:"varint,10,opt,name=async,proto3" json:"async,omitempty"`
-	GroupId       uint64                 `protobuf:"varint,11,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	All           bool                   `protobuf:"varint,12,opt,name=all,proto3" json:"all,omitempty"`          // feature "in-sync"
-	Upstream      string                 `protobuf:"bytes,13,opt,name=upstream,proto3" json:"upstream,omitempty"` // feature "upstream"
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Group      string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard      uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Replica    uint64                 `protobuf:"varint,3,opt,name=replica,proto3" json:"replica,omitempty"`
+	Epoch      uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	History    uint64                 `protobuf:"varint,5,opt,name=history,proto3" json:"history,omitempty"`
+	Leader     *Member                `protobuf:"bytes,6,opt,name=leader,proto3" json:"leader,omitempty"`
+	Members    []*Member              `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`
+	Generation uint64                 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
+	Lost       bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`
+	Async      bool                   `protobuf:"varint,10,opt,name=async,proto3" json:"async,omitempty"`
+	GroupId    uint64                 `protobuf:"varint,11,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	All        bool                   `protobuf:"varint,12,opt,name=all,proto3" json:"all,omitempty"`          // feature "in-sync"
+	Upstream   string                 `protobuf:"bytes,13,opt,name=upstream,proto3" json:"upstream,omitempty"` // feature "upstream"
+	// Feature "split", and only in a partitioned group:
+	Partition     metapb.ShardPartition `protobuf:"varint,14,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
+	Start         []byte                `protobuf:"bytes,15,opt,name=start,proto3" json:"start,omitempty"` // inclusive
+	End           []byte                `protobuf:"bytes,16,opt,name=end,proto3" json:"end,omitempty"`     // exclusive; empty: no limit
+	Slot          uint32                `protobuf:"varint,17,opt,name=slot,proto3" json:"slot,omitempty"`  // stands for the copy in Right, and in the lease file
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -632,6 +637,34 @@ func (x *Copy) GetUpstream() string {
 		return x.Upstream
 	}
 	return ""
+}
+
+func (x *Copy) GetPartition() metapb.ShardPartition {
+	if x != nil {
+		return x.Partition
+	}
+	return metapb.ShardPartition(0)
+}
+
+func (x *Copy) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *Copy) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *Copy) GetSlot() uint32 {
+	if x != nil {
+		return x.Slot
+	}
+	return 0
 }
 
 type Held struct {
@@ -1353,6 +1386,8 @@ type CopyStatus struct {
 	UpstreamShutDown bool                   `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
 	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
 	Database         string                 `protobuf:"bytes,21,opt,name=database,proto3" json:"database,omitempty"`
+	Start            []byte                 `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
+	End              []byte                 `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1504,6 +1539,20 @@ func (x *CopyStatus) GetDatabase() string {
 		return x.Database
 	}
 	return ""
+}
+
+func (x *CopyStatus) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *CopyStatus) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
 }
 
 type Follower struct {
@@ -2550,6 +2599,262 @@ func (*SwitchResponse) Descriptor() ([]byte, []int) {
 	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
 }
 
+type SplitKeyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	ByLoad        bool                   `protobuf:"varint,2,opt,name=by_load,json=byLoad,proto3" json:"by_load,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SplitKeyRequest) Reset() {
+	*x = SplitKeyRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SplitKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SplitKeyRequest) ProtoMessage() {}
+
+func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SplitKeyRequest.ProtoReflect.Descriptor instead.
+func (*SplitKeyRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *SplitKeyRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SplitKeyRequest) GetByLoad() bool {
+	if x != nil {
+		return x.ByLoad
+	}
+	return false
+}
+
+type SplitKeyResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // empty: no split helps
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SplitKeyResponse) Reset() {
+	*x = SplitKeyResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SplitKeyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SplitKeyResponse) ProtoMessage() {}
+
+func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SplitKeyResponse.ProtoReflect.Descriptor instead.
+func (*SplitKeyResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *SplitKeyResponse) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+type PrepareCutRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cut           *metapb.ShardCut       `protobuf:"bytes,1,opt,name=cut,proto3" json:"cut,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PrepareCutRequest) Reset() {
+	*x = PrepareCutRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PrepareCutRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PrepareCutRequest) ProtoMessage() {}
+
+func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
+func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *PrepareCutRequest) GetCut() *metapb.ShardCut {
+	if x != nil {
+		return x.Cut
+	}
+	return nil
+}
+
+type PrepareCutResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PrepareCutResponse) Reset() {
+	*x = PrepareCutResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PrepareCutResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PrepareCutResponse) ProtoMessage() {}
+
+func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
+func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
+}
+
+type CutRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cut           *metapb.ShardCut       `protobuf:"bytes,1,opt,name=cut,proto3" json:"cut,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CutRequest) Reset() {
+	*x = CutRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CutRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CutRequest) ProtoMessage() {}
+
+func (x *CutRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CutRequest.ProtoReflect.Descriptor instead.
+func (*CutRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *CutRequest) GetCut() *metapb.ShardCut {
+	if x != nil {
+		return x.Cut
+	}
+	return nil
+}
+
+type CutResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CutResponse) Reset() {
+	*x = CutResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CutResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CutResponse) ProtoMessage() {}
+
+func (x *CutResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CutResponse.ProtoReflect.Descriptor instead.
+func (*CutResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
+}
+
 type Config struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -2561,7 +2866,7 @@ type Config struct {
 
 func (x *Config) Reset() {
 	*x = Config{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2573,7 +2878,7 @@ func (x *Config) String() string {
 func (*Config) ProtoMessage() {}
 
 func (x *Config) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2586,7 +2891,7 @@ func (x *Config) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Config.ProtoReflect.Descriptor instead.
 func (*Config) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Config) GetVersion() uint64 {
@@ -2619,7 +2924,7 @@ type ConfigureRequest struct {
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2631,7 +2936,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2644,7 +2949,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ConfigureRequest) GetConfig() *Config {
@@ -2662,7 +2967,7 @@ type ConfigureResponse struct {
 
 func (x *ConfigureResponse) Reset() {
 	*x = ConfigureResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2674,7 +2979,7 @@ func (x *ConfigureResponse) String() string {
 func (*ConfigureResponse) ProtoMessage() {}
 
 func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2687,7 +2992,7 @@ func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
 func (*ConfigureResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
 }
 
 type VerifyRequest struct {
@@ -2699,7 +3004,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2711,7 +3016,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2724,7 +3029,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *VerifyRequest) GetConfig() *Config {
@@ -2749,7 +3054,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2761,7 +3066,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2774,7 +3079,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *VerifyResponse) GetDifferences() map[string]string {
@@ -2865,7 +3170,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x05voter\x18\x04 \x01(\bR\x05voter\x12\x18\n" +
 	"\ajoining\x18\x05 \x01(\bR\ajoining\x12\x18\n" +
 	"\aleaving\x18\x06 \x01(\bR\aleaving\x12\x1a\n" +
-	"\bobserver\x18\a \x01(\bR\bobserver\"\xf1\x02\n" +
+	"\bobserver\x18\a \x01(\bR\bobserver\"\xea\x03\n" +
 	"\x04Copy\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x18\n" +
@@ -2882,7 +3187,11 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	" \x01(\bR\x05async\x12\x19\n" +
 	"\bgroup_id\x18\v \x01(\x04R\agroupId\x12\x10\n" +
 	"\x03all\x18\f \x01(\bR\x03all\x12\x1a\n" +
-	"\bupstream\x18\r \x01(\tR\bupstream\"\x8f\x02\n" +
+	"\bupstream\x18\r \x01(\tR\bupstream\x12;\n" +
+	"\tpartition\x18\x0e \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\x12\x14\n" +
+	"\x05start\x18\x0f \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x10 \x01(\fR\x03end\x12\x12\n" +
+	"\x04slot\x18\x11 \x01(\rR\x04slot\"\x8f\x02\n" +
 	"\x04Held\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -2917,7 +3226,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xb7\x04\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xdf\x04\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -2938,7 +3247,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x10upstream_running\x18\x0e \x01(\bR\x0fupstreamRunning\x12,\n" +
 	"\x12upstream_shut_down\x18\x0f \x01(\bR\x10upstreamShutDown\x125\n" +
 	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x12\x1a\n" +
-	"\bdatabase\x18\x15 \x01(\tR\bdatabase\"\xa3\x01\n" +
+	"\bdatabase\x18\x15 \x01(\tR\bdatabase\x12\x14\n" +
+	"\x05start\x18\x16 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x17 \x01(\fR\x03end\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
@@ -3000,7 +3311,19 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\alineage\x18\x03 \x01(\x04R\alineage\x12\x1a\n" +
 	"\bprepared\x18\x04 \x01(\bR\bprepared\"\x10\n" +
-	"\x0eSwitchResponse\"Z\n" +
+	"\x0eSwitchResponse\"@\n" +
+	"\x0fSplitKeyRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x17\n" +
+	"\aby_load\x18\x02 \x01(\bR\x06byLoad\"$\n" +
+	"\x10SplitKeyResponse\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\">\n" +
+	"\x11PrepareCutRequest\x12)\n" +
+	"\x03cut\x18\x01 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x03cut\"\x14\n" +
+	"\x12PrepareCutResponse\"7\n" +
+	"\n" +
+	"CutRequest\x12)\n" +
+	"\x03cut\x18\x01 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x03cut\"\r\n" +
+	"\vCutResponse\"Z\n" +
 	"\x06Config\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x1a\n" +
 	"\bsettings\x18\x02 \x01(\fR\bsettings\x12\x1a\n" +
@@ -3020,7 +3343,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\arefusal\x18\a \x01(\tR\arefusal\x1a>\n" +
 	"\x10DifferencesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xbc\f\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xa0\x0e\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -3040,7 +3363,11 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\vListBackups\x12\".cairn.agent.v1.ListBackupsRequest\x1a#.cairn.agent.v1.ListBackupsResponse\x12J\n" +
 	"\aReplace\x12\x1e.cairn.agent.v1.ReplaceRequest\x1a\x1f.cairn.agent.v1.ReplaceResponse\x12J\n" +
 	"\aDiscard\x12\x1e.cairn.agent.v1.DiscardRequest\x1a\x1f.cairn.agent.v1.DiscardResponse\x12G\n" +
-	"\x06Switch\x12\x1d.cairn.agent.v1.SwitchRequest\x1a\x1e.cairn.agent.v1.SwitchResponse\x12P\n" +
+	"\x06Switch\x12\x1d.cairn.agent.v1.SwitchRequest\x1a\x1e.cairn.agent.v1.SwitchResponse\x12M\n" +
+	"\bSplitKey\x12\x1f.cairn.agent.v1.SplitKeyRequest\x1a .cairn.agent.v1.SplitKeyResponse\x12S\n" +
+	"\n" +
+	"PrepareCut\x12!.cairn.agent.v1.PrepareCutRequest\x1a\".cairn.agent.v1.PrepareCutResponse\x12>\n" +
+	"\x03Cut\x12\x1a.cairn.agent.v1.CutRequest\x1a\x1b.cairn.agent.v1.CutResponse\x12P\n" +
 	"\tConfigure\x12 .cairn.agent.v1.ConfigureRequest\x1a!.cairn.agent.v1.ConfigureResponse\x12G\n" +
 	"\x06Verify\x12\x1d.cairn.agent.v1.VerifyRequest\x1a\x1e.cairn.agent.v1.VerifyResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
@@ -3056,7 +3383,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
@@ -3103,93 +3430,110 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*DiscardResponse)(nil),            // 42: cairn.agent.v1.DiscardResponse
 	(*SwitchRequest)(nil),              // 43: cairn.agent.v1.SwitchRequest
 	(*SwitchResponse)(nil),             // 44: cairn.agent.v1.SwitchResponse
-	(*Config)(nil),                     // 45: cairn.agent.v1.Config
-	(*ConfigureRequest)(nil),           // 46: cairn.agent.v1.ConfigureRequest
-	(*ConfigureResponse)(nil),          // 47: cairn.agent.v1.ConfigureResponse
-	(*VerifyRequest)(nil),              // 48: cairn.agent.v1.VerifyRequest
-	(*VerifyResponse)(nil),             // 49: cairn.agent.v1.VerifyResponse
-	nil,                                // 50: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 51: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	(*metapb.ShardPosition)(nil),       // 52: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 53: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),         // 54: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 55: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 56: cairn.meta.v1.ReplacementProgress
+	(*SplitKeyRequest)(nil),            // 45: cairn.agent.v1.SplitKeyRequest
+	(*SplitKeyResponse)(nil),           // 46: cairn.agent.v1.SplitKeyResponse
+	(*PrepareCutRequest)(nil),          // 47: cairn.agent.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),         // 48: cairn.agent.v1.PrepareCutResponse
+	(*CutRequest)(nil),                 // 49: cairn.agent.v1.CutRequest
+	(*CutResponse)(nil),                // 50: cairn.agent.v1.CutResponse
+	(*Config)(nil),                     // 51: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),           // 52: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),          // 53: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),              // 54: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),             // 55: cairn.agent.v1.VerifyResponse
+	nil,                                // 56: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 57: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	(metapb.ShardPartition)(0),         // 58: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 59: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 60: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),         // 61: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 62: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 63: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 64: cairn.meta.v1.ShardCut
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	52, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	52, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
-	8,  // 6: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
-	7,  // 7: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
-	7,  // 8: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
-	7,  // 9: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
-	6,  // 10: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	52, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	23, // 12: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
-	8,  // 13: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
-	24, // 14: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	53, // 15: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	6,  // 16: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	54, // 17: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	50, // 18: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	55, // 19: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
-	6,  // 20: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
-	6,  // 21: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	56, // 22: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	45, // 23: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	45, // 24: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	51, // 25: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	0,  // 26: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 27: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 28: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 29: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 30: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 31: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 32: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 33: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 34: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 35: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 36: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 37: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 38: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 39: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	35, // 40: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	37, // 41: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	39, // 42: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	41, // 43: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	43, // 44: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	46, // 45: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	48, // 46: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	1,  // 47: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 48: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 49: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 50: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 51: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 52: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 53: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 54: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 55: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 56: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 57: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 58: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 59: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 60: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	36, // 61: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	38, // 62: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	40, // 63: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	42, // 64: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	44, // 65: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	47, // 66: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	49, // 67: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	47, // [47:68] is the sub-list for method output_type
-	26, // [26:47] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	58, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	59, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	59, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	8,  // 7: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
+	7,  // 8: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
+	7,  // 9: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
+	7,  // 10: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
+	6,  // 11: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
+	59, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	23, // 13: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
+	8,  // 14: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
+	24, // 15: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
+	60, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	6,  // 17: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
+	61, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	56, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	62, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	6,  // 21: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
+	6,  // 22: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
+	63, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	64, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	64, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	51, // 26: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	51, // 27: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	57, // 28: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	0,  // 29: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 30: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 31: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 32: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 33: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 34: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 35: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 36: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 37: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 38: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 39: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 40: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 41: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 42: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	35, // 43: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	37, // 44: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	39, // 45: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	41, // 46: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	43, // 47: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	45, // 48: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	47, // 49: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	49, // 50: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	52, // 51: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	54, // 52: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	1,  // 53: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 54: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 55: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 56: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 57: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 58: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 59: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 60: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 61: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 62: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 63: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 64: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 65: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 66: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	36, // 67: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	38, // 68: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	40, // 69: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	42, // 70: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	44, // 71: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	46, // 72: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	48, // 73: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	50, // 74: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	53, // 75: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	55, // 76: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	53, // [53:77] is the sub-list for method output_type
+	29, // [29:53] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -3203,7 +3547,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   52,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

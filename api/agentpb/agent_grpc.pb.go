@@ -40,6 +40,9 @@ const (
 	Agent_Replace_FullMethodName      = "/cairn.agent.v1.Agent/Replace"
 	Agent_Discard_FullMethodName      = "/cairn.agent.v1.Agent/Discard"
 	Agent_Switch_FullMethodName       = "/cairn.agent.v1.Agent/Switch"
+	Agent_SplitKey_FullMethodName     = "/cairn.agent.v1.Agent/SplitKey"
+	Agent_PrepareCut_FullMethodName   = "/cairn.agent.v1.Agent/PrepareCut"
+	Agent_Cut_FullMethodName          = "/cairn.agent.v1.Agent/Cut"
 	Agent_Configure_FullMethodName    = "/cairn.agent.v1.Agent/Configure"
 	Agent_Verify_FullMethodName       = "/cairn.agent.v1.Agent/Verify"
 )
@@ -77,6 +80,10 @@ type AgentClient interface {
 	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
 	Discard(ctx context.Context, in *DiscardRequest, opts ...grpc.CallOption) (*DiscardResponse, error)
 	Switch(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*SwitchResponse, error)
+	// SplitKey, PrepareCut and Cut are the feature "split" (shard.Splitter).
+	SplitKey(ctx context.Context, in *SplitKeyRequest, opts ...grpc.CallOption) (*SplitKeyResponse, error)
+	PrepareCut(ctx context.Context, in *PrepareCutRequest, opts ...grpc.CallOption) (*PrepareCutResponse, error)
+	Cut(ctx context.Context, in *CutRequest, opts ...grpc.CallOption) (*CutResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error)
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
@@ -289,6 +296,36 @@ func (c *agentClient) Switch(ctx context.Context, in *SwitchRequest, opts ...grp
 	return out, nil
 }
 
+func (c *agentClient) SplitKey(ctx context.Context, in *SplitKeyRequest, opts ...grpc.CallOption) (*SplitKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SplitKeyResponse)
+	err := c.cc.Invoke(ctx, Agent_SplitKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) PrepareCut(ctx context.Context, in *PrepareCutRequest, opts ...grpc.CallOption) (*PrepareCutResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PrepareCutResponse)
+	err := c.cc.Invoke(ctx, Agent_PrepareCut_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Cut(ctx context.Context, in *CutRequest, opts ...grpc.CallOption) (*CutResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CutResponse)
+	err := c.cc.Invoke(ctx, Agent_Cut_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *agentClient) Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConfigureResponse)
@@ -342,6 +379,10 @@ type AgentServer interface {
 	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)
 	Discard(context.Context, *DiscardRequest) (*DiscardResponse, error)
 	Switch(context.Context, *SwitchRequest) (*SwitchResponse, error)
+	// SplitKey, PrepareCut and Cut are the feature "split" (shard.Splitter).
+	SplitKey(context.Context, *SplitKeyRequest) (*SplitKeyResponse, error)
+	PrepareCut(context.Context, *PrepareCutRequest) (*PrepareCutResponse, error)
+	Cut(context.Context, *CutRequest) (*CutResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error)
 	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
@@ -411,6 +452,15 @@ func (UnimplementedAgentServer) Discard(context.Context, *DiscardRequest) (*Disc
 }
 func (UnimplementedAgentServer) Switch(context.Context, *SwitchRequest) (*SwitchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Switch not implemented")
+}
+func (UnimplementedAgentServer) SplitKey(context.Context, *SplitKeyRequest) (*SplitKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SplitKey not implemented")
+}
+func (UnimplementedAgentServer) PrepareCut(context.Context, *PrepareCutRequest) (*PrepareCutResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PrepareCut not implemented")
+}
+func (UnimplementedAgentServer) Cut(context.Context, *CutRequest) (*CutResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Cut not implemented")
 }
 func (UnimplementedAgentServer) Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configure not implemented")
@@ -774,6 +824,60 @@ func _Agent_Switch_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_SplitKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SplitKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).SplitKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_SplitKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).SplitKey(ctx, req.(*SplitKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_PrepareCut_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PrepareCutRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).PrepareCut(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_PrepareCut_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).PrepareCut(ctx, req.(*PrepareCutRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Cut_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CutRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Cut(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Cut_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Cut(ctx, req.(*CutRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Agent_Configure_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ConfigureRequest)
 	if err := dec(in); err != nil {
@@ -888,6 +992,18 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Switch",
 			Handler:    _Agent_Switch_Handler,
+		},
+		{
+			MethodName: "SplitKey",
+			Handler:    _Agent_SplitKey_Handler,
+		},
+		{
+			MethodName: "PrepareCut",
+			Handler:    _Agent_PrepareCut_Handler,
+		},
+		{
+			MethodName: "Cut",
+			Handler:    _Agent_Cut_Handler,
 		},
 		{
 			MethodName: "Configure",

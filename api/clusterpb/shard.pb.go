@@ -1913,8 +1913,9 @@ type OwnResponse struct {
 	Cursor uint64                 `protobuf:"varint,1,opt,name=cursor,proto3" json:"cursor,omitempty"`                                                                          // 0: the service is stopping, has released all shards, and may exit
 	Owned  map[uint32]uint64      `protobuf:"bytes,2,rep,name=owned,proto3" json:"owned,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // epochs by shard: start work that is not running, and cancel all other work
 	// The service may act on the shards in `leased` for lease_micros, counted from when it sent the request, or until the next response.
-	Leased        map[uint32]uint64 `protobuf:"bytes,3,rep,name=leased,proto3" json:"leased,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	LeaseMicros   uint32            `protobuf:"varint,4,opt,name=lease_micros,json=leaseMicros,proto3" json:"lease_micros,omitempty"`
+	Leased        map[uint32]uint64     `protobuf:"bytes,3,rep,name=leased,proto3" json:"leased,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	LeaseMicros   uint32                `protobuf:"varint,4,opt,name=lease_micros,json=leaseMicros,proto3" json:"lease_micros,omitempty"`
+	Spans         map[uint32]*OwnedSpan `protobuf:"bytes,5,rep,name=spans,proto3" json:"spans,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of the shards in `owned`, if the group is partitioned
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1977,6 +1978,66 @@ func (x *OwnResponse) GetLeaseMicros() uint32 {
 	return 0
 }
 
+func (x *OwnResponse) GetSpans() map[uint32]*OwnedSpan {
+	if x != nil {
+		return x.Spans
+	}
+	return nil
+}
+
+// OwnedSpan is the keys of a shard, or their hashes.
+type OwnedSpan struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"` // inclusive
+	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`     // exclusive; empty: no limit
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OwnedSpan) Reset() {
+	*x = OwnedSpan{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnedSpan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnedSpan) ProtoMessage() {}
+
+func (x *OwnedSpan) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnedSpan.ProtoReflect.Descriptor instead.
+func (*OwnedSpan) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *OwnedSpan) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *OwnedSpan) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
 type ListShardLoadRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -1987,7 +2048,7 @@ type ListShardLoadRequest struct {
 
 func (x *ListShardLoadRequest) Reset() {
 	*x = ListShardLoadRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1999,7 +2060,7 @@ func (x *ListShardLoadRequest) String() string {
 func (*ListShardLoadRequest) ProtoMessage() {}
 
 func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2012,7 +2073,7 @@ func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadRequest.ProtoReflect.Descriptor instead.
 func (*ListShardLoadRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListShardLoadRequest) GetGroup() string {
@@ -2041,7 +2102,7 @@ type ListShardLoadResponse struct {
 
 func (x *ListShardLoadResponse) Reset() {
 	*x = ListShardLoadResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2053,7 +2114,7 @@ func (x *ListShardLoadResponse) String() string {
 func (*ListShardLoadResponse) ProtoMessage() {}
 
 func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2066,7 +2127,7 @@ func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadResponse.ProtoReflect.Descriptor instead.
 func (*ListShardLoadResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListShardLoadResponse) GetBands() []*LoadBand {
@@ -2113,7 +2174,7 @@ type LoadBand struct {
 
 func (x *LoadBand) Reset() {
 	*x = LoadBand{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2125,7 +2186,7 @@ func (x *LoadBand) String() string {
 func (*LoadBand) ProtoMessage() {}
 
 func (x *LoadBand) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2138,7 +2199,7 @@ func (x *LoadBand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadBand.ProtoReflect.Descriptor instead.
 func (*LoadBand) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LoadBand) GetShard() uint32 {
@@ -2202,7 +2263,7 @@ type LoadQuery struct {
 
 func (x *LoadQuery) Reset() {
 	*x = LoadQuery{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2275,7 @@ func (x *LoadQuery) String() string {
 func (*LoadQuery) ProtoMessage() {}
 
 func (x *LoadQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2288,7 @@ func (x *LoadQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadQuery.ProtoReflect.Descriptor instead.
 func (*LoadQuery) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LoadQuery) GetKeyspaceId() uint64 {
@@ -2262,7 +2323,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2274,7 +2335,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2287,7 +2348,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
@@ -2323,7 +2384,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2335,7 +2396,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2348,7 +2409,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
@@ -2548,19 +2609,27 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a;\n" +
 	"\rFailuresEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xc0\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd7\x03\n" +
 	"\vOwnResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\x04R\x06cursor\x12>\n" +
 	"\x05owned\x18\x02 \x03(\v2(.cairn.cluster.v1.OwnResponse.OwnedEntryR\x05owned\x12A\n" +
 	"\x06leased\x18\x03 \x03(\v2).cairn.cluster.v1.OwnResponse.LeasedEntryR\x06leased\x12!\n" +
-	"\flease_micros\x18\x04 \x01(\rR\vleaseMicros\x1a8\n" +
+	"\flease_micros\x18\x04 \x01(\rR\vleaseMicros\x12>\n" +
+	"\x05spans\x18\x05 \x03(\v2(.cairn.cluster.v1.OwnResponse.SpansEntryR\x05spans\x1a8\n" +
 	"\n" +
 	"OwnedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a9\n" +
 	"\vLeasedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"F\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aU\n" +
+	"\n" +
+	"SpansEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x121\n" +
+	"\x05value\x18\x02 \x01(\v2\x1b.cairn.cluster.v1.OwnedSpanR\x05value:\x028\x01\"3\n" +
+	"\tOwnedSpan\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\"F\n" +
 	"\x14ListShardLoadRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
 	"\aseconds\x18\x02 \x01(\rR\aseconds\"\xad\x01\n" +
@@ -2628,7 +2697,7 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_api_clusterpb_shard_proto_goTypes = []any{
 	(BackupProblemKind)(0),           // 0: cairn.cluster.v1.BackupProblemKind
 	(ReshardState)(0),                // 1: cairn.cluster.v1.ReshardState
@@ -2657,72 +2726,76 @@ var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*ReplaceShardDataResponse)(nil), // 24: cairn.cluster.v1.ReplaceShardDataResponse
 	(*OwnRequest)(nil),               // 25: cairn.cluster.v1.OwnRequest
 	(*OwnResponse)(nil),              // 26: cairn.cluster.v1.OwnResponse
-	(*ListShardLoadRequest)(nil),     // 27: cairn.cluster.v1.ListShardLoadRequest
-	(*ListShardLoadResponse)(nil),    // 28: cairn.cluster.v1.ListShardLoadResponse
-	(*LoadBand)(nil),                 // 29: cairn.cluster.v1.LoadBand
-	(*LoadQuery)(nil),                // 30: cairn.cluster.v1.LoadQuery
-	(*ListEventsRequest)(nil),        // 31: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),       // 32: cairn.cluster.v1.ListEventsResponse
-	nil,                              // 33: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	nil,                              // 34: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                              // 35: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                              // 36: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                              // 37: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                              // 38: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                              // 39: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                              // 40: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),    // 41: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),   // 42: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),     // 43: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),      // 44: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),       // 45: cairn.meta.v1.ShardBackup
-	(*metapb.ShardCut)(nil),          // 46: cairn.meta.v1.ShardCut
-	(*metapb.Operation)(nil),         // 47: cairn.meta.v1.Operation
-	(*eventpb.Filter)(nil),           // 48: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),            // 49: cairn.event.v1.Event
+	(*OwnedSpan)(nil),                // 27: cairn.cluster.v1.OwnedSpan
+	(*ListShardLoadRequest)(nil),     // 28: cairn.cluster.v1.ListShardLoadRequest
+	(*ListShardLoadResponse)(nil),    // 29: cairn.cluster.v1.ListShardLoadResponse
+	(*LoadBand)(nil),                 // 30: cairn.cluster.v1.LoadBand
+	(*LoadQuery)(nil),                // 31: cairn.cluster.v1.LoadQuery
+	(*ListEventsRequest)(nil),        // 32: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),       // 33: cairn.cluster.v1.ListEventsResponse
+	nil,                              // 34: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                              // 35: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                              // 36: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                              // 37: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                              // 38: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                              // 39: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                              // 40: cairn.cluster.v1.OwnResponse.SpansEntry
+	nil,                              // 41: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                              // 42: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),    // 43: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),   // 44: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),     // 45: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),      // 46: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),       // 47: cairn.meta.v1.ShardBackup
+	(*metapb.ShardCut)(nil),          // 48: cairn.meta.v1.ShardCut
+	(*metapb.Operation)(nil),         // 49: cairn.meta.v1.Operation
+	(*eventpb.Filter)(nil),           // 50: cairn.event.v1.Filter
+	(*eventpb.Event)(nil),            // 51: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
 	6,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	41, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	43, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
 	5,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
 	10, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	42, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	7,  // 6: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	43, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	45, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 8: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
 	17, // 9: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
-	44, // 10: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	46, // 10: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	9,  // 11: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
 	10, // 12: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	45, // 13: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	47, // 13: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
 	0,  // 14: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
 	17, // 15: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
 	17, // 16: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
 	17, // 17: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
 	17, // 18: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	46, // 19: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
+	48, // 19: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
 	1,  // 20: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
-	45, // 21: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	45, // 22: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	42, // 23: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	33, // 24: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	47, // 25: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
-	34, // 26: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	35, // 27: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	36, // 28: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	37, // 29: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	38, // 30: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	29, // 31: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
-	48, // 32: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	39, // 33: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	49, // 34: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	40, // 35: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	36, // [36:36] is the sub-list for method output_type
-	36, // [36:36] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	47, // 21: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	47, // 22: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	44, // 23: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	34, // 24: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	49, // 25: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	35, // 26: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	36, // 27: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	37, // 28: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	38, // 29: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	39, // 30: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	40, // 31: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
+	30, // 32: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
+	50, // 33: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	41, // 34: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	51, // 35: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	42, // 36: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	27, // 37: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -2736,7 +2809,7 @@ func file_api_clusterpb_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   39,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1248,13 +1248,19 @@ func (x *ShardPart) GetRangeId() uint64 {
 
 // ShardCopy records, in the store of a node, that the node's storage holds data for a range. It outlives the replica until the storage has deleted the data.
 type ShardCopy struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Shard         uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
-	ReplicaId     uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
-	Lineage       uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // to which the storage has switched
-	Replacement   *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`               // for which the storage may have built data that it has neither switched to nor discarded
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	RangeId     uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Group       string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	Shard       uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
+	ReplicaId   uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
+	Lineage     uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // to which the storage has switched
+	Replacement *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`               // for which the storage may have built data that it has neither switched to nor discarded
+	// Only for a shard of a partitioned group (see meta/claims):
+	KeyspaceId    uint64 `protobuf:"varint,7,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Start         []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte `protobuf:"bytes,9,opt,name=end,proto3" json:"end,omitempty"`
+	Generation    uint64 `protobuf:"varint,10,opt,name=generation,proto3" json:"generation,omitempty"` // of a descriptor of the shard; older descriptors prove nothing about the copy
+	Slot          uint32 `protobuf:"varint,11,opt,name=slot,proto3" json:"slot,omitempty"`             // see shard.Copy.Slot
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1329,6 +1335,41 @@ func (x *ShardCopy) GetReplacement() *ReplacementMark {
 		return x.Replacement
 	}
 	return nil
+}
+
+func (x *ShardCopy) GetKeyspaceId() uint64 {
+	if x != nil {
+		return x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *ShardCopy) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ShardCopy) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *ShardCopy) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *ShardCopy) GetSlot() uint32 {
+	if x != nil {
+		return x.Slot
+	}
+	return 0
 }
 
 // ShardLeader is the latest leader of a shard: the copy that may serve clients from its epoch on, until a later epoch begins.
@@ -4312,7 +4353,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x128\n" +
 	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x19\n" +
-	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xcd\x01\n" +
+	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xca\x02\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -4320,7 +4361,16 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x04 \x01(\x04R\treplicaId\x12\x18\n" +
 	"\alineage\x18\x05 \x01(\x04R\alineage\x12@\n" +
-	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\"\x97\x02\n" +
+	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x12\x1f\n" +
+	"\vkeyspace_id\x18\a \x01(\x04R\n" +
+	"keyspaceId\x12\x14\n" +
+	"\x05start\x18\b \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\t \x01(\fR\x03end\x12\x1e\n" +
+	"\n" +
+	"generation\x18\n" +
+	" \x01(\x04R\n" +
+	"generation\x12\x12\n" +
+	"\x04slot\x18\v \x01(\rR\x04slot\"\x97\x02\n" +
 	"\vShardLeader\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1d\n" +
 	"\n" +

@@ -29,6 +29,7 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/tracing"
+	"github.com/cairndb/cairn/shard"
 )
 
 // exitPermanent is the exit code of a node that would fail again if it were restarted unchanged, so that a supervisor
@@ -367,7 +368,7 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 	return out, errors.Join(errs...)
 }
 
-// parseOwners parses group=NAME,shards=N,endpoint=HOST:PORT.
+// parseOwners parses group=NAME,shards=N,endpoint=HOST:PORT,partition=KIND.
 func parseOwners(all []string) (out []shards.Group, err error) {
 	var errs []error
 	for _, s := range all {
@@ -378,6 +379,9 @@ func parseOwners(all []string) (out []shards.Group, err error) {
 				g.Name = value
 			case "endpoint":
 				g.Endpoint = value
+			case "partition":
+				g.Partition = map[string]shard.Partition{"key": shard.ByKey, "hash": shard.ByHash}[value]
+				valid = valid && (g.Partition != shard.Modulo || value == "modulo")
 			case "shards":
 				g.Shards, _ = strconv.Atoi(value) // 0 is refused below
 			default:
@@ -386,7 +390,7 @@ func parseOwners(all []string) (out []shards.Group, err error) {
 		}
 		if !valid || g.Shards <= 0 {
 			errs = append(errs, base.Settings{"owner"}.Errorf(
-				"{owner} %s: want group=NAME,shards=N, and optionally endpoint=HOST:PORT", s))
+				"{owner} %s: want group=NAME,shards=N, and optionally endpoint=HOST:PORT and partition=key|hash", s))
 			continue
 		}
 		out = append(out, g)

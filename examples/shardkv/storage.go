@@ -137,6 +137,7 @@ func (d *DB) Drop(_ context.Context, id shard.ID) error {
 func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ error) {
 	for r := range d.eachLocked(ids...) {
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
+		s.Span = r.span()
 		for _, m := range r.assignment.Members {
 			if r.leader != nil && m.Replica != r.assignment.Replica {
 				missingShare := 1 - float64(r.syncedOffset(m))/float64(r.meta.Last.Offset)

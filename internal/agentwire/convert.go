@@ -18,6 +18,7 @@ const (
 	FeatureSupervise = "supervise"
 	FeatureReplace   = "replace"
 	FeatureConfigure = "configure"
+	FeatureSplit     = "split"
 	FeatureBackup    = "backup"
 	FeatureInSync    = string(shard.InSync)
 	FeatureUpstream  = string(shard.Upstream)
@@ -104,11 +105,19 @@ func EncodeCopy(c shard.Copy) *agentpb.Copy {
 		All:        c.All,
 		Upstream:   c.Upstream,
 		GroupId:    c.GroupID,
+		Partition:  metapb.ShardPartition(c.Partition),
+		Start:      []byte(c.Span.Start),
+		End:        []byte(c.Span.End),
+		Slot:       c.Slot,
 	}
 }
 
 // DecodeCopy reverses EncodeCopy.
 func DecodeCopy(c *agentpb.Copy) shard.Copy {
+	partition, slot := shard.Partition(c.GetPartition()), c.GetSlot()
+	if partition == shard.Modulo { // a node before version 0.3 sends no slot
+		slot = c.GetShard()
+	}
 	return shard.Copy{
 		Group:      c.GetGroup(),
 		ID:         shard.ID(c.GetShard()),
@@ -123,6 +132,9 @@ func DecodeCopy(c *agentpb.Copy) shard.Copy {
 		All:        c.GetAll(),
 		Upstream:   c.GetUpstream(),
 		GroupID:    c.GetGroupId(),
+		Partition:  partition,
+		Span:       DecodeSpan(c),
+		Slot:       slot,
 	}
 }
 
@@ -132,6 +144,8 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		Shard:            uint32(s.ID),
 		Held:             EncodeHeld(s.Held),
 		Bytes:            s.Bytes,
+		Start:            []byte(s.Span.Start),
+		End:              []byte(s.Span.End),
 		Requests:         s.Requests,
 		CopyMicros:       s.CopyTime.Microseconds(),
 		Failure:          s.Failure,
@@ -163,6 +177,7 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		ID:               shard.ID(s.GetShard()),
 		Held:             DecodeHeld(s.GetHeld()),
 		Bytes:            s.GetBytes(),
+		Span:             DecodeSpan(s),
 		Requests:         s.GetRequests(),
 		CopyTime:         time.Duration(s.GetCopyMicros()) * time.Microsecond,
 		Failure:          s.GetFailure(),

@@ -46,6 +46,7 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 		Backup      shard.Backup
 		Replacement shard.Replacement
 		Progress    shard.Progress
+		Cut         shard.Cut
 	}
 	var want values
 	fill(reflect.ValueOf(&want).Elem(), new(int))
@@ -53,6 +54,7 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 		DecodeCopy(EncodeCopy(want.Copy)), DecodeStatus(EncodeStatus(want.Status)),
 		DecodeBackup(EncodeBackup(want.Backup)),
 		DecodeReplacement(EncodeReplacement(want.Replacement)), DecodeProgress(EncodeProgress(want.Progress)),
+		DecodeCut(EncodeCut(want.Cut)),
 	}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

@@ -9,12 +9,12 @@ import (
 // Rights is an agent's table of the copies that may serve clients. A right is the node's permission for one copy to
 // serve at one epoch, until a deadline that all rights share.
 //
-// Element 0 is the deadline. Element 1+s is the epoch at which shard s may serve, or 0 if it must not serve.
+// Element 0 is the deadline. Element 1+s is the epoch at which the copy with slot s may serve, or 0 if it must not.
 //
 // The table has one writer. Readers take no lock, and may be in other processes.
 type Rights []atomic.Uint64
 
-// Apply applies a request, whose shards must be within the table. It clears the changed rights, then stores the
+// Apply applies a request, whose slots must be within the table. It clears the changed rights, then stores the
 // deadline, and then stores the new rights. In this order, no reader sees a revoked right with the new deadline, or a
 // new right with the old deadline.
 func (r Rights) Apply(req *agentpb.LendRequest) {

@@ -15,12 +15,14 @@ func DecodeCut(c *metapb.ShardCut) shard.Cut {
 	return shard.Cut{From: ConvertAll(c.GetFrom(), decodePart), To: ConvertAll(c.GetTo(), decodePart)}
 }
 
-// DecodeSpan returns the span of a message.
-func DecodeSpan(m interface {
+// bounded is a message with a span.
+type bounded interface {
 	GetStart() []byte
 	GetEnd() []byte
-},
-) shard.Span {
+}
+
+// DecodeSpan returns the span of a message.
+func DecodeSpan(m bounded) shard.Span {
 	return shard.Span{Start: string(m.GetStart()), End: string(m.GetEnd())}
 }
 

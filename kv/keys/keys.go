@@ -149,6 +149,11 @@ func DecodeRaftReplicaID(k []byte) (base.RangeID, bool) {
 // RaftShardCopy is the key of the range's metapb.ShardCopy.
 func RaftShardCopy(r base.RangeID) []byte { return raftKey(raftShardCopy, r, 0) }
 
+// RaftShardPart replaces RaftShardCopy in a partitioned group, whose ranges stand for one shard after another.
+func RaftShardPart(r base.RangeID, shard uint32) []byte {
+	return binary.BigEndian.AppendUint32(raftKey(raftShardCopy, r, 4), shard)
+}
+
 // RaftShardCopySpan contains the metapb.ShardCopy of all ranges.
 func RaftShardCopySpan() Span {
 	return Span{[]byte{prefixRaft, raftShardCopy}, []byte{prefixRaft, raftShardCopy + 1}}

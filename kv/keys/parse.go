@@ -78,6 +78,12 @@ func parseRaft(s string) []byte {
 		}
 		return nil
 	}
+	if shard, ok := strings.CutPrefix(name, "shardcopy/"); ok {
+		if i, err := strconv.ParseUint(shard, 10, 32); err == nil {
+			return RaftShardPart(r, uint32(i))
+		}
+		return nil
+	}
 	if b, ok := byteNamed(localName, name); ok {
 		return append(raftKey(raftLocal, r, 1 /* spare capacity */), b)
 	}

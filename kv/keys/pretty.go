@@ -75,6 +75,8 @@ func prettyRaft(k []byte) string {
 		return fmt.Sprintf("/raft/%d/discarded", r)
 	case k[1] == raftShardCopy && len(k) == 10:
 		return fmt.Sprintf("/raft/%d/shardcopy", r)
+	case k[1] == raftShardCopy && len(k) == 14:
+		return fmt.Sprintf("/raft/%d/shardcopy/%d", r, binary.BigEndian.Uint32(k[10:]))
 	case k[1] == raftTombstone && len(k) == 10:
 		return fmt.Sprintf("/raft/%d/tombstone", r)
 	case k[1] == raftLocal && len(k) == 10:

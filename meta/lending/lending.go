@@ -29,7 +29,7 @@ type Lease interface {
 
 // Right is the right of a copy to serve at an epoch, while its replica holds the lease of a term.
 type Right struct {
-	Shard       uint32
+	Shard       uint32 // the index in the agent's table of rights (shard.Copy.Slot)
 	Epoch, Term uint64
 }
 
@@ -54,6 +54,7 @@ type loan struct {
 	Right             // Epoch is 0 after Revoke
 	cohort    *cohort // nil without a lease
 	sentEpoch uint64  // epoch that the agent was told last
+	sentShard uint32  // where the agent stores sentEpoch; the range may stand for another shard since
 }
 
 // cohort is a set of loans whose leases have the same basis.
@@ -84,7 +85,7 @@ func (l *Lender) Grant(id base.RangeID, r Right) {
 // Revoke ends a Grant, if there is one.
 func (l *Lender) Revoke(id base.RangeID) {
 	if o := l.loans[id]; o != nil {
-		o.Right = Right{Shard: o.Shard}
+		o.Right = Right{}
 		l.OnLease(id, 0 /* term */, nil /* lease */)
 	}
 }
@@ -166,17 +167,23 @@ func (l *Lender) LentUntil(id base.RangeID) base.Instant {
 	return until
 }
 
-// changes returns the rights that have changed since the last request.
-func (l *Lender) changes() (out []*agentpb.Right) {
+// changes returns the rights that have changed since the last request. Those that end come first, because another
+// range may use the same index now.
+func (l *Lender) changes() []*agentpb.Right {
+	var ended, granted []*agentpb.Right
 	for _, id := range slices.Sorted(maps.Keys(l.dirty)) {
 		o, epoch := l.loans[id], uint64(0)
 		if o.cohort != nil && o.cohort.valid {
 			epoch = o.Epoch
 		}
-		if epoch != o.sentEpoch {
+		if ends := o.sentEpoch != 0 && (epoch == 0 || o.Shard != o.sentShard); ends || epoch != o.sentEpoch {
 			l.recalled[id] = l.LentUntil(id)
-			o.sentEpoch = epoch
-			out = append(out, &agentpb.Right{Shard: o.Shard, Epoch: epoch})
+			if ends {
+				ended = append(ended, &agentpb.Right{Shard: o.sentShard})
+			}
+			if o.sentShard, o.sentEpoch = o.Shard, epoch; epoch != 0 {
+				granted = append(granted, &agentpb.Right{Shard: o.Shard, Epoch: epoch})
+			}
 		}
 		if o.Epoch == 0 {
 			delete(l.loans, id)
@@ -184,5 +191,5 @@ func (l *Lender) changes() (out []*agentpb.Right) {
 	}
 	// Allocate a new map, because a cleared map that was once large stays slow to iterate.
 	l.dirty = map[base.RangeID]bool{}
-	return out
+	return append(ended, granted...)
 }

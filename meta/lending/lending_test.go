@@ -118,3 +118,14 @@ func TestIdleShardsCostNothing(t *testing.T) {
 		t.Errorf("got %d entries after all loans have ended, want 0", n)
 	}
 }
+
+func TestRightEndsWhenRangeStandsForAnotherShard(t *testing.T) {
+	v := &lease{until: 200 * ms}
+	l := lend(v, v)
+	sends(t, l, 0, "200 0:7 1:7")
+	l.OnAnswered()
+	l.Revoke(1)
+	l.Grant(0, Right{Shard: 1, Epoch: 7, Term: 7})
+	l.OnLease(0, 7, v)
+	sends(t, l, 0, "200 0:0 1:0 1:7")
+}

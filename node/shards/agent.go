@@ -83,7 +83,25 @@ func (c *localCopy) setServing(v *servingRight) {
 	if a, ok := c.group.Storage.(*agent); ok && v == nil {
 		a.lender.Revoke(c.id)
 	} else if ok {
-		a.lender.Grant(c.id, lending.Right{Shard: uint32(c.shard), Epoch: v.epoch, Term: v.term})
+		a.lender.Grant(c.id, lending.Right{Shard: c.slot.Load(), Epoch: v.epoch, Term: v.term})
+	}
+}
+
+// flushLoans must precede the Drop or Cut that frees a copy's slot. Otherwise the next copy in that slot could find a
+// right there that the node has revoked, but not yet recalled.
+func (c *localCopy) flushLoans(ctx context.Context) {
+	if a, ok := c.group.Storage.(*agent); ok && c.isPartitioned() && a.session.Load() != nil {
+		a.awaitLend(ctx)
+	}
+}
+
+// awaitLend waits until a new call of Lend has returned, or ctx ends.
+func (a *agent) awaitLend(ctx context.Context) {
+	flushed := make(chan struct{})
+	select {
+	case a.flush <- flushed:
+		<-flushed
+	case <-ctx.Done():
 	}
 }
 
@@ -124,7 +142,7 @@ func (a *agent) attach(s *Shards) (*session, error) {
 		Features: []string{
 			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure, agentwire.FeatureBackup,
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
-			agentwire.FeatureReplace,
+			agentwire.FeatureReplace, agentwire.FeatureSplit,
 		},
 	})
 	switch {

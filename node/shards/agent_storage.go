@@ -46,12 +46,7 @@ func (a *agent) Confirm(ctx context.Context, c shard.Copy) error {
 // Yield implements shard.Storage. The caller has revoked the loan of the range's lease to the agent. Yield first waits
 // until a call of Lend has told the agent so, because a lent lease blocks the transfer of leadership.
 func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
-	flushed := make(chan struct{})
-	select {
-	case a.flush <- flushed:
-		<-flushed
-	case <-ctx.Done():
-	}
+	a.awaitLend(ctx)
 	resp, err := a.client.Yield(ctx, &agentpb.YieldRequest{
 		Shard: uint32(id),
 		Epoch: uint64(e),
@@ -146,6 +141,24 @@ func (a *agent) Discard(ctx context.Context, id shard.ID, replacement uint64) er
 func (a *agent) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.Lineage) error {
 	req := &agentpb.SwitchRequest{Shard: uint32(id), Epoch: uint64(e), Lineage: l.ID, Prepared: l.Prepared}
 	_, err := a.client.Switch(ctx, req)
+	return err
+}
+
+// SplitKey implements shard.Splitter.
+func (a *agent) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte, error) {
+	resp, err := a.client.SplitKey(ctx, &agentpb.SplitKeyRequest{Shard: uint32(id), ByLoad: byLoad})
+	return resp.GetKey(), err
+}
+
+// PrepareCut implements shard.Splitter.
+func (a *agent) PrepareCut(ctx context.Context, c shard.Cut) error {
+	_, err := a.client.PrepareCut(ctx, &agentpb.PrepareCutRequest{Cut: agentwire.EncodeCut(c)})
+	return err
+}
+
+// Cut implements shard.Splitter.
+func (a *agent) Cut(ctx context.Context, c shard.Cut) error {
+	_, err := a.client.Cut(ctx, &agentpb.CutRequest{Cut: agentwire.EncodeCut(c)})
 	return err
 }
 

@@ -2,10 +2,12 @@ package shards
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
@@ -27,6 +29,11 @@ func (s *Shards) RequireCapability(
 func (c *localCopy) checkCapabilities(d *metapb.RangeDescriptor) error {
 	if err := c.checkDataless(d.Shard); err != nil {
 		return err
+	}
+	if desc.Partitioned(d) {
+		if _, err := c.splitter(); err != nil {
+			return err
+		}
 	}
 	if desc.HasInSyncSet(d) {
 		if err := c.require(shard.InSync); err != nil {
@@ -51,4 +58,18 @@ func (c *localCopy) require(capability shard.Capability) error {
 		return errDetached
 	}
 	return fmt.Errorf("the storage lacks the feature %q: upgrade the database or its agent", capability)
+}
+
+// splitter returns the local storage, or the reason why it cannot hold partitioned shards.
+func (c *localCopy) splitter() (shard.Splitter, error) {
+	if c.group == nil {
+		return nil, errNoStorage
+	}
+	switch storage := c.group.Storage.(type) {
+	case *agent:
+		return storage, c.require(agentwire.FeatureSplit)
+	case shard.Splitter:
+		return storage, nil
+	}
+	return nil, errors.New("the storage does not implement shard.Splitter, which a partitioned group needs")
 }

@@ -3,6 +3,9 @@ package shards
 import (
 	"context"
 	"errors"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -20,17 +23,25 @@ import (
 //     Unclaimed data is reported and kept.
 //   - A group that is created again under the same name never sees the data of its predecessor.
 //   - If the storage lacks a copy that it once had, the node knows that the copy is lost and not new.
+//
+// In a partitioned group, a claim also has the shard's span and the copy's slot: see meta/claims.
+
+const replicaRemoved = "the shard has moved, or its group was dropped"
 
 var (
 	errNoStorage = errors.New("this node has no storage for the shard group")
 	errClaimed   = errors.New("the storage still holds this shard of a dropped group with the same name")
+	errOutdated  = errors.New("the shard has split, merged or moved")
 )
 
 func (s *Shards) loadClaims() error {
 	records, err := s.store.ShardCopies()
 	for _, r := range records {
-		c := s.add(base.RangeID(r.RangeId), shardName{r.Group, shard.ID(r.Shard)})
-		c.record, s.owners[c.shardName] = r, c
+		c := s.add(r)
+		if c.record, s.owners[c.shardName] = r, c; c.isPartitioned() {
+			c.slot.Store(r.Slot)
+			s.spansOf(r.Group).Put(r)
+		}
 	}
 	return err
 }
@@ -48,25 +59,106 @@ func (s *Shards) claim(c *localCopy, replica uint64) error {
 	if c.group == nil {
 		return errNoStorage
 	}
+	var generation uint64
+	if c.isPartitioned() {
+		view := s.viewOf(c)
+		if view == nil {
+			return errOutdated
+		}
+		if others := s.overlapping(c); len(others) > 0 {
+			return overlapError(others[0])
+		}
+		generation = view.Descriptor.Generation
+	}
 	if c.record != nil && c.record.ReplicaId == replica {
 		return nil
 	}
-	s.mu.Lock()
-	if s.owners[c.shardName] == nil {
-		s.owners[c.shardName] = c
+	record, err := s.reserve(c, replica, generation)
+	if err == nil && c.storesClaim() {
+		err = s.store.SetShardCopies(record)
 	}
-	s.mu.Unlock()
-	if s.owner(c.shardName) != c {
-		return errClaimed
+	if err == nil {
+		c.record = record
 	}
-	record := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
-	record.Lineage, record.Replacement = c.record.GetLineage(), c.record.GetReplacement()
-	if !c.group.IsDataless() { // without data, a restart leaves nothing to claim
-		if err := s.store.SetShardCopy(c.id, record); err != nil {
+	return err
+}
+
+// claimResults stores the claims of the results of a cut, which overlap those of its sources. The recordLock of each
+// result is held.
+func (s *Shards) claimResults(results []*localCopy, replica, generation uint64) (err error) {
+	if !slices.ContainsFunc(results, func(c *localCopy) bool { return c.record == nil }) {
+		return nil
+	}
+	records := make([]*metapb.ShardCopy, len(results))
+	for i, c := range results {
+		if records[i], err = s.reserve(c, replica, generation); err != nil {
 			return err
 		}
 	}
-	c.record = record
+	if err := s.store.SetShardCopies(records...); err != nil {
+		return err
+	}
+	for i, c := range results {
+		c.record = records[i]
+	}
+	return nil
+}
+
+// reserve makes a copy the owner of its shard in memory, and returns the claim to store. c.recordLock is held.
+func (s *Shards) reserve(c *localCopy, replica, generation uint64) (*metapb.ShardCopy, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	owner, table := s.owners[c.shardName], s.spansOf(c.groupName)
+	switch {
+	case owner != c && (owner != nil || s.hasPredecessor(c)):
+		return nil, errClaimed
+	case c.isPartitioned() && s.parts[partID{c.id, c.shard}] != c:
+		return nil, errOutdated
+	}
+	s.owners[c.shardName] = c
+	r := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
+	r.Lineage, r.Replacement = c.record.GetLineage(), c.record.GetReplacement()
+	if c.isPartitioned() {
+		if owner == nil {
+			c.slot.Store(table.FreeSlot())
+		}
+		r.KeyspaceId, r.Start, r.End = c.part.KeyspaceId, c.part.Start, c.part.End
+		r.Generation, r.Slot = generation, c.slot.Load()
+		table.Put(r)
+	}
+	return r, nil
+}
+
+// hasPredecessor reports whether the storage still holds any shard of a dropped group with the same name, and one of
+// the two groups is partitioned. Their keys and slots could then collide, whatever the IDs. s.mu is held.
+func (s *Shards) hasPredecessor(c *localCopy) bool {
+	if ks := s.spansOf(c.groupName).Keyspace(); ks != 0 || !c.isPartitioned() {
+		return ks != c.part.GetKeyspaceId()
+	}
+	for n := range s.owners {
+		if n.groupName == c.groupName {
+			return true
+		}
+	}
+	return false
+}
+
+// storesClaim reports whether a copy's claim must survive a restart. Without data there is nothing to claim, except
+// the slot of an agent, which may outlive the node.
+func (c *localCopy) storesClaim() bool {
+	return !c.group.IsDataless() || c.isPartitioned() && c.group.Socket != ""
+}
+
+// rewriteClaim durably changes an existing claim, but not its generation or slot. c.recordLock is held.
+func (s *Shards) rewriteClaim(c *localCopy, change func(*metapb.ShardCopy)) error {
+	next := proto.CloneOf(c.record)
+	if change(next); proto.Equal(next, c.record) {
+		return nil
+	}
+	if err := s.store.SetShardCopies(next); err != nil {
+		return err
+	}
+	c.record = next
 	return nil
 }
 
@@ -92,8 +184,8 @@ func (c *localCopy) mayHaveAcked(replica base.ReplicaID) bool {
 }
 
 // drop deletes the data of a replica that was removed. If the node has no storage for the group, the claim remains, and
-// the next start with a storage deletes the data.
-func (s *Shards) drop(ctx context.Context, c *localCopy) error {
+// the next start with a storage deletes the data. drop records an event unless reason is empty.
+func (s *Shards) drop(ctx context.Context, c *localCopy, reason string) error {
 	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
 	defer cancel()
 	if err := c.recordLock.Acquire(ctx, 1); err != nil {
@@ -104,30 +196,64 @@ func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 		return err
 	}
 	if c.record != nil && c.group != nil {
+		c.flushLoans(ctx)
 		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
 			return err
 		}
-		if err := s.store.SetShardCopy(c.id, nil); err != nil {
+		if err := s.release(c, c.storesClaim()); err != nil {
 			return err
 		}
-		c.record = nil
-		s.recordEvent(c.shardName, &eventpb.Event{
-			Kind:    eventpb.Kind_KIND_COPY_DELETED,
-			Message: "the shard has moved, or its group was dropped",
-		})
+		if reason != "" {
+			s.recordEvent(c.shardName, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_DELETED, Message: reason})
+		}
 	}
+	s.retire(c)
+	return nil
+}
+
+// release deletes a claim, and wakes the copies that it has held up. c.recordLock is held.
+func (s *Shards) release(c *localCopy, sync bool) error {
+	if err := s.store.DeleteShardCopy(c.record, sync); err != nil {
+		return err
+	}
+	c.record = nil
+	if s.unreserve(c); c.isPartitioned() {
+		for _, other := range s.copiesInSpan(c) {
+			s.wake(other)
+		}
+	}
+	return nil
+}
+
+// unreserve reverses reserve.
+func (s *Shards) unreserve(c *localCopy) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.owners[c.shardName] != c {
+		return
+	}
+	if delete(s.owners, c.shardName); c.isPartitioned() {
+		table := s.spansOf(c.groupName)
+		table.Remove(c.part)
+		table.broadcast()
+	}
+}
+
+// retire forgets a copy that has no data any more, or resets it if its shard has a new replica. c.recordLock is held.
+func (s *Shards) retire(c *localCopy) {
+	s.unreserve(c)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.bytes.Add(-c.status.Bytes)
 	c.removed, c.started, c.core, c.status, c.failures = false, false, leadership.Copy{}, shard.Status{}, failures{}
-	if s.owners[c.shardName] == c {
-		delete(s.owners, c.shardName)
-	}
-	if _, replaced := s.store.State(c.id); !replaced {
+	if s.copies[c.id] == c {
+		if _, replaced := s.store.State(c.id); replaced {
+			return
+		}
 		delete(s.copies, c.id)
-		c.retired = true
 	}
-	return nil
+	delete(s.parts, partID{c.id, c.shard})
+	c.retired = true
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/node/store"
@@ -19,10 +20,13 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// localCopy is the copy of a shard on this node.
+// localCopy is the copy of a shard on this node. Its shard and its range never change.
 type localCopy struct {
 	shardName
 	id      base.RangeID
+	part    *metapb.ShardCopy            // keyspace, span and first known generation; nil in a modulo group
+	span    shard.Span                   // that of part
+	slot    atomic.Uint32                // shard.Copy.Slot; valid while the copy is claimed
 	group   *Group                       // nil: this node has no storage for the group
 	serving atomic.Pointer[servingRight] // nil unless the copy leads
 	backups atomic.Pointer[backupRunner] // nil unless the copy leads, and has a repository or a schedule
@@ -42,6 +46,7 @@ type localCopy struct {
 	running    bool                    // a goroutine is executing Shards.run for this copy
 	removed    bool                    // the replica was removed: delete its data
 	retired    bool                    // its data is deleted, and a new replica gets a new localCopy
+	outdated   *outdated               // nil while the copy takes ordinary steps
 	waitReason string                  // why the latest step could not complete, or ""
 	status     shard.Status            // the latest status that the storage has reported
 	statusAt   time.Time               // when that status was requested
@@ -94,6 +99,21 @@ type servingRight struct {
 	epoch uint64
 	term  uint64
 	lease atomic.Pointer[store.Lease]
+}
+
+func (c *localCopy) isPartitioned() bool { return c.part != nil }
+
+// isShardOf reports whether a descriptor of the copy's range names the copy's shard.
+func (c *localCopy) isShardOf(d *metapb.RangeDescriptor) bool {
+	return shard.ID(desc.ShardNumber(d)) == c.shard
+}
+
+// viewOf returns the state of a copy's replica, or nil if the replica is gone or stands for another shard.
+func (s *Shards) viewOf(c *localCopy) *apply.View {
+	if view := s.store.View(c.id); view != nil && c.isShardOf(view.Descriptor) {
+		return view
+	}
+	return nil
 }
 
 // leads implements shard.Copy.Leads.
@@ -162,18 +182,21 @@ func (s *Shards) run(c *localCopy) {
 func (s *Shards) step(c *localCopy) (done bool, err error) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	view := s.store.View(c.id)
+	if s.isOutdated(c) {
+		return false, s.cutOrDrop(ctx, c)
+	}
+	view := s.viewOf(c)
 	isWitness := view != nil && desc.ReplicaOn(view.Descriptor, s.cfg.Node).GetKind() == desc.Witness
 	if isWitness && s.owner(c.shardName) == c { // the node restarted before it could delete an earlier replica's data
-		return false, s.drop(ctx, c)
+		return false, s.drop(ctx, c, replicaRemoved)
 	}
 	c.mu.Lock()
 	// Read the state under the lock, so that onReplicaChanged cancels the step if the role changes from now on.
 	st, ok := s.store.State(c.id)
 	if removed := c.removed; removed || c.retired || !ok || view == nil {
 		c.mu.Unlock()
-		if removed {
-			return false, s.drop(ctx, c)
+		if removed && !c.isPartitioned() { // a partitioned copy has been woken, and is outdated in its next step
+			return false, s.drop(ctx, c, replicaRemoved)
 		}
 		return true, nil
 	}
@@ -191,7 +214,7 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	c.policy, c.replacing = f.Policy, isReplacing(f.Descriptor)
 	s.updateBackups(c)
 	c.mu.Unlock()
-	if !isWitness {
+	if !isWitness && len(s.overlapping(c)) == 0 {
 		// A detached agent needs no retry, because it wakes its copies when it attaches.
 		if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) {
 			return false, err

@@ -23,12 +23,15 @@ func (g *Group) IsDataless() bool { return g.Shards > 0 || shard.Supports(g.Stor
 
 // CheckSettings returns an error if the group in the cluster is not the one that this process expects. A process that
 // assumes another number of shards would assign work to them differently, so some work would have two owners.
-func (g *Group) CheckSettings(dataless bool, shards uint32) error {
+func (g *Group) CheckSettings(dataless bool, shards uint32, partition metapb.ShardPartition) error {
 	switch {
 	case g.IsDataless() && !dataless:
 		return fmt.Errorf("%s exists and has data, but this process stores none: choose another name for the group",
 			g.Name)
-	case g.Shards > 0 && uint32(g.Shards) != shards:
+	case g.Shards > 0 && g.Partition != shard.Partition(partition):
+		return fmt.Errorf("shard group %s has another partition than this process expects: use the same one "+
+			"everywhere (see cairn shard-group show), or choose another name for the group", g.Name)
+	case g.Shards > 0 && g.Partition == shard.Modulo && uint32(g.Shards) != shards:
 		return fmt.Errorf("shard group %s has %d shards, but this process expects %d: use the same number everywhere, "+
 			"or choose another name for the group", g.Name, shards, g.Shards)
 	}
@@ -65,7 +68,7 @@ func (c *localCopy) checkDataless(settings *metapb.ShardSettings) error {
 			return err
 		}
 	}
-	return c.group.CheckSettings(settings.Dataless, settings.GroupShards)
+	return c.group.CheckSettings(settings.Dataless, settings.GroupShards, settings.Partition)
 }
 
 // askSuccessor reports whether a replica would take a dataless shard now, and otherwise cancels the hand-over. A

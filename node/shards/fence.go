@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -117,12 +118,13 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	if c == nil {
 		return nil, fmt.Errorf("%s is not a shard of this node", id)
 	}
+	overlap := s.awaitCut(ctx, c)
 	if err := c.recordLock.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
 	defer c.recordLock.Release(1)
 	st, ok := s.store.State(id)
-	view := s.store.View(id)
+	view := s.viewOf(c)
 	switch {
 	case !ok || view == nil || st.Replica != replica:
 		return nil, fmt.Errorf("replica %s is not on this node", replica)
@@ -134,12 +136,15 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
 	case view.Descriptor.Shard.Lineage.GetId() != req.Lineage: // the answer would describe other data
 		return nil, errNotMarked
+	case errors.Is(overlap, errNotCut) && c.record == nil:
+		// The copy has acknowledged nothing, and the replica's term keeps it from following a former leader later.
+		return &nodepb.FenceResponse{}, nil
 	}
 	if view.Descriptor.Shard.Dataless && s.stopping.Load() {
 		return nil, errNodeStopping
 	}
 	var held shard.Held
-	err := c.checkCapabilities(view.Descriptor)
+	err := cmp.Or(c.checkCapabilities(view.Descriptor), overlap)
 	epoch := leadership.Epoch(view.Descriptor, req.Term)
 	if err == nil {
 		err = s.enterEpoch(ctx, c, view.Descriptor, epoch)

@@ -155,7 +155,7 @@ func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string)
 // descriptorOf returns the descriptor of a copy's range, or nil if the replica is gone. For a hibernated replica it
 // reads the disk, so a summary of many shards must not call it.
 func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
-	if view := s.store.View(c.id); view != nil {
+	if view := s.viewOf(c); view != nil {
 		return view.Descriptor
 	}
 	return nil

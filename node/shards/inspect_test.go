@@ -26,7 +26,7 @@ func TestCopyingIncludesHibernatedRanges(t *testing.T) {
 			}
 			n.Observers.Replicas = []store.ReplicaObserver{s}
 		})
-		s.add(id, shardName{"orders", 0}).status = shard.Status{
+		s.add(&metapb.ShardCopy{RangeId: uint64(id), Group: "orders"}).status = shard.Status{
 			Bytes:     100,
 			Followers: []shard.Follower{{Replica: 2, BytesLeft: 60}},
 		}

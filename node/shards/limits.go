@@ -15,7 +15,12 @@ const (
 	// slowChoiceGrace is how long a new leader waits for a further answer if the chosen copy would take long to start
 	// leading. That answer may show that a quicker copy is safe too.
 	slowChoiceGrace = time.Second
-	// callTimeout limits Follow and Confirm. longCallTimeout limits Drop, and the time for which Lead may make no
+	// cutWait is how long Fence and Follow of a new shard wait for the local Cut. It allows for several syncs. After
+	// that, a copy on another node gets the chance to lead.
+	cutWait = 500 * time.Millisecond
+	// indexPage is the number of descriptors that an outdated copy reads at once. It usually needs one or two.
+	indexPage = 16
+	// callTimeout limits Follow, Confirm and Cut. longCallTimeout limits Drop, and the time for which Lead may make no
 	// progress. Those two calls may have to delete or recover much data.
 	callTimeout     = 10 * time.Second
 	longCallTimeout = 5 * time.Minute

@@ -71,10 +71,10 @@ func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
 	if _, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch)); err != nil {
 		s.cfg.Logger.Warn("cannot fence a copy from before a recovery", "shard", c.shardName, "error", err)
 	}
-	if err := s.store.SetShardCopy(c.id, nil); err != nil {
+	s.markUnclaimed(c)
+	if err := s.release(c, true /* sync */); err != nil {
 		return err
 	}
-	c.record = nil
 	s.recordEvent(c.shardName, &eventpb.Event{
 		Kind:    eventpb.Kind_KIND_COPY_UNKNOWN,
 		Message: "the shard was recovered from another copy; this one is kept",

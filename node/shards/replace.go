@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/agentwire"
@@ -136,6 +134,9 @@ func (c *localCopy) interruptIfStopped(d *metapb.RangeDescriptor) {
 // enterEpoch makes sure that the storage has the data that an epoch belongs to. It must precede Fence and Follow, and a
 // copy leads only after Fence. c.recordLock is held.
 func (s *Shards) enterEpoch(ctx context.Context, c *localCopy, d *metapb.RangeDescriptor, epoch uint64) error {
+	if err := s.checkUnclaimed(ctx, c); err != nil {
+		return err
+	}
 	discardErr := s.discardIfEnded(ctx, c, d) // a failure matters only if the present data was stopped
 	if err := s.switchLineage(ctx, c, d, epoch); err != nil {
 		return err
@@ -223,15 +224,7 @@ func (s *Shards) updateClaim(c *localCopy, change func(*metapb.ShardCopy)) error
 	if err := s.claim(c, c.record.GetReplicaId()); err != nil {
 		return err
 	}
-	next := proto.CloneOf(c.record)
-	if change(next); proto.Equal(next, c.record) {
-		return nil
-	}
-	if err := s.store.SetShardCopy(c.id, next); err != nil {
-		return err
-	}
-	c.record = next
-	return nil
+	return s.rewriteClaim(c, change)
 }
 
 // withRecord calls f with c.recordLock held.

@@ -15,7 +15,6 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/reshard"
-	"github.com/cairndb/cairn/shard"
 )
 
 // This file has the steps of a split or merge during which the shards still serve.
@@ -274,15 +273,4 @@ func (s *Shards) ShardAt(ctx context.Context, keyspace uint64, key []byte) (*met
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	return s.router.Descriptor(ctx, base.KeyspaceID(keyspace), key)
-}
-
-func (c *localCopy) splitter() (shard.Splitter, error) {
-	if c.group == nil {
-		return nil, errNoStorage
-	}
-	splitter, ok := c.group.Storage.(shard.Splitter)
-	if !ok {
-		return nil, errors.New("the storage cannot split shards")
-	}
-	return splitter, nil
 }

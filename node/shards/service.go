@@ -26,6 +26,7 @@ import (
 // response is a request of the lender, and the next request is the answer to it.
 type service struct {
 	shard.Storage
+	shard.Splitter
 	shards  *Shards
 	group   *Group
 	lender  *store.Lender
@@ -80,6 +81,7 @@ var (
 func newService(s *Shards, g *Group) *service {
 	v := &service{shards: s, group: g, lender: s.store.NewLender(g.Name), changed: make(chan struct{}, 1)}
 	v.Storage = shard.Owner(v.runTask)
+	v.Splitter = v.Storage.(shard.Splitter)
 	return v
 }
 
@@ -213,11 +215,15 @@ func (v *service) respond(session *serviceSession, arrived base.Instant) (*clust
 	if session.ctx.Err() != nil {
 		return nil, errSessionEnded
 	}
-	resp, handedOver := &clusterpb.OwnResponse{Owned: map[uint32]uint64{}}, session.handedOver.Load()
+	resp := &clusterpb.OwnResponse{Owned: map[uint32]uint64{}, Spans: map[uint32]*clusterpb.OwnedSpan{}}
+	handedOver := session.handedOver.Load()
 	for id, t := range session.tasks {
 		switch {
 		case t.ctx.Err() == nil && !handedOver:
 			resp.Owned[id], t.announced = uint64(t.Epoch), true
+			if v.group.Partition != shard.Modulo {
+				resp.Spans[id] = &clusterpb.OwnedSpan{Start: []byte(t.Span.Start), End: []byte(t.Span.End)}
+			}
 		case !t.announced:
 			v.release(t, "" /* failure */)
 		case t.withdrawnAt.IsZero():

@@ -14,6 +14,8 @@
 //	failover.go  how long to wait for an unresponsive leader
 //	policy.go    conversion to an in-sync set, and never_lead
 //	claim.go     which range owns the data of a shard, and its deletion
+//	outdated.go  cuts or drops a copy whose shard has split, merged or moved
+//	overlap.go   keeps the copies of a partitioned group from overlapping
 //	recovery.go  before and after cairn recover
 //	replace.go   restores and upgrades
 //	monitor.go   reads the status of a storage, and paces its copying
@@ -44,6 +46,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/events"
@@ -66,6 +69,8 @@ type Group struct {
 	// Shards is the number of shards of a dataless group, which the node creates if necessary. Without Storage and
 	// Socket, the owner is a separate process, which calls Own.
 	Shards int
+	// Partition is that of the group that Shards describes.
+	Partition shard.Partition
 }
 
 // CheckGroups returns the errors of a configuration.
@@ -83,6 +88,9 @@ func CheckGroups(groups []Group) (errs []error) {
 		if g.Shards > 0 && g.Storage != nil && !shard.Supports(g.Storage, shard.Dataless) {
 			errs = append(errs, fmt.Errorf("shard group %q: only a shard.Owner can name its number of shards: "+
 				"create a group with data with cairn shard-group create", g.Name))
+		}
+		if g.Partition != shard.Modulo && g.Shards == 0 {
+			errs = append(errs, fmt.Errorf("shard group %q: a partition needs the initial number of shards", g.Name))
 		}
 		if g.Storage != nil && g.Socket != "" || g.Storage == nil && g.Socket == "" && g.Shards == 0 {
 			errs = append(errs,
@@ -140,11 +148,19 @@ type Shards struct {
 
 	mu      sync.Mutex
 	running bool
-	copies  map[base.RangeID]*localCopy
-	owners  map[shardName]*localCopy // the copies that have data in a storage (see claim)
+	copies  map[base.RangeID]*localCopy // the copy of the shard that each range stands for now
+	parts   map[partID]*localCopy       // all copies of partitioned shards, including outdated ones
+	spans   map[string]*spans           // by the name of the group
+	owners  map[shardName]*localCopy    // the copies that have data in a storage (see claim)
 
 	obstructed      map[*localCopy]bool // copies whose obstacle, or its end, has to be reported; guarded by mu
 	obstacleChanged chan struct{}       // wakes reportObstacles; capacity 1
+}
+
+// partID identifies a shard of a partitioned group. Its range stands for another shard after each split or merge.
+type partID struct {
+	id    base.RangeID
+	shard shard.ID
 }
 
 // shardName identifies a shard for its storage and for users.
@@ -182,6 +198,8 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 		monitors:        make(map[*Group]*monitor),
 		handOvers:       semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
 		copies:          make(map[base.RangeID]*localCopy),
+		parts:           make(map[partID]*localCopy),
+		spans:           make(map[string]*spans),
 		owners:          make(map[shardName]*localCopy),
 		obstructed:      make(map[*localCopy]bool),
 		reviewsDue:      make(chan struct{}, 1),
@@ -209,11 +227,15 @@ func (s *Shards) Start() {
 	}
 	s.mu.Lock()
 	s.running = s.ctx.Err() == nil
+	parts := slices.Collect(maps.Values(s.parts))
 	s.mu.Unlock()
 	for _, c := range s.allCopies() {
 		c.mu.Lock()
 		c.removed = c.removed || !s.store.Has(c.id)
 		c.mu.Unlock()
+		s.wake(c)
+	}
+	for _, c := range parts {
 		s.wake(c)
 	}
 	s.wg.Go(s.reportObstacles)
@@ -244,7 +266,7 @@ func (s *Shards) Stop() {
 // OnReplicaChanged implements store.ReplicaObserver.
 func (s *Shards) OnReplicaChanged(ch raftgroup.StateChange) {
 	c := s.findCopy(ch.Range)
-	if c == nil && !ch.Destroyed {
+	if !ch.Destroyed && (c == nil || ch.Descriptor != nil && !c.isShardOf(ch.Descriptor)) {
 		c = s.getOrCreateCopy(ch.Descriptor)
 	}
 	if c != nil {
@@ -260,35 +282,71 @@ func (s *Shards) OnApplied(a store.Applied) {
 	}
 }
 
-// findCopy returns the copy of a range, or nil.
+// findCopy returns the copy of the shard that a range stands for now, or nil.
 func (s *Shards) findCopy(id base.RangeID) *localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.copies[id]
 }
 
-// getOrCreateCopy returns the copy of a range, and creates it if necessary. It returns nil if the range does not stand
-// for a shard.
+// getOrCreateCopy returns the copy of a range, and creates it if necessary. If the range stood for another shard
+// before, the copy of that shard becomes outdated. getOrCreateCopy returns nil if the range does not stand for a shard,
+// or if a later shard has replaced that of d.
 func (s *Shards) getOrCreateCopy(d *metapb.RangeDescriptor) *localCopy {
 	if d.GetShard() == nil {
 		return nil
 	}
-	return s.add(base.RangeID(d.RangeId), shardName{d.Shard.Group, shard.ID(desc.ShardNumber(d))})
+	r := &metapb.ShardCopy{RangeId: d.RangeId, Group: d.Shard.Group, Shard: desc.ShardNumber(d)}
+	if !desc.Partitioned(d) {
+		return s.add(r)
+	}
+	r.KeyspaceId, r.Start, r.End, r.Generation = d.KeyspaceId, d.Start, d.End, d.Generation
+	s.mu.Lock()
+	former := s.copies[base.RangeID(d.RangeId)]
+	if former != nil && !former.isShardOf(d) && d.Generation < former.part.Generation {
+		s.mu.Unlock()
+		return nil
+	}
+	c := s.addLocked(r)
+	s.copies[c.id] = c
+	s.mu.Unlock()
+	if former != nil && former != c {
+		former.onReplicaChanged(&raftgroup.StateChange{Destroyed: true})
+		s.wake(former)
+	}
+	return c
 }
 
-func (s *Shards) add(id base.RangeID, n shardName) *localCopy {
+// add returns the copy that a claim describes, and creates it if necessary. It does not store the claim.
+func (s *Shards) add(r *metapb.ShardCopy) *localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.copies[id] == nil {
-		c := &localCopy{id: id, shardName: n, woken: make(chan struct{}, 1), recordLock: semaphore.NewWeighted(1)}
-		if i := slices.IndexFunc(s.cfg.Groups, func(g Group) bool { return g.Name == n.groupName }); i >= 0 {
-			c.group = &s.cfg.Groups[i]
-		}
-		s.copies[id] = c
-	}
-	return s.copies[id]
+	return s.addLocked(r)
 }
 
+func (s *Shards) addLocked(r *metapb.ShardCopy) *localCopy {
+	id, n, partitioned := base.RangeID(r.RangeId), shardName{r.Group, shard.ID(r.Shard)}, r.KeyspaceId != 0
+	c := s.copies[id]
+	if partitioned {
+		c = s.parts[partID{id, n.shard}]
+	}
+	if c != nil {
+		return c
+	}
+	c = &localCopy{id: id, shardName: n, woken: make(chan struct{}, 1), recordLock: semaphore.NewWeighted(1)}
+	if i := slices.IndexFunc(s.cfg.Groups, func(g Group) bool { return g.Name == n.groupName }); i >= 0 {
+		c.group = &s.cfg.Groups[i]
+	}
+	if partitioned {
+		c.part, c.span, s.parts[partID{id, n.shard}] = r, agentwire.DecodeSpan(r), c
+	} else {
+		c.slot.Store(r.Shard)
+		s.copies[id] = c
+	}
+	return c
+}
+
+// allCopies returns the present copy of each range.
 func (s *Shards) allCopies() []*localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -92,6 +92,9 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 	if err := c.checkCapabilities(f.Descriptor); err != nil {
 		return err
 	}
+	if err := s.awaitCut(ctx, c); err != nil {
+		return err
+	}
 	epoch := leadership.CurrentEpoch(f.Descriptor)
 	if err := c.withRecord(ctx, func() error { return s.enterEpoch(ctx, c, f.Descriptor, epoch) }); err != nil {
 		return err
@@ -242,6 +245,9 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 	goal := shard.Copy{
 		Group:         c.groupName,
 		ID:            c.shard,
+		Partition:     shard.Partition(d.Shard.Partition),
+		Span:          c.span,
+		Slot:          c.slot.Load(),
 		Replica:       uint64(f.Replica),
 		Epoch:         shard.Epoch(leadership.CurrentEpoch(d)),
 		Upstream:      d.Shard.Upstream,

@@ -31,22 +31,40 @@ func (s *Store) ShardCopies() (out []*metapb.ShardCopy, err error) {
 	return out, it.Error()
 }
 
-// SetShardCopy durably stores the record of this node's copy of the shard that the range stands for, or deletes it if c
-// is nil.
-func (s *Store) SetShardCopy(id base.RangeID, c *metapb.ShardCopy) error {
-	raw, err := proto.Marshal(c)
-	if err != nil {
-		return err
-	}
+// SetShardCopies stores records of this node's copies, atomically and durably.
+func (s *Store) SetShardCopies(copies ...*metapb.ShardCopy) error {
 	b := s.eng.NewBatch()
-	if c == nil {
-		err = b.Delete(keys.RaftShardCopy(id))
-	} else {
-		err = b.Set(keys.RaftShardCopy(id), raw)
+	for _, c := range copies {
+		raw, err := proto.Marshal(c)
+		if err == nil {
+			err = b.Set(shardCopyKey(c), raw)
+		}
+		if err != nil {
+			b.Close()
+			return err
+		}
 	}
-	if err != nil {
+	return commitSync(b)
+}
+
+// DeleteShardCopy deletes the record of a copy. Without sync, the deletion becomes durable with the next record that is
+// stored, or earlier.
+func (s *Store) DeleteShardCopy(c *metapb.ShardCopy, sync bool) error {
+	b := s.eng.NewBatch()
+	if err := b.Delete(shardCopyKey(c)); err != nil {
 		b.Close()
 		return err
 	}
-	return commitSync(b)
+	if sync {
+		return commitSync(b)
+	}
+	defer b.Close()
+	return b.CommitNoSync()
+}
+
+func shardCopyKey(c *metapb.ShardCopy) []byte {
+	if c.KeyspaceId != 0 {
+		return keys.RaftShardPart(base.RangeID(c.RangeId), c.Shard)
+	}
+	return keys.RaftShardCopy(base.RangeID(c.RangeId))
 }

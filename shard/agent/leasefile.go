@@ -36,7 +36,7 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 			err = errors.Join(fmt.Errorf("lease file %s: %w", path, err), file.Close())
 		}
 	}()
-	const words = 3 + maxShards + 1 // version, node, deadline; one epoch per shard; wait
+	const words = 3 + maxShards + 1 // version, node, deadline; one epoch per slot; wait
 	if err := platform.TryLock(file); err != nil {
 		return nil, fmt.Errorf("another agent is running: %w", err)
 	}
@@ -56,9 +56,9 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 	return f, nil
 }
 
-func (f *leaseFile) holds(shard uint32, epoch uint64) bool {
+func (f *leaseFile) holds(slot uint32, epoch uint64) bool {
 	defer runtime.KeepAlive(f)
-	return f.rights.Holds(shard, epoch, now())
+	return f.rights.Holds(slot, epoch, now())
 }
 
 // close ends all rights. It unlocks explicitly, because the mapping keeps the file open.

@@ -119,6 +119,9 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if _, ok := a.storage.(shard.Replacer); ok && slices.Contains(req.Features, agentwire.FeatureReplace) {
 		resp.Features = append(resp.Features, agentwire.FeatureReplace)
 	}
+	if _, ok := a.storage.(shard.Splitter); ok && slices.Contains(req.Features, agentwire.FeatureSplit) {
+		resp.Features = append(resp.Features, agentwire.FeatureSplit)
+	}
 	if _, ok := a.storage.(shard.Configurable); ok && slices.Contains(req.Features, agentwire.FeatureConfigure) {
 		resp.Features = append(resp.Features, agentwire.FeatureConfigure)
 	}

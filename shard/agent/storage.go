@@ -16,7 +16,7 @@ import (
 
 // This file passes the node's calls to the storage.
 
-var errShardNumber = status.Errorf(codes.InvalidArgument, "shard numbers must be below %d", maxShards)
+var errShardNumber = status.Errorf(codes.InvalidArgument, "the slot of a shard must be below %d", maxShards)
 
 // Fence implements agentpb.AgentServer.
 func (a *server) Fence(ctx context.Context, req *agentpb.FenceRequest) (*agentpb.FenceResponse, error) {
@@ -32,7 +32,7 @@ func (a *server) Follow(ctx context.Context, req *agentpb.FollowRequest) (*agent
 // Lead implements agentpb.AgentServer. The copy serves once Lend has granted it the right to do so.
 func (a *server) Lead(ctx context.Context, req *agentpb.LeadRequest) (*agentpb.LeadResponse, error) {
 	c := a.decode(req.Copy)
-	if c.ID >= maxShards {
+	if c.Slot >= maxShards {
 		return nil, errShardNumber
 	}
 	return &agentpb.LeadResponse{}, a.storage.Lead(ctx, c)
@@ -154,12 +154,40 @@ func (a *server) Switch(ctx context.Context, req *agentpb.SwitchRequest) (*agent
 	return &agentpb.SwitchResponse{}, r.Switch(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), lineage)
 }
 
+// SplitKey implements agentpb.AgentServer.
+func (a *server) SplitKey(ctx context.Context, req *agentpb.SplitKeyRequest) (*agentpb.SplitKeyResponse, error) {
+	s, ok := a.storage.(shard.Splitter)
+	if !ok {
+		return a.UnimplementedAgentServer.SplitKey(ctx, req)
+	}
+	key, err := s.SplitKey(ctx, shard.ID(req.Shard), req.ByLoad)
+	return &agentpb.SplitKeyResponse{Key: key}, err
+}
+
+// PrepareCut implements agentpb.AgentServer.
+func (a *server) PrepareCut(ctx context.Context, req *agentpb.PrepareCutRequest) (*agentpb.PrepareCutResponse, error) {
+	s, ok := a.storage.(shard.Splitter)
+	if !ok {
+		return a.UnimplementedAgentServer.PrepareCut(ctx, req)
+	}
+	return &agentpb.PrepareCutResponse{}, s.PrepareCut(ctx, agentwire.DecodeCut(req.Cut))
+}
+
+// Cut implements agentpb.AgentServer.
+func (a *server) Cut(ctx context.Context, req *agentpb.CutRequest) (*agentpb.CutResponse, error) {
+	s, ok := a.storage.(shard.Splitter)
+	if !ok {
+		return a.UnimplementedAgentServer.Cut(ctx, req)
+	}
+	return &agentpb.CutResponse{}, s.Cut(ctx, agentwire.DecodeCut(req.Cut))
+}
+
 // decode decodes a copy and supplies its functions. Copy.Leads reads the lease file, and Copy.Notify reaches the node
 // through the Watch stream.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
 	var requests atomic.Uint64
-	c.HasLease = func() bool { return c.ID < maxShards && a.file.holds(uint32(c.ID), uint64(c.Epoch)) }
+	c.HasLease = func() bool { return c.Slot < maxShards && a.file.holds(c.Slot, uint64(c.Epoch)) }
 	c.FailoverAfter = func() time.Duration { return time.Duration(a.failoverAfter.Load()) }
 	c.Leads = func() bool {
 		leads := c.HasLease()

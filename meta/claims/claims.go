@@ -1,0 +1,182 @@
+// Package claims decides what a node does with an outdated copy: a copy of a partitioned shard for which the node has
+// no replica.
+//
+// In a modulo group such a copy is deleted. In a partitioned group, its shard may have split or merged, and the new
+// shards may count on its data. The node may not even have seen that change, because a Raft snapshot can skip it. So
+// the node first finds the shards that now cover the copy's span, and then cuts the copy, drops it, or waits.
+//
+// A claim is the node's durable record of a copy. The results of a cut are claimed before the storage's Cut, and its
+// sources are released afterwards. So two claims overlap only while a cut is unfinished, and the one with the lower
+// generation is its source. A shard gets no call of the storage while the claim of another shard overlaps it.
+//
+// node/shards/outdated.go carries out the decisions.
+package claims
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
+)
+
+// CutPatience is how long a node repeats a failing Cut at least. The alternative is to copy all data over the network.
+const CutPatience = 5 * time.Second
+
+// Facts is what a node knows about an outdated copy.
+type Facts struct {
+	Node        base.NodeID
+	Claim       *metapb.ShardCopy
+	Overlapping []*metapb.ShardCopy // see Table.Overlapping
+	// Descriptors are from local replicas and from the index. They may be stale, overlap each other, and leave gaps.
+	Descriptors  []*metapb.RangeDescriptor
+	GroupDropped bool
+	// Copies has the claimed copy and the other sources of Origin, by shard. It omits those that the storage lacks.
+	Copies       map[uint32]Copy
+	CutFailedFor time.Duration // the time since the first failed Cut began, or 0
+}
+
+// Copy is the state of a local copy.
+type Copy struct {
+	Position leadership.Position
+	Whole    bool
+	InUse    bool // a call of Follow or Lead may be running
+}
+
+// Action is what the node does with an outdated copy.
+type Action int
+
+// Actions.
+const (
+	// Wait keeps the copy. The node repeats the decision with newer descriptors.
+	Wait Action = iota
+	// Keep is like Wait, but the copy cannot be cut. So the node has no data of the shards that have replaced it.
+	Keep
+	// Cut claims the results of Facts.Origin, and calls the storage's Cut.
+	Cut
+	// Drop deletes the copy, and whatever a failed Cut has left of its results.
+	Drop
+	// Release ends the claim of a copy that the storage does not have. The results of its cut remain.
+	Release
+)
+
+// Step is an action with its reason.
+type Step struct {
+	Action Action
+	Reason string
+}
+
+// Origin returns the cut that has ended the claim's shard, or nil if no descriptor has it.
+func (f *Facts) Origin() *metapb.ShardCut {
+	if i := slices.IndexFunc(f.Descriptors, f.isResult); i >= 0 {
+		return f.Descriptors[i].Shard.Origin
+	}
+	return nil
+}
+
+// Decide returns the next step for an outdated copy.
+func Decide(f *Facts) Step {
+	for _, other := range f.Overlapping {
+		if other.Generation < f.Claim.Generation {
+			return Step{Wait, fmt.Sprintf("the copy of shard %d is not cut yet", other.Shard)}
+		}
+	}
+	_, exists := f.Copies[f.Claim.Shard]
+	cutBegan, replaced := len(f.Overlapping) > 0, slices.ContainsFunc(f.Descriptors, f.isSuccessor)
+	origin := f.Origin()
+	fits := origin != nil && !slices.ContainsFunc(origin.From, f.lacks)
+	need := f.need(fits || cutBegan)
+	switch {
+	case f.GroupDropped:
+		return Step{Drop, "its group was dropped"}
+	case !exists && (cutBegan || replaced):
+		return Step{Action: Release}
+	case fits && (need != "" || f.CutFailedFor < CutPatience):
+		return f.cut(origin)
+	case need != "" && origin != nil && !cutBegan:
+		return Step{Keep, "it cannot be cut, and " + need}
+	case need != "":
+		return Step{Wait, need}
+	case fits || cutBegan:
+		return Step{Drop, "the storage has failed to cut it, and other nodes hold the new shards"}
+	case replaced:
+		return Step{Drop, "the shard has split or merged without this copy"}
+	}
+	return Step{Drop, "the shard has moved"}
+}
+
+func (f *Facts) cut(origin *metapb.ShardCut) Step {
+	for _, source := range origin.From {
+		if f.Copies[source.Id].InUse { // a late Follow would create the source again
+			return Step{Wait, fmt.Sprintf("the replica of shard %d has not ended yet", source.Id)}
+		}
+	}
+	return Step{Action: Cut}
+}
+
+// lacks reports whether the node has no whole copy of a source at exactly its closing position.
+func (f *Facts) lacks(source *metapb.ShardPart) bool {
+	c := f.Copies[source.Id]
+	return !c.Whole || c.Position != leadership.PositionOf(source.Position)
+}
+
+// need returns why some key of the copy may still be needed, or "". counted is set if the leader may have counted the
+// copy among those that hold the new shards.
+func (f *Facts) need(counted bool) string {
+	for key := f.Claim.Start; ; {
+		d := f.newest(key)
+		if d == nil || d.Generation < f.Claim.Generation {
+			return "the present shards of its span are not known yet"
+		}
+		if reason := f.neededBy(d, counted); reason != "" {
+			return reason
+		}
+		if key = d.End; len(key) == 0 || !contains(f.Claim, key) {
+			return ""
+		}
+	}
+}
+
+func (f *Facts) neededBy(d *metapb.RangeDescriptor, counted bool) string {
+	id, epoch := d.Shard.Id, d.ShardLeader.GetEpoch()
+	switch own := desc.ReplicaOn(d, f.Node); {
+	case id == f.Claim.Shard && own != nil && own.Kind != desc.Witness:
+		return "the node is still a member of the shard"
+	case epoch < leadership.Epoch(&metapb.RangeDescriptor{Recovery: d.Recovery}, 0 /* term */):
+		return fmt.Sprintf("shard %d has had no leader since its recovery", id) // this may be its last data
+	case !d.Shard.Unsettled || !f.isResult(d): // only a settled shard splits or merges again
+	case counted:
+		return fmt.Sprintf("shard %d is not settled", id)
+	case epoch <= d.Shard.EpochFloor:
+		// A leader proves that another node has cut its copy. This node cannot wait until the shard is settled, because
+		// that leader may need it for a majority.
+		return fmt.Sprintf("shard %d has had no leader yet", id)
+	}
+	return ""
+}
+
+// newest returns the descriptor with the highest generation that contains a key, or nil.
+func (f *Facts) newest(key []byte) (best *metapb.RangeDescriptor) {
+	for _, d := range f.Descriptors {
+		if contains(d, key) && d.Generation > best.GetGeneration() {
+			best = d
+		}
+	}
+	return best
+}
+
+// isResult reports whether a shard was cut directly from the claim's shard.
+func (f *Facts) isResult(d *metapb.RangeDescriptor) bool {
+	return slices.ContainsFunc(d.Shard.Origin.GetFrom(), func(p *metapb.ShardPart) bool {
+		return p.Id == f.Claim.Shard
+	})
+}
+
+// isSuccessor reports whether a later shard owns keys of the claim's shard.
+func (f *Facts) isSuccessor(d *metapb.RangeDescriptor) bool {
+	return d.Shard.Id != f.Claim.Shard && d.Generation > f.Claim.Generation &&
+		(contains(d, f.Claim.Start) || contains(f.Claim, d.Start))
+}
