@@ -60,8 +60,9 @@ func loadCluster(ctx context.Context, host *hostFlag, s *simulate.Scenario) erro
 
 // liveCluster collects the state of the cluster.
 type liveCluster struct {
-	live  simulate.Live
-	loads map[uint64]*metapb.NodeLoad
+	live        simulate.Live
+	loads       map[uint64]*metapb.NodeLoad
+	descriptors []*metapb.RangeDescriptor
 }
 
 func (l *liveCluster) addNodes(infos *clusterpb.ListNodesResponse) {
@@ -109,6 +110,7 @@ func (l *liveCluster) addRanges(state *clusterpb.StatusResponse, listed *cluster
 	}
 	for id, r := range descriptors {
 		d, entry := r.Descriptor_, seen[id]
+		l.descriptors = append(l.descriptors, d)
 		out := scheduler.PlannerRange(d)
 		out.Leader, out.Load, out.Bytes = base.NodeID(entry.GetLeaderNode()), entry.GetRate(), l.estimateBytes(d)
 		l.live.Ranges = append(l.live.Ranges, out)
@@ -147,7 +149,7 @@ func (l *liveCluster) loadPolicies(ctx context.Context, cl clusterpb.ClusterClie
 			stored = append(stored, resp.Stored)
 		}
 	}
-	p := scheduler.Policies(stored)
+	p := scheduler.Policies(stored, l.descriptors...)
 	l.live.Policy = &p
 	return nil
 }

@@ -72,3 +72,22 @@ func WithShardSettings(d *metapb.RangeDescriptor, s *metapb.ShardSettings) *meta
 	next.Shard = s
 	return next
 }
+
+// AppliesTo reports whether the policy of a single shard applies to a shard of the same group. In a partitioned group,
+// a policy belongs to a span, so the successors of a shard inherit it.
+func AppliesTo(p *metapb.ShardPolicy, d *metapb.RangeDescriptor) bool {
+	if p.Span == nil {
+		return p.RangeId == d.RangeId
+	}
+	return EndAfter(p.Span.End, d.Start) && EndAfter(d.End, p.Span.Start)
+}
+
+// OwnPlacement returns the settings in which a shard differs from the policy of its group, or nil. group may be nil.
+func OwnPlacement(group *metapb.PolicyRecord, d *metapb.RangeDescriptor) *metapb.PlacementPolicy {
+	for _, p := range group.GetShards() {
+		if AppliesTo(p, d) {
+			return p.Placement
+		}
+	}
+	return nil
+}

@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"slices"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // Shard returns the settings of one shard as a record, with the generation of its group's record. Settings that the
@@ -61,6 +63,34 @@ func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.Polic
 		}
 	}
 	return p, nil
+}
+
+// Isolate returns a copy of a partitioned group's record in which the placement that a shard has inherited is listed
+// under the shard's ID. Shard and WithShard can then read and replace it without affecting the shard's siblings.
+func Isolate(group *metapb.PolicyRecord, d *metapb.RangeDescriptor) *metapb.PolicyRecord {
+	p := proto.CloneOf(group)
+	p.Shards = nil
+	add := func(shard uint32, start, end []byte, placement *metapb.PlacementPolicy) {
+		span := &metapb.ShardPart{Start: start, End: end}
+		p.Shards = append(p.Shards, &metapb.ShardPolicy{Shard: shard, Span: span, Placement: placement})
+	}
+	for _, s := range group.Shards {
+		if !desc.AppliesTo(s, d) {
+			p.Shards = append(p.Shards, s)
+			continue
+		}
+		if bytes.Compare(s.Span.Start, d.Start) < 0 {
+			add(s.Shard, s.Span.Start, d.Start, s.Placement)
+		}
+		if len(d.End) > 0 && desc.EndAfter(s.Span.End, d.End) {
+			add(s.Shard, d.End, s.Span.End, s.Placement)
+		}
+	}
+	if own := desc.OwnPlacement(group, d); own != nil {
+		add(d.Shard.Id, d.Start, d.End, own)
+	}
+	slices.SortStableFunc(p.Shards, func(a, b *metapb.ShardPolicy) int { return cmp.Compare(a.Shard, b.Shard) })
+	return p
 }
 
 func findShard(group *metapb.PolicyRecord, shard uint32) (int, bool) {

@@ -103,6 +103,11 @@ func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
 // setDescriptor stores a newer descriptor. After a split, the left range keeps the load of the whole shard until both
 // parts are measured. The sum of their node so remains right.
 func (s *Scheduler) setDescriptor(r *rangeInfo, d *metapb.RangeDescriptor) {
+	if desc.Partitioned(d) && !desc.SameSpan(d, r.desc) {
+		s.policyOutdated = s.policyOutdated || slices.ContainsFunc(s.policyRecords, func(p *metapb.PolicyRecord) bool {
+			return p.GetKeyspaceId() == d.KeyspaceId && len(p.Shards) > 0
+		})
+	}
 	if d.Shard.GetOrigin() != nil && d.Shard.Id != r.desc.GetShard().GetId() {
 		r.unmeasured, r.provisionalUntil = true, s.now.Add(cutWarmup)
 		s.holdShardLoad(d, 0 /* delta */)
@@ -334,7 +339,14 @@ func plannerState(s metapb.NodeState) allocator.NodeState {
 
 // SetPolicies replaces all stored policies.
 func (s *Scheduler) SetPolicies(records []*metapb.PolicyRecord) {
-	s.policy, s.busyThreshold = Policies(records), busyThresholdOf(records)
+	var shards []*metapb.RangeDescriptor
+	for _, r := range s.ranges {
+		if desc.Partitioned(r.desc) {
+			shards = append(shards, r.desc)
+		}
+	}
+	s.policy, s.busyThreshold = Policies(records, shards...), busyThresholdOf(records)
+	s.policyRecords, s.policyOutdated = records, false
 	s.snap.SetPolicy(s.policy)
 	for _, id := range slices.Sorted(maps.Keys(s.nodes)) {
 		s.updateNode(id)

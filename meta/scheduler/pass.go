@@ -17,6 +17,9 @@ func (s *Scheduler) TakePass() *allocator.Pass {
 // decide runs the planner, and records the pass if it made a decision. The planner modifies the snapshot, so the input
 // must be copied beforehand, even though the copy may not be needed.
 func (s *Scheduler) decide() ([]allocator.Decision, []allocator.BlockedGoal) {
+	if s.policyOutdated {
+		s.SetPolicies(s.policyRecords)
+	}
 	p := allocator.Pass{Seed: s.rand.Uint64(), Limit: s.policy.Moves}
 	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() &&
 		s.now >= s.nextRecordAt && ranges <= maxRecordedRanges {

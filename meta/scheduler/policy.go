@@ -9,11 +9,14 @@ import (
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // Policies returns the effective policy: the stored records, with all defaults filled in. A keyspace inherits from the
 // cluster's record. The number of replicas of Cairn's own keyspaces is not inherited.
-func Policies(records []*metapb.PolicyRecord) allocator.Policy {
+//
+// The policy of a single shard of a partitioned group applies to a span, and is resolved only for the given ranges.
+func Policies(records []*metapb.PolicyRecord, ranges ...*metapb.RangeDescriptor) allocator.Policy {
 	var cluster *metapb.PolicyRecord
 	stored := make(map[base.KeyspaceID]*metapb.PolicyRecord, len(records))
 	for _, r := range records {
@@ -59,16 +62,30 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 	}
 	p.EnsureDefaults()
 	observeKeyspaces(&p)
-	for id, r := range stored {
-		if len(r.Shards) > 0 && p.Ranges == nil {
+	override := func(group *metapb.PolicyRecord, id uint64, own *metapb.PlacementPolicy) {
+		placement := p.Keyspaces[base.KeyspaceID(group.KeyspaceId)]
+		if overridePlacement(&placement, own); len(own.GetConstraints()) > 0 {
+			placement = withAgent(placement, group.ShardGroup)
+		}
+		if p.Ranges == nil {
 			p.Ranges = make(map[base.RangeID]allocator.Placement)
 		}
-		for _, shard := range r.Shards {
-			placement := p.Keyspaces[id]
-			if overridePlacement(&placement, shard.Placement); len(shard.Placement.GetConstraints()) > 0 {
-				placement = withAgent(placement, r.ShardGroup)
+		p.Ranges[base.RangeID(id)] = placement
+	}
+	for _, group := range stored {
+		for _, shard := range group.Shards {
+			if shard.Span == nil {
+				override(group, shard.RangeId, shard.Placement)
 			}
-			p.Ranges[base.RangeID(shard.RangeId)] = placement
+		}
+	}
+	for _, d := range ranges {
+		if !desc.Partitioned(d) {
+			continue
+		}
+		group := stored[base.KeyspaceID(d.KeyspaceId)]
+		if own := desc.OwnPlacement(group, d); own != nil {
+			override(group, d.RangeId, own)
 		}
 	}
 	return p

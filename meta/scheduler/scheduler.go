@@ -130,6 +130,8 @@ type Scheduler struct {
 	pendingLoads []pendingLoad // ordered by time
 
 	policy         allocator.Policy
+	policyRecords  []*metapb.PolicyRecord
+	policyOutdated bool // a new shard may have inherited a placement that policy lacks
 	busyThreshold  busyThreshold
 	medianCapacity medianCapacity
 	relocations    map[base.RangeID]*metapb.Operation // running relocations

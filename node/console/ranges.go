@@ -14,9 +14,9 @@ import (
 
 // keyspace holds the facts about a keyspace that are needed to describe its ranges.
 type keyspace struct {
-	name             string
-	constraints      []*metapb.Constraint
-	shardConstraints map[uint64][]*metapb.Constraint // by range ID; these replace the keyspace's constraints
+	name        string
+	constraints []*metapb.Constraint
+	stored      *metapb.PolicyRecord // may be nil
 }
 
 // addKeyspaces adds the keyspaces, and returns them by id.
@@ -27,10 +27,7 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 		// Leave out the name of the shard group, which would add an implicit constraint for the group's agent.
 		placementOnly := &metapb.PolicyRecord{Placement: stored.GetPlacement()}
 		p := policy.Keyspace(id, placementOnly, policy.Of(r.policies, 0 /* ks: the whole cluster */)).Placement
-		k := keyspace{name: name, constraints: p.Constraints, shardConstraints: map[uint64][]*metapb.Constraint{}}
-		for _, own := range stored.GetShards() {
-			k.shardConstraints[own.RangeId] = own.Placement.GetConstraints()
-		}
+		k := keyspace{name: name, constraints: p.Constraints, stored: stored}
 		entry, shards := keyspaceEntry{Constraints: formatConstraints(p.Constraints)}, group.GetShards()
 		if desc.PartitionedGroup(group) { // its record has only the initial number of shards
 			entry.Partition, shards = enumName("SHARD_PARTITION_", group.Partition), uint32(len(r.ranges))
@@ -119,7 +116,7 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 		}
 	}
 	constraints := k.constraints
-	if own := k.shardConstraints[d.RangeId]; len(own) > 0 {
+	if own := desc.OwnPlacement(k.stored, d).GetConstraints(); len(own) > 0 {
 		e.Constraints, constraints = formatConstraints(own), own
 	}
 	copies := e.Voters

@@ -219,11 +219,14 @@ func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnin
 		placement = own
 	}
 	// A shard's constraints may require more replicas than the group has under the new policy.
-	for _, shard := range p.Shards {
-		own := effective.Ranges[base.RangeID(shard.RangeId)]
+	for _, d := range c.descriptors() {
+		own, ok := effective.Ranges[base.RangeID(d.RangeId)]
+		if !ok || d.KeyspaceId != p.KeyspaceId {
+			continue
+		}
 		if err := own.Validate(); err != nil {
-			return nil, refuse(fmt.Sprintf("shard %s/%d: %v", p.ShardGroup, shard.Shard, err),
-				fmt.Sprintf("change it with cairn policy set --shard %s/%d", p.ShardGroup, shard.Shard))
+			name := fmt.Sprintf("%s/%d", p.ShardGroup, desc.ShardNumber(d))
+			return nil, refuse(fmt.Sprintf("shard %s: %v", name, err), "change it with cairn policy set --shard "+name)
 		}
 	}
 	if p.ShardGroup != "" {
@@ -258,7 +261,7 @@ func (c *cluster) policyWith(p *metapb.PolicyRecord) allocator.Policy {
 	others := slices.DeleteFunc(slices.Clone(c.policies), func(o *metapb.PolicyRecord) bool {
 		return o.KeyspaceId == p.KeyspaceId
 	})
-	return scheduler.Policies(append(others, p))
+	return scheduler.Policies(append(others, p), c.descriptors()...)
 }
 
 // localities lists the localities and attributes of the nodes, with the number of nodes for each.

@@ -15,16 +15,18 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // policyScope is what a policy applies to: the cluster, a keyspace, or one shard of it.
 type policyScope struct {
-	keyspace base.KeyspaceID    // 0: the cluster
-	group    *metapb.ShardGroup // set if the keyspace is a shard group
-	shard    *uint32
-	rangeID  base.RangeID // the shard's range, if shard is set
+	keyspace    base.KeyspaceID    // 0: the cluster
+	group       *metapb.ShardGroup // set if the keyspace is a shard group
+	shard       *uint32
+	rangeID     base.RangeID            // the shard's range, if shard is set
+	partitioned *metapb.RangeDescriptor // that range, if the group is partitioned
 }
 
 // scope resolves the name of a keyspace, and optionally one of its shards. An empty name stands for the cluster.
@@ -47,6 +49,10 @@ func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (po
 		case k.Name != keyspace:
 		case shard == nil:
 			return s, nil
+		case desc.PartitionedGroup(k.ShardGroup):
+			s.partitioned, err = sysrecords.FindShard(ctx, m.cfg.Cluster, keyspace, *shard)
+			s.rangeID = base.RangeID(s.partitioned.GetRangeId())
+			return s, err
 		case *shard < k.ShardGroup.GetShards():
 			s.rangeID = base.RangeID(k.First.GetRangeId() + uint64(*shard))
 			return s, nil
@@ -71,6 +77,10 @@ func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord,
 	}
 	own := &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: updated.Placement}
 	updated.Placement, updated.Cluster = old.Placement, nil
+	if d := s.partitioned; d != nil {
+		own.RangeId, own.Span = 0, &metapb.ShardPart{Start: d.Start, End: d.End}
+		updated = policy.Isolate(updated, d)
+	}
 	return policy.WithShard(updated, own)
 }
 
@@ -100,6 +110,9 @@ func (m *Manager) Policy(
 	}
 	if s.shard == nil {
 		return stored, effective, nil
+	}
+	if s.partitioned != nil {
+		stored = policy.Isolate(stored, s.partitioned)
 	}
 	return policy.Shard(stored, *s.shard, nil /* inherited */), policy.Shard(stored, *s.shard, effective.Placement), nil
 }

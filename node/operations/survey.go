@@ -203,7 +203,7 @@ func (c *cluster) meanBytes() int64 {
 // snapshot returns the cluster in the form that the planner takes.
 func (c *cluster) snapshot() *allocator.Snapshot {
 	s := allocator.NewSnapshot()
-	s.SetPolicy(scheduler.Policies(c.policies))
+	s.SetPolicy(scheduler.Policies(c.policies, c.descriptors()...))
 	for _, r := range c.nodes {
 		s.SetNode(c.node(r))
 	}
@@ -211,6 +211,13 @@ func (c *cluster) snapshot() *allocator.Snapshot {
 		s.Put(c.ranges[i].forPlanner())
 	}
 	return s
+}
+
+func (c *cluster) descriptors() (all []*metapb.RangeDescriptor) {
+	for i := range c.ranges {
+		all = append(all, c.ranges[i].RangeDescriptor)
+	}
+	return all
 }
 
 func (r *rangeState) forPlanner() allocator.Range {

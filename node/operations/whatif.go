@@ -67,7 +67,7 @@ func (m *Manager) assumedPolicy(
 	ctx context.Context, c *cluster, req *clusterpb.WhatIfRequest,
 ) (allocator.Policy, error) {
 	if req.Placement == nil {
-		return scheduler.Policies(c.policies), nil
+		return scheduler.Policies(c.policies, c.descriptors()...), nil
 	}
 	scope, err := m.scope(ctx, req.Keyspace, req.Shard)
 	if err != nil {

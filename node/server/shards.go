@@ -31,6 +31,9 @@ func (s *clusterService) ListShards(
 		return nil, err
 	}
 	total := rec.ShardGroup.Shards
+	if desc.PartitionedGroup(rec.ShardGroup) {
+		return s.services.listPartitioned(ctx, rec, req)
+	}
 	if req.First >= total {
 		return nil, &base.Refused{
 			For:     base.RefusedUnknown,
@@ -40,7 +43,10 @@ func (s *clusterService) ListShards(
 	}
 	req.Limit = min(req.Limit, total-req.First, maxListedShards)
 	answers := s.services.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
-	resp := &clusterpb.ListShardsResponse{Group: groupStatus(rec, answers)}
+	resp := &clusterpb.ListShardsResponse{Group: s.services.groupStatus(ctx, rec, answers)}
+	if req.Limit > 1 && req.First+req.Limit < total {
+		resp.Next = req.First + req.Limit
+	}
 	for i := range req.Limit {
 		resp.Shards = append(resp.Shards, &clusterpb.ShardStatus{Shard: req.First + i})
 	}
@@ -61,6 +67,51 @@ func (s *clusterService) ListShards(
 		for _, d := range s.services.indexedShards(ctx, rec, req) {
 			add(d)
 		}
+	}
+	return resp, ctx.Err()
+}
+
+// listPartitioned is ListShards for a partitioned group. Both the nodes and the index may still list shards that have
+// ended. A single shard that serves cannot have ended, so it needs no scan of the index.
+func (c *services) listPartitioned(
+	ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.ListShardsRequest,
+) (*clusterpb.ListShardsResponse, error) {
+	req.Limit = min(req.Limit, maxListedShards)
+	answers := c.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
+	resp := &clusterpb.ListShardsResponse{Group: c.groupStatus(ctx, rec, answers)}
+	var known []*metapb.RangeDescriptor
+	copies := map[uint32][]*clusterpb.CopyStatus{}
+	for _, a := range answers {
+		for _, st := range a.status.GetShards() {
+			if st.Descriptor_.GetKeyspaceId() == rec.KeyspaceId {
+				known, copies[st.Shard] = append(known, st.Descriptor_), append(copies[st.Shard], st.Copies...)
+			}
+		}
+	}
+	var indexErr error
+	if req.Limit > 1 || req.Limit == 1 && !slices.ContainsFunc(copies[req.First], (*clusterpb.CopyStatus).GetServes) {
+		ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
+		defer cancel()
+		index := sysrecords.Serializable(c.node().Router)
+		indexed, err := sysrecords.IndexedShards(ctx, index, base.KeyspaceID(rec.KeyspaceId))
+		known, indexErr = append(known, indexed...), err
+	}
+	for _, d := range desc.LiveShards(known) {
+		switch id := d.Shard.Id; {
+		case id < req.First || req.Limit == 1 && id != req.First:
+		case len(resp.Shards) < int(req.Limit):
+			resp.Shards = append(resp.Shards, &clusterpb.ShardStatus{Shard: id, Descriptor_: d, Copies: copies[id]})
+		case resp.Next == 0:
+			resp.Next = id
+		}
+	}
+	switch n := len(resp.Shards); {
+	case req.Limit == 1 && n == 0 && indexErr != nil:
+		return nil, status.Errorf(codes.Unavailable, "no node reports a copy of %s/%d", rec.Name, req.First)
+	case req.Limit == 1 && n == 0:
+		return nil, sysrecords.NoShard(rec.Name, req.First, known...)
+	case req.Limit > 1 && n == int(req.Limit) && indexErr != nil: // the nodes may have more
+		resp.Next = resp.Shards[n-1].Shard + 1
 	}
 	return resp, ctx.Err()
 }
@@ -176,13 +227,15 @@ func (c *services) groupStatuses(ctx context.Context) (out []*clusterpb.ShardGro
 		c.Logger.Debug("cannot read the shard groups", "error", err)
 	}
 	for _, rec := range records {
-		out = append(out, groupStatus(rec, answers))
+		out = append(out, c.groupStatus(ctx, rec, answers))
 	}
 	return out
 }
 
-func groupStatus(rec *metapb.KeyspaceRecord, answers []nodeAnswer) *clusterpb.ShardGroupStatus {
-	g := &clusterpb.ShardGroupStatus{Record: rec}
+func (c *services) groupStatus(
+	ctx context.Context, rec *metapb.KeyspaceRecord, answers []nodeAnswer,
+) *clusterpb.ShardGroupStatus {
+	g := &clusterpb.ShardGroupStatus{Record: rec, Shards: rec.ShardGroup.Shards}
 	for _, a := range answers {
 		for _, agent := range a.status.GetAgents() {
 			if agent.Group == rec.Name {
@@ -200,7 +253,25 @@ func groupStatus(rec *metapb.KeyspaceRecord, answers []nodeAnswer) *clusterpb.Sh
 			}
 		}
 	}
+	if desc.PartitionedGroup(rec.ShardGroup) {
+		g.Shards = c.countShards(ctx, g)
+	}
 	return g
+}
+
+// countShards returns the number of shards of a partitioned group. If the index lags or is unavailable, the nodes'
+// counts are a lower bound.
+func (c *services) countShards(ctx context.Context, g *clusterpb.ShardGroupStatus) uint32 {
+	ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
+	defer cancel()
+	start, end := route.IndexSpan(base.KeyspaceID(g.Record.KeyspaceId), nil)
+	req := &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true, Serializable: true}
+	resp, _ := c.node().Router.Range(ctx, base.KeyspaceMeta, req)
+	leaders := uint32(0)
+	for _, a := range g.Agents {
+		leaders += a.Leaders
+	}
+	return max(uint32(resp.GetCount()), leaders, 1)
 }
 
 // checkUnused returns an error if name is a shard group that has recently served clients.

@@ -3,6 +3,7 @@ package shards
 import (
 	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -16,13 +17,14 @@ import (
 func (s *Shards) Inspect(
 	ctx context.Context, req *clusterpb.ListShardsRequest,
 ) (agents []*clusterpb.AgentStatus, shards []*clusterpb.ShardStatus) {
+	selected := s.selectCopies(req)
 	for i := range s.cfg.Groups {
 		g := &s.cfg.Groups[i]
 		if req.Group != "" && req.Group != g.Name {
 			continue
 		}
 		a := &clusterpb.AgentStatus{NodeId: uint64(s.cfg.Node), Group: g.Name, Endpoint: g.Endpoint}
-		requested, err := readStatus(ctx, g, req.First, req.Limit)
+		requested, err := readStatus(ctx, g, selected)
 		if err != nil {
 			a.Problem = reasonOf(err)
 		} else if v, ok := g.Storage.(*service); ok {
@@ -40,7 +42,7 @@ func (s *Shards) Inspect(
 			if st.Serves {
 				a.Leaders++
 			}
-			if isRequested(c, req) {
+			if selected[c] {
 				st.Triggers, st.Hot = s.monitors[g].resizer.explain(c.shard)
 				shards = append(shards, &clusterpb.ShardStatus{
 					Shard:       uint32(c.shard),
@@ -55,13 +57,13 @@ func (s *Shards) Inspect(
 		a.BackupProblems = counts.Backups.Problems
 		agents = append(agents, a)
 	}
-	return agents, append(shards, s.inspectWitnesses(req)...)
+	return agents, append(shards, s.inspectWitnesses(selected)...)
 }
 
 // inspectWitnesses describes the node's witnesses of the requested shards. The node needs no agent for their groups.
-func (s *Shards) inspectWitnesses(req *clusterpb.ListShardsRequest) (out []*clusterpb.ShardStatus) {
+func (s *Shards) inspectWitnesses(selected map[*localCopy]bool) (out []*clusterpb.ShardStatus) {
 	for _, c := range s.allCopies() {
-		if isRequested(c, req) && s.store.Has(c.id) && s.kindOf(c) == desc.Witness {
+		if selected[c] && s.kindOf(c) == desc.Witness {
 			out = append(out, &clusterpb.ShardStatus{
 				Shard:       uint32(c.shard),
 				Descriptor_: s.descriptorOf(c),
@@ -72,9 +74,27 @@ func (s *Shards) inspectWitnesses(req *clusterpb.ListShardsRequest) (out []*clus
 	return out
 }
 
-func isRequested(c *localCopy, req *clusterpb.ListShardsRequest) bool {
-	n := uint32(c.shard)
-	return (req.Group == "" || req.Group == c.groupName) && n >= req.First && n-req.First < req.Limit
+// selectCopies returns the local copies of the requested shards. The IDs of a partitioned group have gaps, so its page
+// may reach beyond req.First + req.Limit.
+func (s *Shards) selectCopies(req *clusterpb.ListShardsRequest) map[*localCopy]bool {
+	groups := map[string][]*localCopy{}
+	for _, c := range s.allCopies() {
+		if req.Limit > 0 && (req.Group == "" || req.Group == c.groupName) && uint32(c.shard) >= req.First &&
+			s.findCopy(c.id) == c && s.store.Has(c.id) {
+			groups[c.groupName] = append(groups[c.groupName], c)
+		}
+	}
+	selected := map[*localCopy]bool{}
+	for _, copies := range groups {
+		slices.SortFunc(copies, func(a, b *localCopy) int { return cmp.Compare(a.shard, b.shard) })
+		hasGaps := req.Limit > 1 && desc.Partitioned(s.descriptorOf(copies[0]))
+		for i, c := range copies {
+			if uint32(c.shard)-req.First < req.Limit || hasGaps && i < int(req.Limit) {
+				selected[c] = true
+			}
+		}
+	}
+	return selected
 }
 
 // Copying returns the progress of the new copies of the shards that this node leads.
@@ -100,13 +120,19 @@ func isLearner(r *metapb.Replica) bool {
 	return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER && r.Kind == desc.Copy
 }
 
-// readStatus asks the storage about n shards. It asks about at least one, to find out whether the storage answers.
-func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*shard.Status, error) {
+// readStatus asks the storage about its selected copies. It asks about at least one shard, to find out whether the
+// storage answers.
+func readStatus(ctx context.Context, g *Group, selected map[*localCopy]bool) (map[shard.ID]*shard.Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	ids := make([]shard.ID, max(n, 1))
-	for i := range ids {
-		ids[i] = shard.ID(first) + shard.ID(i)
+	var ids []shard.ID
+	for c := range selected {
+		if c.group == g {
+			ids = append(ids, c.shard)
+		}
+	}
+	if slices.Sort(ids); len(ids) == 0 {
+		ids = append(ids, 0)
 	}
 	all, err := g.Storage.Status(ctx, ids...)
 	out := make(map[shard.ID]*shard.Status, len(all))

@@ -25,6 +25,8 @@ import (
 
 // Ranges changes the ranges of shards that split or merge. ranges.Controller implements it.
 type Ranges interface {
+	// CheckPlacement returns the reason why operations or policies forbid a merge, or a split if stay is move.
+	CheckPlacement(ctx context.Context, stay, move *metapb.RangeDescriptor) error
 	// AllocateShards reserves n consecutive shard IDs in the group of d.
 	AllocateShards(ctx context.Context, d *metapb.RangeDescriptor, n int) (first uint32, err error)
 	AllocateRange(context.Context) (base.RangeID, error)

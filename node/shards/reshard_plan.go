@@ -34,7 +34,10 @@ func (s *Shards) plan(ctx context.Context, a *attempt) (err error) {
 	if err := cmp.Or(s.refresh(a), a.request.Check(), s.checkNodes(a)); err != nil {
 		return err
 	}
-	r := &a.request
+	r, home := &a.request, a.homeIndex()
+	if err := s.ranges.CheckPlacement(ctx, r.Sources[home], r.Sources[len(r.Sources)-1-home]); err != nil {
+		return err
+	}
 	if !r.IsMerge() && len(r.Key) == 0 {
 		a.setWaiting("the storage is choosing the key")
 		if r.Key, err = s.askForKey(ctx, a); err != nil {
@@ -142,6 +145,9 @@ func (s *Shards) gather(ctx context.Context, a *attempt) error {
 		}
 		waiting = cmp.Or(waiting, fmt.Sprintf("the leader of %s has to move to %s", desc.ShardName(other), s.cfg.Node))
 		if err := s.ranges.Gather(ctx, sources[home], other); err != nil {
+			if _, refused := errors.AsType[*base.Refused](err); refused {
+				return err
+			}
 			waiting += ": " + reasonOf(err)
 		}
 		if a.setWaiting(waiting); slices.ContainsFunc(other.Replicas, isLearner) {
