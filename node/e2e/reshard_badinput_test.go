@@ -164,12 +164,12 @@ func TestReshardDuringMoveDrainAndRollout(t *testing.T) {
 	c.wantOutput("has to move to the nodes of", "shard merge orders/3 --dry-run")
 
 	c.must("config set orders --file " + c.file("commit_delay: 1ms"))
-	c.must("config rollout orders --stages 1 --settle 2s --bake 5s")
+	c.must("config rollout orders --stages 1 --settle 1s --bake 3s")
 	c.whileWriting(func() {
 		c.must("shard merge orders/3 --wait")
 		c.must("shard split orders/5 --wait")
 	})
-	c.wantOutput("rollout +running", "op ls")
+	c.wantOutput("roll out orders v1 +running", "op ls")
 	c.awaitOutput("4 of 4 nodes changed", "events --kind rollout")
 	c.wantAllKeys()
 }
