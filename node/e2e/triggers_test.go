@@ -1,12 +1,17 @@
 package e2e
 
 import (
+	"cmp"
+	"context"
+	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/linearizability/elastic"
 )
 
@@ -53,4 +58,110 @@ func TestShardsFollowGrowthAndHotSpots(t *testing.T) {
 	c.wantOutput(`load \d+/s is above split_load`, "events --kind shard-split")
 	c.wantOutput(`below a quarter of split_size and split_load for 10s`, "events --kind shard-merged")
 	c.awaitOutput("exit 0", "debug check")
+}
+
+// repeat calls a request 40 times a second until stop is called. A failed request fails the test.
+func (c *cluster) repeat(request func(ctx context.Context, n int) error) (stop func()) {
+	ctx, cancel := context.WithCancel(c.t.Context())
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for n, tick := 0, time.Tick(25*time.Millisecond); ctx.Err() == nil; n++ {
+			if err := request(ctx, n); err != nil && ctx.Err() == nil {
+				c.t.Errorf("request %d: %v", n, err)
+			}
+			<-tick
+		}
+	})
+	stop = func() { cancel(); wg.Wait() }
+	c.t.Cleanup(stop)
+	return stop
+}
+
+// awaitGroupMetric waits until a metric of shard groups has a sum over all nodes and labels.
+func (c *cluster) awaitGroupMetric(name string, want float64) {
+	c.t.Helper()
+	c.eventually(time.Minute, func() error {
+		got := 0.0
+		for _, p := range c.alive() {
+			for series, value := range metrics(c.t, p) {
+				if strings.HasPrefix(series, "cairn_shard_group_"+name+"{") {
+					got += value
+				}
+			}
+		}
+		if got != want {
+			return fmt.Errorf("%s: got %v, want %v", name, got, want)
+		}
+		return nil
+	})
+}
+
+// wantLastingShards waits for a number of shards, and fails if one of them splits or merges during the next 30 s.
+func (c *cluster) wantLastingShards(routes *client.ShardMap, want int) {
+	c.t.Helper()
+	c.eventually(2*time.Minute, func() error {
+		if got := routes.All(); len(got) != want {
+			return fmt.Errorf("got the shards %+v, want %d", got, want)
+		}
+		return nil
+	})
+	before := routes.All()
+	<-time.After(30 * time.Second)
+	if after := routes.All(); !slices.EqualFunc(before, after, func(a, b client.ShardRoute) bool { return a.ID == b.ID }) {
+		c.t.Fatalf("got the shards %+v, want still %+v", after, before)
+	}
+}
+
+func TestHotKeyIsIsolatedAndReported(t *testing.T) {
+	t.Parallel()
+	c := startDatabase(t, "orders", "orders", "orders")
+	routes := c.createWithTriggers("--partition key", "split_load=20", "merge_after=5s")
+	db := shardkv.NewClient(routes)
+	defer db.Close()
+	stop := c.repeat(func(ctx context.Context, n int) error {
+		_, _, err := db.Get(ctx, cmp.Or(map[int]string{0: "a", 10: "z"}[n%20], "hot"))
+		return err
+	})
+	c.wantLastingShards(routes, 3)
+	const reason = `load 3\d/s is above split_load=20, but the shard has only the key "hot"`
+	name := fmt.Sprint("orders/", routes.Find("hot").ID)
+	c.awaitOutput(reason, "shard why "+name)
+	c.wantOutput(name+" +"+reason, "events --kind hot-shard")
+	c.wantOutput(name, "status")
+	c.awaitGroupMetric("hot_shards", 1)
+	c.awaitGroupMetric("automatic_splits_total", 2)
+
+	stop()
+	c.awaitGroupMetric("automatic_merges_total", 2)
+	c.awaitGroupMetric("hot_shards", 0)
+}
+
+func TestAutomaticChangesRespectLagCapAndOperator(t *testing.T) {
+	t.Parallel()
+	c := startDatabase(t, "orders", "orders", "orders")
+	routes := c.createWithTriggers("--partition hash --shards 2", "split_size=off", "merge_after=5s")
+	db := shardkv.NewClient(routes)
+	defer db.Close()
+	for i := range 100 {
+		mustDo(t, db.Put(t.Context(), fmt.Sprint(i), make([]byte, 1024)))
+	}
+	c.wantOutput("exit 0", "shard split orders/1 --wait")
+	c.wantLastingShards(routes, 3)
+	c.awaitOutput("right neighbor: an operator has created the boundary", "shard why orders/0")
+
+	// A majority would suffice for the protocol.
+	c.procs[2].term()
+	c.wantOutput("exit 0", "policy set --keyspace orders split_size=40KiB max_shards=3")
+	c.awaitOutput(`above split_size=40KiB, but .*the copy on \S+ has not caught up`, "shard why orders/0")
+	c.procs[2].start()
+	c.awaitOutput("the group has reached max_shards=3", "shard why orders/0")
+	c.awaitGroupMetric("split_overdue_shards", 1)
+	c.wantOutput("exit 0", "policy set --keyspace orders max_shards=default merge=off")
+	c.awaitGroupMetric("automatic_splits_total", 1)
+
+	c.wantOutput("exit 0", "policy set --keyspace orders split_size=default")
+	c.wantOutput(`(?s)split_size +512MiB +no.*merge +off +yes`, "policy show --keyspace orders")
+	c.wantLastingShards(routes, 4)
+	c.wantOutput("exit 0", "policy set --keyspace orders merge=on")
+	c.wantLastingShards(routes, 3)
 }
