@@ -169,7 +169,7 @@ search: ## run N (300) clusters of real nodes in virtual time; SUITE=scenarios r
 	$(suite)
 
 .PHONY: jepsen
-jepsen: build ## inject faults into real processes; SUITE=quick, watch, shards, postgres, witness or endurance (root)
+jepsen: build ## disturb real processes; SUITE=quick, watch, shards, splits, postgres, witness or endurance (root)
 	go build -o bin/jepsen ./cmd/jepsen
 	tools/jepsen.sh $(or $(SUITE),default) $(if $(FOR),--for $(FOR)) $(JEPSEN_FLAGS)
 

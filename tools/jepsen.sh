@@ -42,6 +42,16 @@ define witness-2+1-moves --scenario $scenarios/2+1-moves.json "${witness[@]}"
 define witness-2+2+1-faults --scenario $scenarios/2+2+1.json "${witness[@]}" --min-operations 200000
 define witness-2+2+1-moves --scenario $scenarios/2+2+1-moves.json "${witness[@]}"
 
+# Shards that split and merge. The three groups with data serve a million operations.
+splits=(--database mixed --automatic --splits)
+define splits-majority --for 200s "${splits[@]}" key --nodes 4 --min-operations 400000 \
+	--nemesis cuts,kill-all,halves,pause-agent,kill-node-only,clock-drift,disk-error-sync,replace-database-disk,rolling
+define splits-async --for 120s "${splits[@]}" hash --nodes 3 --async --workload spread --min-operations 300000 \
+	--nemesis cuts,isolate-leader,restart-agent
+define splits-witness --for 140s "${splits[@]}" key --nodes 3 --topology 2+1 --min-operations 300000 \
+	--nemesis cuts,crash-machine,cut-link,stale-copy,lose-database-disk
+define splits-owners --for 100s "${splits[@]}" hash --nodes 4 --owners --clients 6 --nemesis cuts,pause-node-only
+
 define quick-keys --for 130s --workload register,set,append,bank,monotonic,liveness
 define quick-ranges --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix \
 	--nemesis splits-merges,kill-one
@@ -50,10 +60,12 @@ define quick-members --for 60s --workload register,spread,placement,liveness \
 define quick-watch --for 50s "${watches[@]}" --clients 60 --nemesis kill-leader,pause-leader,splits-merges
 define quick-shards --for 60s --database mixed --clients 12 \
 	--nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent
+define quick-splits --for 50s "${splits[@]}" hash --nodes 4 --clients 12 \
+	--nemesis kill-at-cut,isolate-at-cut,storage-fails,storage-hangs
 define quick-postgres --for 50s "${postgres[@]}" --busy-admin \
 	--nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
 
 if ! $matched; then
-	echo "unknown suite \"$suite\" (valid suites: quick postgres witness ${names[*]})" >&2
+	echo "unknown suite \"$suite\" (valid suites: quick postgres splits witness ${names[*]})" >&2
 	exit 2
 fi

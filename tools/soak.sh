@@ -48,6 +48,8 @@ servers test-servers
 newest-postgres test-servers POSTGRES=newest
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick
+jepsen-splits jepsen SUITE=splits
+search-splits search N=300 FIRST=$seed SEARCH_FLAGS=--splits
 END
 )
 check search search FIRST="$seed" N=0 SEARCH_FLAGS="--keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"

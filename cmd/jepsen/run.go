@@ -42,6 +42,7 @@ type runFlags struct {
 	report, output           string
 	binary, database         string
 	flaw, topology           string
+	splits                   jepsen.Splits
 	scenarioFile             string
 	scenario                 *jepsen.Scenario // nil without scenarioFile
 	minRate, minQuietRate    float64
@@ -86,6 +87,10 @@ Nemeses that this machine cannot run are skipped.`,
 			"`MODE` is postgres, or a way to run shardkv: embedded, agent (as a separate process) or mixed")
 	fs.StringVar(&f.topology, "topology", "",
 		"give the database's shards a witness; `NAME` is 2+1 or 2+2+1, and further nodes are spares")
+	fs.StringVar(&f.splits.Partition, "splits", "", "split and merge shards all the time; `PARTITION` is key or hash")
+	fs.BoolVar(&f.splits.Automatic, "automatic", false, "with --splits: let Cairn split and merge by size and load too")
+	fs.BoolVar(&f.splits.Async, "async", false, "with --splits: let leaders acknowledge writes alone")
+	fs.BoolVar(&f.splits.Owners, "owners", false, "with --splits: split a second group, which has no data")
 	fs.StringVar(&f.scenarioFile, "scenario", "",
 		"`FILE` of a scenario with PostgreSQL, which sets the cluster, the workloads and the order of the faults")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
@@ -201,6 +206,9 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	if onlyShards && slices.Contains(f.workloads, "all") {
 		f.workloads = database.Workloads()
 	}
+	if err := f.splits.Validate(database, topologies[f.topology], f.workloads); err != nil {
+		problems = append(problems, fmt.Errorf("--splits: %w", err))
+	}
 	ks, err := selectWorkloads(f.workloads)
 	for _, k := range ks {
 		if onlyShards && !slices.Contains(database.Workloads(), k.Name) {
@@ -235,7 +243,7 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[j
 	}
 	database := jepsen.Database(f.database)
 	if database != "" && !f.endurance {
-		missing[jepsen.Ranges] = "shards do not split"
+		missing[jepsen.Ranges] = "the workloads run on shards"
 	}
 	if database == "" || database == jepsen.Postgres {
 		missing[jepsen.Shards] = "needs --database embedded, agent or mixed"
@@ -245,6 +253,9 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[j
 	}
 	if database != jepsen.Postgres {
 		missing[jepsen.PostgresServers] = "needs --database postgres"
+	}
+	if f.splits.Partition == "" {
+		missing[jepsen.Cuts] = "needs --splits"
 	}
 	maps.Copy(missing, topologies[f.topology].MissingCapabilities())
 	return missing
@@ -319,6 +330,7 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 		Loopback:  f.loopback,
 		Database:  jepsen.Database(f.database),
 		Topology:  topologies[f.topology],
+		Splits:    f.splits,
 		Flaw:      jepsen.Flaw(f.flaw),
 		Endurance: f.endurance,
 		BusyAdmin: f.busyAdmin,
@@ -364,6 +376,9 @@ func printSummary(out io.Writer, dir string, r *jepsen.Report) error {
 	}
 	if r.Roles != nil {
 		fmt.Fprintf(&b, "  %v\n", r.Roles)
+	}
+	if r.Cuts != nil {
+		fmt.Fprintf(&b, "  %s\n", strings.ReplaceAll(r.Cuts.String(), "\n", "\n  "))
 	}
 	if a := r.Admin; a != nil {
 		fmt.Fprintf(&b, "  chores of the administrator: %v\n", strings.TrimPrefix(fmt.Sprint(a.Chores), "map"))

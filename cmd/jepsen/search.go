@@ -83,6 +83,7 @@ type searchFlags struct {
 	length, cpu      time.Duration
 	twice, keepGoing bool
 	verbose, witness bool
+	splits           bool
 }
 
 func newSearch(out io.Writer) *cobra.Command {
@@ -97,6 +98,7 @@ what the files do not specify.
 Run it in the source tree. The first run compiles every package again, which takes some minutes.`,
 		Example: `  jepsen search --seeds 100
   jepsen search --seeds 1000 --witness
+  jepsen search --seeds 1000 --splits --keep-going
   jepsen search --first 5000 --for 1h --keep-going
   jepsen search --seeds 20 linearizability/jepsen/testdata/scenarios/*.json
   jepsen search --plant reading-late-unlock --cpu 5m`,
@@ -111,12 +113,13 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.IntVar(&f.nodes, "nodes", jepsen.RandomSize, "number of nodes (default: 3 to 9)")
 	fs.BoolVar(&f.witness, "witness", false,
 		"draw only clusters whose shard group has a witness, such as 2+1 and 2+2+1")
+	fs.BoolVar(&f.splits, "splits", false, "draw only clusters whose shards split and merge")
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
 	fs.BoolVar(&f.twice, "twice", false, "run each seed twice, and fail if the runs differ")
 	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
 	fs.BoolVarP(&f.verbose, "verbose", "v", false, "print the hash of each seed")
 	f.register(c)
-	c.MarkFlagsMutuallyExclusive("nodes", "witness")
+	c.MarkFlagsMutuallyExclusive("nodes", "witness", "splits")
 	return c
 }
 
@@ -151,6 +154,13 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 		len(sum.Failed), sum.Played, sum.Failed, sum.Virtual.Hours(), sum.CPU.Minutes())
 	if sum.Roles.Grows > 0 {
 		fmt.Fprintln(out, &sum.Roles)
+	}
+	if len(sum.Cuts) > 0 {
+		fmt.Fprintln(out, sum.Cuts)
+	}
+	if idle := sum.Cuts.Check(len(files) == 0); err == nil && idle != nil {
+		fmt.Fprintln(out, "FAILED:", idle)
+		err = errNotPassed
 	}
 	if err == nil && f.cover {
 		err = printUnreached(out, sum)
@@ -198,6 +208,8 @@ func (f *searchFlags) scenarios(files []string) (iter.Seq[jepsen.Scenario], erro
 			s := jepsen.Draw(f.first+i, f.nodes)
 			if f.witness {
 				s = jepsen.DrawWithWitness(f.first + i)
+			} else if f.splits {
+				s = jepsen.DrawWithSplits(f.first + i)
 			}
 			if len(given) > 0 {
 				s = given[i%uint64(len(given))]

@@ -80,7 +80,7 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 	// Use new connections to the shards: an existing connection may still lead to a machine that has lost power.
 	if c.group != nil && c.sql == nil {
 		own := *c.group
-		own.kv = newShardkvClient(own.routes)
+		own.kv = own.newShardkvClient()
 		app.group, app.ownsGroup = &own, true
 	}
 	for i := range appWorkers {

@@ -198,7 +198,7 @@ func (c *Cluster) readOnlyCommands(r *base.Rand) []string {
 		"upgrade status", "config ls", "debug check", "debug records", "debug metrics", "shard-group ls",
 	}
 	if c.group != nil {
-		shard := fmt.Sprint(groupName, "/", oneOf(r, c.group.shards...))
+		shard := c.group.shardName(oneOf(r, c.group.shards...))
 		lines = append(lines, "shard ls "+groupName, "shard-group show "+groupName,
 			"shard show "+shard, "shard why "+shard)
 	}

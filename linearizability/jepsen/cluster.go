@@ -31,6 +31,7 @@ type Config struct {
 	Loopback bool
 	Database Database
 	Topology Topology
+	Splits   Splits
 	Flaw     Flaw
 	// BusyAdmin simulates a database administrator who locks catalogs and makes mistakes. Database must be Postgres.
 	BusyAdmin bool
@@ -67,6 +68,7 @@ type Cluster struct {
 	rangeChanges   rangeChangeState
 	group          *shardGroup    // nil without a database
 	audit          *audit         // nil unless the group has a witness
+	cutter         *cutter        // nil without Config.Splits
 	sql            *sqlClient     // the group's client; nil without PostgreSQL
 	admin          *administrator // nil without Config.BusyAdmin
 	sockets        string         // directory with short links to the nodes' directories
@@ -440,6 +442,9 @@ func (c *Cluster) Close() error {
 	var errs []error
 	for _, n := range c.allNodes() {
 		errs = append(errs, n.end(syscall.SIGKILL))
+	}
+	if c.cutter != nil {
+		c.cutter.close()
 	}
 	if c.audit != nil {
 		c.audit.stop()

@@ -23,6 +23,7 @@ const (
 	diskClass       = "F09"
 	membershipClass = "F11" // also includes other faults that must begin in a healthy cluster
 	rangeClass      = "F12" // splits, merges, moves and leadership transfers
+	storageClass    = "F17"
 )
 
 // Nemesis injects one kind of fault into a running cluster.

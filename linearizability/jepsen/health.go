@@ -29,9 +29,9 @@ func (c *Cluster) healthConditions() []condition {
 	}
 }
 
-// checkHealthy waits for each health condition, and reports the conditions that are not met within the recovery limit.
-func (r *run) checkHealthy(ctx context.Context) {
-	for _, p := range r.cluster.healthConditions() {
+// checkConditions waits for each condition, and reports the conditions that are not met within the recovery limit.
+func (r *run) checkConditions(ctx context.Context, all []condition) {
+	for _, p := range all {
 		if err := r.withinRecoveryLimit(ctx, func(limit context.Context) error {
 			return eventually(limit, p.holds)
 		}); err != nil {

@@ -86,6 +86,9 @@ func (n *Node) setMayLeave(yes bool) {
 	n.leaving = yes
 }
 
+// meddledShards is the number of shards that meddle moves and pauses.
+const meddledShards = 3
+
 // meddledPolicies are the settings that meddle changes.
 var meddledPolicies = map[string][]string{
 	"replicas":       {"3", "5"},
@@ -116,7 +119,7 @@ func (m *meddler) drawCommand(ctx context.Context, r *base.Rand) string {
 		"policy set " + key + "=" + oneOf(r, meddledPolicies[key]...), "policy set " + key + "=default",
 	}
 	if c.group != nil {
-		shard := fmt.Sprint(groupName, "/", oneOf(r, c.group.shards[:3]...))
+		shard := c.group.shardName(oneOf(r, c.group.shards[:meddledShards]...))
 		lines = append(lines, "shard move "+shard+" --to "+three+wait, "shard transfer "+shard+" --to "+node,
 			"shard pause "+shard, "shard resume "+shard)
 	}
@@ -142,19 +145,12 @@ func (m *meddler) undo(ctx context.Context, finish bool) error {
 		_ = eventually(soon, func(ctx context.Context) error { return c.endOperations(ctx, changeResume) })
 		cancel()
 	}
-	lines := []string{"policy set " + strings.Join(policyKeys(), "=default ") + "=default"}
-	if c.group != nil {
-		for _, id := range c.group.shards[:3] {
-			lines = append(lines, fmt.Sprint("shard resume ", groupName, "/", id))
-		}
-	}
+	resetPolicies := "policy set " + strings.Join(policyKeys(), "=default ") + "=default"
 	// Undo everything twice: an interrupted command may take effect after the first pass, because a node may still be
 	// executing its request.
 	for pass := 0; pass < 2 && sleep(ctx, time.Duration(pass)*c.scaleTimeout(changeTimeout)); pass++ {
-		for _, line := range lines {
-			if err := c.retryCommand(ctx, r, "%s", line); err != nil {
-				return err
-			}
+		if err := errors.Join(c.retryCommand(ctx, r, "%s", resetPolicies), c.resumeShards(ctx, r)); err != nil {
+			return err
 		}
 		err := eventually(ctx, func(ctx context.Context) error { // a rollback may wait for a drained node
 			return errors.Join(c.endOperations(ctx, changeCancel), m.restoreNodes(ctx))
@@ -165,6 +161,16 @@ func (m *meddler) undo(ctx context.Context, finish bool) error {
 	}
 	m.victim.setMayLeave(false)
 	return ctx.Err()
+}
+
+// resumeShards resumes the shards that meddle may have paused.
+func (c *Cluster) resumeShards(ctx context.Context, r *base.Rand) (err error) {
+	for i := 0; c.group != nil && i < meddledShards && err == nil; i++ {
+		err = eventually(ctx, func(ctx context.Context) error {
+			return onlyError(c.runCLI(ctx, r, "shard resume %s", c.group.shardName(c.group.shards[i])))
+		})
+	}
+	return err
 }
 
 func policyKeys() []string { return slices.Sorted(maps.Keys(meddledPolicies)) }

@@ -230,7 +230,7 @@ func TestCheckHealthyReportsProblems(t *testing.T) {
 			healthy(cl, f)
 			c.damage(f)
 			r := &run{Options: Options{Limits: Limits{Recovery: 3 * time.Second}}, cluster: cl, report: &Report{}}
-			r.checkHealthy(t.Context())
+			r.checkConditions(t.Context(), r.cluster.healthConditions())
 			found := false
 			for _, x := range r.report.Failures {
 				found = found || x.Checker == c.property && strings.Contains(x.What, c.want)

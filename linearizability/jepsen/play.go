@@ -35,6 +35,7 @@ type Outcome struct {
 	CPU      time.Duration `json:"cpu_ns"`
 	Reached  []string      `json:"reached"` // the messages that processes have logged
 	Roles    *Roles        `json:"roles,omitempty"`
+	Cuts     CutTotals     `json:"cuts,omitempty"`
 }
 
 // Play runs the scenario file of the working directory in this process. The binary must have been built by Build.
@@ -61,7 +62,7 @@ func Play() error {
 		var report *Report
 		if report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
 			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
-			out.Roles = report.Roles
+			out.Roles, out.Cuts = report.Roles, report.Cuts
 		}
 	})
 	if err = errors.Join(err, failure); err != nil {

@@ -95,7 +95,7 @@ func awaitingFailover(begin beginFunc) beginFunc {
 
 // standby chooses a node with a standby of shard 0, or any node if there is none.
 func standby(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	route := c.group.routes.Route(0)
+	route := c.group.route(0)
 	for _, i := range drawNodes(c, r, c.Len()) {
 		isStandby := func(m shard.Member) bool {
 			return m.Endpoint == c.Nodes[i].endpoint && m.Node != route.Leader.Node && !m.Observer

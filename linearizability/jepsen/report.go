@@ -44,6 +44,7 @@ type Report struct {
 	Growth []*growth.Quantity `json:"growth,omitempty"` // the measurements of an endurance run
 	Admin  *AdminReport       `json:"busy_admin,omitempty"`
 	Roles  *Roles             `json:"roles,omitempty"`
+	Cuts   CutTotals          `json:"cuts,omitempty"`
 
 	Bands   []Band       `json:"bands"`
 	Leaders []LeaderMark `json:"leaders"`

@@ -212,9 +212,13 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 			}
 		}
 	}
+	if r.cluster.cutter != nil {
+		r.checkCuts(ctx, ran == stages)
+		defer r.checkLeaders()
+	}
 	if ran == stages {
 		r.checkRanges(ctx)
-		r.checkHealthy(ctx)
+		r.checkConditions(ctx, r.cluster.healthConditions())
 		r.checkOperations()
 		r.finishChores(ctx)
 	}

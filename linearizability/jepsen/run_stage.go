@@ -64,6 +64,9 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 	rep.To = r.now()
 	carried := len(r.unknownWrites)
 	r.unknownWrites = record.carriedOver()
+	if r.cluster != nil && r.cluster.cutter != nil {
+		r.cluster.cutter.reviewHistory(record.history.Ops)
+	}
 	r.check(s.Number, pool.workloads, &record.history, carried, &rep)
 	r.report.Stages = append(r.report.Stages, rep)
 	r.Logger.Info("stage ended",
@@ -153,8 +156,9 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 		close(ended)
 	}()
 	var p phases
-	stopChores := r.startChores(ctx, rand)
+	stopChores, stopCuts := r.startChores(ctx, rand), r.cluster.startCuts(ctx, rand)
 	err := r.withAdmin(ctx, rand, &p, func() error { return r.runRounds(ctx, s, pool, rand, rep, &p) })
+	stopCuts()
 	stopChores()
 	close(stop)
 	<-ended
@@ -330,6 +334,12 @@ func (r *run) awaitRecovery(ctx context.Context, pool *clientPool) error {
 	}
 	if err := r.waitRangesServe(limit, pool); err != nil {
 		return fmt.Errorf("%s after the heal, %w", r.Limits.Recovery, err)
+	}
+	if c := r.cluster; c != nil && c.cutter != nil {
+		defer c.cutter.pauseOperators()()
+		if err := eventually(limit, c.cutter.checkSettled); err != nil {
+			return fmt.Errorf("%s after the heal, %w", r.Limits.Recovery, err)
+		}
 	}
 	if err := r.waitReplicated(limit); err != nil {
 		return fmt.Errorf("%s after the heal, replicas are missing: %w", r.Limits.Recovery, err)

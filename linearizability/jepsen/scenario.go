@@ -28,6 +28,7 @@ type Scenario struct {
 	Secure          bool     `json:"secure,omitempty"`
 	Database        Database `json:"database,omitempty"`
 	Topology        Topology `json:"topology,omitzero"`
+	Splits          Splits   `json:"splits,omitzero"`
 	RoundTripMillis int64    `json:"round_trip_ms,omitempty"`     // latency between zones
 	Flags           []string `json:"flags,omitempty"`             // additional flags of cairn start
 	FailoverMillis  *uint64  `json:"failover_after_ms,omitempty"` // nil: the default
@@ -189,6 +190,7 @@ func (s *Scenario) missingCapabilities() map[Capability]string {
 	missing := s.Topology.MissingCapabilities()
 	for capability, has := range map[Capability]bool{
 		Secure:          s.Secure,
+		Cuts:            s.Splits.enabled(),
 		NoDatabase:      s.Database == "",
 		Shards:          s.Database != "" && s.Database != Postgres,
 		PostgresServers: s.Database == Postgres,
@@ -237,6 +239,7 @@ func (s *Scenario) config() (cfg Config, err error) {
 		Dir:            "/cluster",
 		Database:       s.Database,
 		Topology:       s.Topology,
+		Splits:         s.Splits,
 		Secure:         s.Secure,
 		Flags:          s.Flags,
 		RoundTrip:      time.Duration(s.RoundTripMillis) * time.Millisecond,
@@ -244,6 +247,9 @@ func (s *Scenario) config() (cfg Config, err error) {
 		formation:      round{Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond},
 	}
 	if err := s.Topology.Validate(s.Nodes, s.Database); err != nil {
+		return cfg, err
+	}
+	if err := s.Splits.Validate(s.Database, s.Topology, s.Workloads); err != nil {
 		return cfg, err
 	}
 	for _, name := range s.Formation.Nemeses {
@@ -283,6 +289,9 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		return o, only, err
 	}
 	only = stage{Name: "scenario", Rest: time.Second, Length: 40 * time.Second}
+	if s.Splits.enabled() {
+		only.Length /= 2 // cuts make each second expensive
+	}
 	for i, rd := range s.Rounds {
 		nemeses, err := lookUpByName(s, AllNemeses(), rd.Nemeses, describeNemesis)
 		if err != nil || len(nemeses) == 0 {
@@ -369,6 +378,9 @@ func (s Scenario) String() string {
 		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags)
 	if s.Topology.hasWitness() {
 		fmt.Fprintf(&b, "topology %+v\n", s.Topology)
+	}
+	if s.Splits.enabled() {
+		fmt.Fprintf(&b, "splits %+v\n", s.Splits)
 	}
 	fmt.Fprintf(&b, "formation %v, first chores %v\n", s.Formation.Nemeses, s.FirstChores)
 	fmt.Fprintf(&b, "workloads %v, chores %v, finale %v\nrounds:", s.Workloads, s.Chores, s.Finale)

@@ -26,7 +26,7 @@ func TestSeedsDrawValidScenariosWithEveryNemesisAndChore(t *testing.T) {
 		}
 	}
 	for _, n := range AllNemeses() {
-		if !drawn[n.Name] && !slices.Contains(n.Needs, PostgresServers) {
+		if !drawn[n.Name] && !slices.Contains(n.Needs, PostgresServers) && !slices.Contains(n.Needs, Cuts) {
 			t.Errorf("no seed draws the nemesis %s", n.Name)
 		}
 	}

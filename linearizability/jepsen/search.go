@@ -35,12 +35,13 @@ type Summary struct {
 	Failed       []uint64 // seeds
 	Virtual, CPU time.Duration
 	Roles        Roles           // of the scenarios with a witness
+	Cuts         CutTotals       // of the scenarios with splits
 	reached      map[string]bool // log messages
 }
 
 // Run plays scenarios until there are no more, or OnResult ends the search. After an error, the summary is incomplete.
 func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
-	sum, more := &Summary{reached: make(map[string]bool)}, true
+	sum, more := &Summary{Cuts: CutTotals{}, reached: make(map[string]bool)}, true
 	var mu sync.Mutex
 	next, stop := iter.Pull(scenarios)
 	defer stop()
@@ -95,6 +96,7 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	if len(out.Failures) > 0 {
 		sum.Failed = append(sum.Failed, s.Seed)
 	}
+	sum.Cuts.add(out.Cuts)
 	if out.Roles != nil {
 		sum.Roles.add(out.Roles)
 	}
@@ -170,6 +172,7 @@ func (s Scenario) reductions() (all []Scenario) {
 	add(s.Nodes > zones, func(s *Scenario) { s.Nodes = zones })
 	add(s.Database != "", func(s *Scenario) { s.Database = "" })
 	add(s.Topology.Observers > 0, func(s *Scenario) { s.Nodes, s.Topology.Observers = s.Nodes-s.Topology.Observers, 0 })
+	add(s.Splits.Automatic, func(s *Scenario) { s.Splits.Automatic = false })
 	add(s.Secure, func(s *Scenario) { s.Secure = false })
 	add(s.RoundTripMillis > 0, func(s *Scenario) { s.RoundTripMillis = 0 })
 	add(len(s.Flags) > 0, func(s *Scenario) { s.Flags = nil })

@@ -50,7 +50,8 @@ type shardGroup struct {
 	id     base.KeyspaceID
 	cairn  *goclient.Client
 	routes *goclient.ShardMap
-	shards []shard.ID
+	splits Splits
+	shards []shard.ID // or buckets, if the shards split
 	kv     databaseClient
 
 	workloads []string // names of the workloads that can run on the group
@@ -61,7 +62,11 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if cfg.Database == Postgres {
 		return c.addPostgres(ctx, cfg)
 	}
-	binary, err := c.build(ctx, "shardkv")
+	program := "shardkv"
+	if cfg.Splits.enabled() {
+		program = "splitprobe"
+	}
+	binary, err := c.build(ctx, program)
 	if err != nil {
 		return err
 	}
@@ -74,6 +79,9 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	}
 	for _, n := range c.databaseNodes() {
 		c.addDatabase(n, cfg.Database, binary, addresses[n.Index])
+		if cfg.Splits.enabled() {
+			c.addProbeFlags(n)
+		}
 		// Link to the node's directory, so that the files next to the socket are deleted or moved with the node's data.
 		if err := os.Symlink(n.Dir, filepath.Join(c.sockets, n.Name)); err != nil {
 			return err
@@ -94,9 +102,9 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 		n.args = append(n.args, c.securityFlags()...)
 		return
 	}
-	socket := filepath.Join(c.sockets, n.Name, "agent.sock")
+	socket := c.socket(n)
 	n.args[slices.Index(n.args, n.Dir)] = n.store
-	n.args = append(n.args, "--agent", fmt.Sprintf("group=%s,socket=%s,endpoint=%s", groupName, socket, endpoint))
+	n.args = append(n.args, "--agent", agentFlag(groupName, socket, endpoint))
 	n.agent = &Node{
 		Name:          n.Name + "-agent",
 		Log:           n.Dir + "-agent.log",
@@ -105,6 +113,12 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 		commandPrefix: n.commandPrefix,
 	}
 	n.agent.env = n.env
+}
+
+func (c *Cluster) socket(n *Node) string { return filepath.Join(c.sockets, n.Name, "agent.sock") }
+
+func agentFlag(group, socket, endpoint string) string {
+	return fmt.Sprintf("group=%s,socket=%s,endpoint=%s", group, socket, endpoint)
 }
 
 // otherAddresses returns an additional address for each node, with the given port. On the loopback interface, it uses
@@ -140,9 +154,9 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 		}
 	}
 	g := &shardGroup{dialer: c.dialer, shards: shardIDs(groupShards), workloads: cfg.Database.Workloads()}
-	if cfg.Database == Postgres {
+	if g.splits = cfg.Splits; cfg.Database == Postgres {
 		g.shards = shardIDs(postgresShards)
-	} else if cfg.Topology.hasWitness() {
+	} else if cfg.Topology.hasWitness() || cfg.Splits.enabled() && c.machines != nil {
 		g.shards = shardIDs(topologyShards)
 	}
 	if g.cairn, err = c.newClient(ctx, "" /* keyspace */, dialTimeout); err != nil {
@@ -157,23 +171,26 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	}
 	g.id, c.group = id, g
 	if cfg.Database != Postgres {
-		g.kv = newShardkvClient(g.routes)
+		g.kv = g.newShardkvClient()
 	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {
 		return err
 	}
 	if cfg.Topology.hasWitness() {
 		c.audit = c.startAudit()
 	}
-	return errors.Join(g.waitServing(ctx, g.shards), c.waitReplicated(ctx))
+	if err = g.waitServing(ctx, g.shards); err == nil && cfg.Splits.enabled() {
+		err = c.addCutter(ctx)
+	}
+	return errors.Join(err, c.waitReplicated(ctx))
 }
 
 // createShards creates the group, and returns its ID.
 func (c *Cluster) createShards(ctx context.Context, g *shardGroup) (base.KeyspaceID, error) {
-	if c.config.Topology.hasWitness() {
-		if err := c.createWithWitness(ctx, len(g.shards)); err != nil {
+	if c.config.Topology.hasWitness() || g.splits.enabled() {
+		if err := c.createByCommand(ctx, len(g.shards)); err != nil {
 			return 0, err
 		}
-		return c.findGroup(ctx)
+		return c.findGroup(ctx, groupName)
 	}
 	if c.machines != nil && rand.IntN(2) == 0 {
 		if err := c.createAndDropGroup(ctx, g.cairn, base.NewRand(rand.Uint64())); err != nil {
@@ -184,9 +201,9 @@ func (c *Cluster) createShards(ctx context.Context, g *shardGroup) (base.Keyspac
 	return base.KeyspaceID(record.ID), err
 }
 
-func (c *Cluster) findGroup(ctx context.Context) (id base.KeyspaceID, err error) {
+func (c *Cluster) findGroup(ctx context.Context, name string) (id base.KeyspaceID, err error) {
 	err = c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: groupName})
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: name})
 		id = base.KeyspaceID(resp.GetGroup().GetRecord().GetKeyspaceId())
 		return err
 	})
@@ -212,7 +229,7 @@ func shardIDs(n shard.ID) (ids []shard.ID) {
 func (c *Cluster) leaderOfMostShards(candidates []int) int {
 	leads := map[string]int{}
 	for _, id := range c.group.shards {
-		leads[c.group.routes.Route(id).Leader.Endpoint]++
+		leads[c.group.route(id).Leader.Endpoint]++
 	}
 	leads[""] = -1 // a node without a database
 	return slices.MaxFunc(candidates, func(a, b int) int {

@@ -52,12 +52,22 @@ const (
 
 // shardkvClient is the databaseClient for shardkv.
 type shardkvClient struct {
-	*shardkv.Client
-	stale *shardkv.Client // uses staleRoutes
+	current *shardkv.Client
+	stale   *shardkv.Client // uses staleRoutes
+	buckets bool
 }
 
-func newShardkvClient(routes *goclient.ShardMap) shardkvClient {
-	return shardkvClient{shardkv.NewClient(routes), shardkv.NewClient(&staleRoutes{ShardMap: routes})}
+func (g *shardGroup) newShardkvClient() shardkvClient {
+	stale := &staleRoutes{ShardMap: g.routes}
+	return shardkvClient{shardkv.NewClient(g.routes), shardkv.NewClient(stale), g.splits.cutsDatabase()}
+}
+
+// Do implements databaseClient.
+func (c shardkvClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+	if c.buckets {
+		return doInBucket(ctx, c.current, id, txn)
+	}
+	return c.current.Do(ctx, id, txn)
 }
 
 // doStale implements databaseClient. It refuses writes: with the short timeout, too many would have an unknown outcome.
@@ -67,12 +77,15 @@ func (c shardkvClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, staleTimeout)
 	defer cancel()
+	if c.buckets {
+		return doInBucket(ctx, c.stale, id, txn)
+	}
 	return c.stale.Do(ctx, id, txn)
 }
 
 // Close implements databaseClient.
 func (c shardkvClient) Close() {
-	c.Client.Close()
+	c.current.Close()
 	c.stale.Close()
 }
 
@@ -81,7 +94,15 @@ type staleRoutes struct{ *goclient.ShardMap }
 
 // Route implements client.Routes.
 func (m *staleRoutes) Route(id shard.ID) goclient.ShardRoute {
-	r := m.ShardMap.Route(id)
+	return withRandomLeader(m.ShardMap.Route(id))
+}
+
+// At implements client.Routes.
+func (m *staleRoutes) At(point string) goclient.ShardRoute {
+	return withRandomLeader(m.ShardMap.At(point))
+}
+
+func withRandomLeader(r goclient.ShardRoute) goclient.ShardRoute {
 	if len(r.Copies) > 0 {
 		r.Epoch, r.Leader = 1, r.Copies[rand.IntN(len(r.Copies))]
 	}
@@ -141,7 +162,7 @@ func translate(txn *kvpb.Txn, req proto.Message) {
 }
 
 func response(req proto.Message, result *kvpb.Result) proto.Message {
-	header := &pb.ResponseHeader{Revision: int64(result.Offset)}
+	header := &pb.ResponseHeader{Revision: int64(result.Offset), RaftTerm: result.Epoch}
 	read := &pb.RangeResponse{Header: header, Count: int64(len(result.Items))}
 	for _, item := range result.Items {
 		read.Kvs = append(read.Kvs, keyValue(item))

@@ -67,14 +67,14 @@ func shardNemeses() []Nemesis {
 			Class: membershipClass,
 			About: "kills the sender or receiver while a shard's data is transferred; the move must still complete",
 			Needs: shards,
-			Begin: exclusive(breakCopy),
+			Begin: exclusive(withoutCuts(breakCopy)),
 		},
 		{
 			Name:  "lose-index",
 			Class: membershipClass,
 			About: "kills a majority of the index range for a minute: shards with a majority must serve",
 			Needs: shards,
-			Begin: exclusive(loseIndex),
+			Begin: exclusive(withoutCuts(loseIndex)),
 		},
 	}
 }
@@ -131,10 +131,10 @@ func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) 
 				cancel()
 				for i := 0; i < 2 && err == nil; i++ {
 					read, failure := c.group.kv.doStale(ctx, id, &kvpb.Txn{ReadFrom: []byte("a"), ReadTo: []byte("b")})
-					if failure == nil && read.Offset < written.Offset {
+					if failure == nil && isOlder(read, written, c.config.Splits.Async) {
 						c.recordViolation("only one copy serves",
-							"shard %d: a read returns offset %d after a write at %d",
-							id, read.Offset, written.Offset)
+							"shard %d: a read returns position %d/%d after a write at %d/%d",
+							id, read.Epoch, read.Offset, written.Epoch, written.Offset)
 					}
 				}
 			}
@@ -144,6 +144,12 @@ func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) 
 		all.Wait()
 		cancel()
 	}
+}
+
+// isOlder reports whether a read has seen an older state than a write. In an async group, a later epoch may lack the
+// write.
+func isOlder(read, written *kvpb.Result, async bool) bool {
+	return read.Epoch < written.Epoch || read.Offset < written.Offset && (!async || read.Epoch == written.Epoch)
 }
 
 // exclusive wraps a nemesis that needs control of all processes. The result does nothing if another fault is active,
@@ -208,7 +214,8 @@ func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 		raw, _ := os.ReadFile(target.database().Log) // the wait below reports a missing log
 		return strings.Count(string(raw), message)
 	}
-	const started, completed = "copy started shard=0\n", "copy ended shard=0 error=<nil>"
+	name := fmt.Sprint("shard=", c.group.route(id).ID)
+	started, completed := "copy started "+name+"\n", "copy ended "+name+" error=<nil>"
 	starts, completions := logged(started), logged(completed)
 	op, err := c.startOperation(ctx, move)
 	if err != nil {
@@ -257,7 +264,7 @@ func (c *Cluster) planMove(ctx context.Context) (move *metapb.Operation, source,
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	d := descriptorsOf(st, c.group.id)[0]
+	d := c.group.descriptor(st, 0)
 	move = &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, RangeId: d.RangeId}
 	var follower uint64
 	for _, n := range c.Nodes {

@@ -31,15 +31,16 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 			return !hasReplicaAt(st.Nodes, d, c.Nodes[i].ClientAddr)
 		})
 	}
-	shards, index := descriptorsOf(st, c.group.id), holders(descriptorsOf(st, base.KeyspaceMeta)[0])
-	spared := holders(shards[0]) // the nodes of shard 0 are sorted last, so that they survive if possible
+	index := holders(descriptorsOf(st, base.KeyspaceMeta)[0])
+	spared := holders(c.group.descriptor(st, 0)) // these nodes are sorted last, so that they survive if possible
 	slices.SortStableFunc(index, func(a, b int) int { return slices.Index(spared, a) - slices.Index(spared, b) })
 	lost := index[:len(index)/2+1]
 	withMajority := func() (ids []shard.ID) {
-		for id, d := range shards {
+		for _, id := range c.group.shards {
+			d := c.group.descriptor(st, id)
 			running := slices.DeleteFunc(holders(d), func(i int) bool { return !c.Nodes[i].Running() })
 			if 2*len(running) > len(d.Replicas) {
-				ids = append(ids, shard.ID(id))
+				ids = append(ids, id)
 			}
 		}
 		return ids
@@ -63,7 +64,7 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 	c.checkServing(ctx, "killed the index", serving)
 	extra := spared[len(spared)-1]
 	for _, i := range spared {
-		if c.Nodes[i].endpoint == c.group.routes.Route(0).Leader.Endpoint && c.Nodes[i].Running() {
+		if c.Nodes[i].endpoint == c.group.route(0).Leader.Endpoint && c.Nodes[i].Running() {
 			extra = i
 		}
 	}

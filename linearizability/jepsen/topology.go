@@ -95,15 +95,18 @@ func (c *Cluster) databaseNodes() []*Node {
 	})
 }
 
-// createWithWitness creates the group as an operator would. It gives constraints only if the nodes leave a choice.
-func (c *Cluster) createWithWitness(ctx context.Context, shards int) error {
+// createByCommand creates the group as an operator would. It gives constraints only if the nodes leave a choice.
+func (c *Cluster) createByCommand(ctx context.Context, shards int) error {
 	t, r := c.config.Topology, base.NewRand(1)
 	line := fmt.Sprintf("shard-group create %s --shards %d", groupName, shards)
+	if s := c.config.Splits; s.cutsDatabase() {
+		line = fmt.Sprintf("shard-group create %s %s", groupName, s.createFlags())
+	}
 	if t.Observers > 0 {
 		line += fmt.Sprintf(" --observers %d --observer-constraint=+zone=%s --constraint=-zone=%[2]s",
 			t.Observers, observerSite)
 	}
-	if !t.Convertible {
+	if t.hasWitness() && !t.Convertible {
 		line += fmt.Sprintf(" --replicas %d --witnesses 1 --min-copies %d", t.Copies, t.MinCopies)
 	}
 	if _, err := c.runCLI(ctx, r, "%s", line); err != nil || !t.Convertible {
@@ -136,13 +139,13 @@ func (c *Cluster) checkTopology(st *clusterpb.StatusResponse) error {
 	)
 	slices.Sort(want)
 	indexes := c.nodeIndexes(st)
-	for id, d := range descriptorsOf(st, c.group.id) {
+	for _, d := range descriptorsOf(st, c.group.id) {
 		var got []string
 		for _, r := range d.Replicas {
 			got = append(got, roleName(r)+" at "+c.zone(indexes[r.NodeId]))
 		}
 		if slices.Sort(got); !slices.Equal(got, want) {
-			return fmt.Errorf("shard %d has the replicas %q, want %q", id, got, want)
+			return fmt.Errorf("shard %d has the replicas %q, want %q", shardOf(d), got, want)
 		}
 	}
 	return nil

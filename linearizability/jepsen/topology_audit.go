@@ -55,37 +55,43 @@ const ledgerPrefix = "ledger/"
 func (c *Cluster) startAudit() *audit {
 	a := &audit{cluster: c, descriptors: map[shard.ID]*metapb.RangeDescriptor{}}
 	if a.kv, a.timeout = c.group.kv, requestTimeout; c.sql == nil {
-		a.kv, a.timeout = newShardkvClient(c.group.routes), requestTimeout+c.failoverAfter()
+		a.kv, a.timeout = c.group.newShardkvClient(), requestTimeout+c.failoverAfter()
 	}
-	ctx, cancel := context.WithCancel(context.Background())
-	var watcher sync.WaitGroup
-	watcher.Go(func() {
-		for sleep(ctx, pauseRefused) {
-			a.watchIndex(ctx)
-		}
-	})
+	stopWatch := c.watchDescriptors(c.group.id, a.observe)
 	a.stop = func() {
-		cancel()
-		watcher.Wait()
-		if c.sql == nil {
+		if stopWatch(); c.sql == nil {
 			a.kv.Close()
 		}
 	}
 	return a
 }
 
-// watchIndex checks each new descriptor, until the watch fails.
-func (a *audit) watchIndex(ctx context.Context) {
-	g := a.cluster.group
-	start, end := route.IndexSpan(g.id, nil)
+// watchDescriptors calls observe for the descriptors of a group that reach the range index, until stop is called.
+func (c *Cluster) watchDescriptors(group base.KeyspaceID, observe func(*metapb.RangeDescriptor)) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		for sleep(ctx, pauseRefused) {
+			c.watchIndex(ctx, group, observe)
+		}
+	})
+	return func() {
+		cancel()
+		watcher.Wait()
+	}
+}
+
+// watchIndex passes each new descriptor to observe, until the watch fails.
+func (c *Cluster) watchIndex(ctx context.Context, group base.KeyspaceID, observe func(*metapb.RangeDescriptor)) {
+	start, end := route.IndexSpan(group, nil)
 	options := goclient.WatchOptions{Span: goclient.Span{Start: string(start), End: string(end)}}
-	for update, err := range g.cairn.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, options) {
+	for update, err := range c.group.cairn.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, options) {
 		if err != nil {
 			return
 		}
 		for i := range update.Events {
 			if d := (&metapb.RangeDescriptor{}); proto.Unmarshal(update.Events[i].Value, d) == nil {
-				a.observe(d)
+				observe(d)
 			}
 		}
 	}
@@ -94,7 +100,7 @@ func (a *audit) watchIndex(ctx context.Context) {
 func (a *audit) observe(d *metapb.RangeDescriptor) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	id := shard.ID(base.ShardNumber(d.Start))
+	id := shardOf(d)
 	before := a.descriptors[id]
 	if d.ShardLeader == nil || d.Generation <= before.GetGeneration() {
 		return
@@ -148,7 +154,7 @@ func checkSuccessor(before, after *metapb.RangeDescriptor) error {
 func (a *audit) descriptor(id shard.ID) *metapb.RangeDescriptor {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.descriptors[id]
+	return a.cluster.group.newest(id, slices.Collect(maps.Values(a.descriptors)))
 }
 
 // write writes a new key, and enters it into the ledger if the shard acknowledges it.

@@ -56,7 +56,10 @@ func (d *drill) findReplicas(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	current := descriptorsOf(st, d.group.id)[d.shard]
+	current := d.group.descriptor(st, d.shard)
+	if current == nil {
+		return fmt.Errorf("the status lacks shard %d", d.shard)
+	}
 	d.indexes = d.nodeIndexes(st)
 	d.leader = d.indexes[current.ShardLeader.GetNodeId()]
 	for _, r := range current.Replicas {
@@ -193,18 +196,13 @@ func (d *drill) expectWritesWithout(lost ...int) {
 // isInSyncWithout reports whether the witness knows an in-sync voter of a shard on some other node.
 func (d *drill) isInSyncWithout(id shard.ID, lost []int) bool {
 	st, err := d.status(d.ctx, d.witness)
-	if err != nil {
-		return false
-	}
-	for _, current := range descriptorsOf(st, d.group.id) {
-		for _, r := range current.Replicas {
-			if shard.ID(base.ShardNumber(current.Start)) == id && r.Sync == desc.InSync && isSettled(r) &&
-				!slices.Contains(lost, d.indexes[r.NodeId]) {
-				return true
-			}
-		}
-	}
-	return false
+	return err == nil && d.hasInSyncVoter(d.group.descriptor(st, id), lost)
+}
+
+func (d *drill) hasInSyncVoter(current *metapb.RangeDescriptor, lost []int) bool {
+	return slices.ContainsFunc(current.GetReplicas(), func(r *metapb.Replica) bool {
+		return r.Sync == desc.InSync && isSettled(r) && !slices.Contains(lost, d.indexes[r.NodeId])
+	})
 }
 
 // expectNoWrites records a violation of a property if the shard accepts a write within takeoverTime.

@@ -79,7 +79,8 @@ func witnessAhead(d *drill) {
 	d.inject(cut(betweenSites))
 	// The command changes nothing but the log. Its response may wait for the index, which may be behind the cut.
 	_ = d.callNode(d.ctx, d.leader, shard.StallTimeout/4, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-		req := &clusterpb.ChangeShardRequest{Group: groupName, Shard: uint32(d.shard), Paused: new(false)}
+		id := d.group.route(d.shard).ID
+		req := &clusterpb.ChangeShardRequest{Group: groupName, Shard: uint32(id), Paused: new(false)}
 		_, err := cl.ChangeShard(ctx, req)
 		return err
 	})
@@ -180,10 +181,10 @@ func loseMachineDisk(d *drill) {
 }
 
 // loseNodeDisk deletes the data too where Cairn would rightly wait for an operator to do that: an agent
-// refuses a new node, and with spares the new node may get other shards than its predecessor had.
+// refuses a new node, and with spares or splits the new node may get other shards than its predecessor had.
 func loseNodeDisk(d *drill) {
 	n := inTurn(d.Cluster, d.rand, "node disk", d.Nodes...)
-	if n.agent != nil || d.Len() > d.config.Topology.replicas() {
+	if n.agent != nil || d.Len() > d.config.Topology.replicas() || d.cutter != nil {
 		d.replaceNode(n, n.removeFiles)
 		return
 	}
@@ -214,14 +215,19 @@ func loseDatabaseDisk(d *drill) {
 
 // mayLoseData reports whether every shard has an in-sync copy on another node. The node's database must have stopped.
 func (d *drill) mayLoseData(node int) bool {
-	return node == d.witness ||
-		!slices.ContainsFunc(d.group.shards, func(id shard.ID) bool { return !d.isInSyncWithout(id, []int{node}) })
+	if node == d.witness {
+		return true
+	}
+	st, err := d.status(d.ctx, d.witness)
+	needsNode := func(current *metapb.RangeDescriptor) bool { return !d.hasInSyncVoter(current, []int{node}) }
+	return err == nil && !slices.ContainsFunc(descriptorsOf(st, d.group.id), needsNode) &&
+		!slices.ContainsFunc(d.group.shards, func(id shard.ID) bool { return d.group.descriptor(st, id) == nil })
 }
 
 func moveShard(d *drill) {
 	movable := slices.DeleteFunc(d.voters(), func(i int) bool { return len(d.sparesFor(i)) == 0 })
 	if len(movable) == 0 {
-		d.operate("shard transfer %s/%d --to %s", groupName, d.shard, d.nodeID(d.far[0]))
+		d.operate("shard transfer %s --to %s", d.group.shardName(d.shard), d.nodeID(d.far[0]))
 		return
 	}
 	from := oneOf(d.rand, movable...)
@@ -244,20 +250,21 @@ func (d *drill) move(from, to int) {
 			targets = append(targets, d.nodeID(i))
 		}
 	}
-	d.operate("shard move %s/%d --to %s", groupName, d.shard, strings.Join(targets, ","))
+	d.operate("shard move %s --to %s", d.group.shardName(d.shard), strings.Join(targets, ","))
 	d.undo = slices.Insert(d.undo, 0, func(ctx context.Context) error {
 		return eventually(ctx, func(ctx context.Context) error { return d.endOperations(ctx, changeResume) })
 	})
 }
 
-// operate repeats a command until it succeeds. Only a chore may prevent that: a rollout forbids moves, and may
-// itself wait for the end of the drill.
+// operate repeats a command until it succeeds. A chore may prevent that: a rollout forbids moves, and may itself wait
+// for the end of the drill. So may a split or a merge that ends the shard.
 func (d *drill) operate(format string, args ...any) {
 	d.note("cairn "+format, args...)
 	ctx, cancel := d.withTimeout(d.ctx, failoverTimeout)
 	defer cancel()
-	earlierChores := d.choresEnded.Load()
-	if err := d.retryCommand(ctx, d.rand, format, args...); d.choresStarted.Load() == earlierChores {
+	earlierChores, id := d.choresEnded.Load(), d.group.route(d.shard).ID
+	err := d.retryCommand(ctx, d.rand, format, args...)
+	if d.choresStarted.Load() == earlierChores && d.group.route(d.shard).ID == id {
 		d.keep(err)
 	}
 }

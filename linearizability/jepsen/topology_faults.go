@@ -64,7 +64,7 @@ func survived(name string, begin beginFunc) beginFunc {
 				return "", nil, err
 			}
 		}
-		epoch := c.group.routes.Route(0).Epoch
+		epoch := c.group.route(0).Epoch
 		what, heal, err := begin(ctx, c, r)
 		if err != nil {
 			return what, heal, err
@@ -81,7 +81,7 @@ func survived(name string, begin beginFunc) beginFunc {
 			c.recordViolation("writes survive a single fault", "%s: %v", what, err)
 		case name != crashStandby && name != silenceStandby:
 			c.audit.recordOutage(name, slices.Max(outages))
-		case c.group.routes.Route(0).Epoch == epoch: // otherwise the victim may just have become the leader
+		case c.group.route(0).Epoch == epoch: // otherwise the victim may just have become the leader
 			c.audit.recordOutage(name, outages[0])
 			c.checkResumed(name, what, outages[0])
 		}

@@ -307,10 +307,13 @@ func sysUname(_ *kernel, c call) (int, unix.Errno) {
 	return 0, 0
 }
 
-func sysClockGettime(_ *kernel, c call) (int, unix.Errno) {
+func sysClockGettime(k *kernel, c call) (int, unix.Errno) {
 	nanos := int64(time.Since(c.process.machine.booted))
-	if c.int(0) == unix.CLOCK_REALTIME {
+	switch c.int(0) {
+	case unix.CLOCK_REALTIME:
 		nanos = time.Now().UnixNano()
+	case unix.CLOCK_MONOTONIC_RAW: // equal on all machines, so that tests can compare their times
+		nanos = int64(time.Since(k.booted))
 	}
 	*(*unix.Timespec)(c.ptr1) = unix.NsecToTimespec(nanos)
 	return 0, 0

@@ -1,0 +1,185 @@
+package jepsen
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/splitprobe"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Splits makes shards split and merge during the whole run. The zero value means fixed shards. A cut is a split or a
+// merge.
+type Splits struct {
+	Partition string `json:"partition"` // key or hash
+	// Automatic sets such low limits that Cairn cuts shards too, and not only the operators of the harness.
+	Automatic bool `json:"automatic,omitempty"`
+	Async     bool `json:"async,omitempty"`
+	// Owners cuts a second group, which has no data. The shards of the database then stay fixed.
+	Owners bool `json:"owners,omitempty"`
+}
+
+// Cuts is the capability of a cluster with Splits.
+const Cuts Capability = "cuts"
+
+const (
+	byKey, byHash = "key", "hash"
+	ownersName    = "jobs"
+	// asyncWorkload is the only workload whose requests do not build on values that a failover may have discarded.
+	asyncWorkload = "spread"
+)
+
+// Validate returns an error unless the settings fit a cluster.
+func (s Splits) Validate(database Database, t Topology, workloads []string) error {
+	switch {
+	case s == Splits{}:
+	case s.Partition != byKey && s.Partition != byHash:
+		return errors.New("the partition must be key or hash")
+	case database == "" || database == Postgres:
+		return errors.New("splits need the database embedded, agent or mixed")
+	case s.Async && s.Owners, (s.Async || s.Owners) && t.hasWitness():
+		return errors.New("async, owners and a topology exclude each other")
+	case s.Async && !slices.Equal(workloads, []string{asyncWorkload}):
+		return fmt.Errorf("an async group supports only the workload %s", asyncWorkload)
+	}
+	return nil
+}
+
+func (s Splits) enabled() bool      { return s.Partition != "" }
+func (s Splits) cutsDatabase() bool { return s.enabled() && !s.Owners }
+
+// createFlags returns the flags with which cairn shard-group create makes the group that is cut.
+func (s Splits) createFlags() string {
+	flags := "--partition " + s.Partition
+	if s.Partition == byHash {
+		flags += " --shards 2"
+	}
+	if s.Async {
+		flags += " --acks async"
+	}
+	if s.Owners {
+		flags += " --storage none"
+	}
+	return flags
+}
+
+// point returns the place of a key among the spans of the shards.
+func (s Splits) point(key string) string {
+	if s.Partition == byHash {
+		return goclient.Hash(key)
+	}
+	return key
+}
+
+// cutter splits and merges the shards of a group, and checks the results. It is safe for concurrent use.
+type cutter struct {
+	Splits
+	cluster   *Cluster
+	group     string
+	id        base.KeyspaceID
+	routes    *goclient.ShardMap
+	scanner   *scanner     // nil for owners
+	pauses    atomic.Int64 // the operators rest while it is positive
+	stopWatch func()
+
+	mu       sync.Mutex
+	journal  *splitprobe.Journal
+	logBytes map[string]int64  // by the path of a log: how much of it the journal has read
+	ended    map[shard.ID]bool // the first source of each counted cut
+	counts   CutCounts
+}
+
+// addProbeFlags completes the command lines of a node whose database is cmd/splitprobe.
+func (c *Cluster) addProbeFlags(n *Node) {
+	db := n.database()
+	db.args = append(db.args, "--fault", n.faultFile())
+	if !c.config.Splits.Owners {
+		return
+	}
+	db.args = append(db.args, "--owners", ownersName, "--load", c.loadFile())
+	if n.agent != nil {
+		n.args = append(n.args, "--agent", agentFlag(ownersName, c.socket(n)+ownersName, n.endpoint))
+	}
+}
+
+func (n *Node) faultFile() string   { return n.Dir + ".fault" }
+func (c *Cluster) loadFile() string { return filepath.Join(c.config.Dir, "load") }
+
+// addCutter prepares the group that is cut. The database's group must serve.
+func (c *Cluster) addCutter(ctx context.Context) (err error) {
+	t, r := &cutter{
+		Splits:   c.config.Splits,
+		cluster:  c,
+		group:    groupName,
+		routes:   c.group.routes,
+		journal:  splitprobe.NewJournal(),
+		logBytes: map[string]int64{},
+		ended:    map[shard.ID]bool{},
+	}, base.NewRand(1)
+	if t.Owners {
+		t.group = ownersName
+		if _, err = c.runCLI(ctx, r, "shard-group create %s %s", t.group, t.createFlags()); err == nil {
+			t.routes, err = c.group.cairn.ShardMap(ctx, t.group, "" /* cache */)
+		}
+	} else {
+		t.scanner, err = newScanner(ctx, t)
+	}
+	if err != nil {
+		return err
+	}
+	if t.id, err = c.findGroup(ctx, t.group); err != nil {
+		return err
+	}
+	t.stopWatch, c.cutter = c.watchDescriptors(t.id, t.countCut), t
+	limits := "split_size=off split_load=off merge=off"
+	if t.Automatic {
+		limits = fmt.Sprint("split_size=16KiB split_load=12 merge=on merge_after=2s max_shards=", 2*t.usualShards())
+	}
+	return c.retryCommand(ctx, r, "policy set --keyspace %s %s", t.group, limits)
+}
+
+// usualShards is the number of shards at which a split and a merge by an operator are equally likely.
+func (t *cutter) usualShards() int { return len(t.cluster.group.shards) + 1 }
+
+func (t *cutter) close() {
+	if t.stopWatch(); t.Owners {
+		t.routes.Close()
+	}
+}
+
+// withJournal reads the new output of all probes, and calls f while it holds t.mu.
+func (t *cutter) withJournal(f func(*splitprobe.Journal)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, n := range t.cluster.databaseNodes() {
+		path := n.database().Log
+		lines, err := readLines(path, t.logBytes[path])
+		if err != nil && !errors.Is(err, os.ErrNotExist) { // the spare node may never have run
+			t.cluster.recordViolation("harness", "%v", err)
+		}
+		t.logBytes[path] += int64(len(lines))
+		t.journal.Read(n.Name, string(lines))
+	}
+	f(t.journal)
+}
+
+// readLines returns the complete lines of a file from an offset.
+func readLines(path string, offset int64) ([]byte, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	raw, err := io.ReadAll(io.NewSectionReader(f, offset, 1<<40))
+	return raw[:bytes.LastIndexByte(raw, '\n')+1], err
+}

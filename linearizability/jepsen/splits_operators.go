@@ -1,0 +1,143 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/splitprobe"
+)
+
+// Each activity of a cutter pauses for a random time below its limit.
+const (
+	operatorPause  = 2 * time.Second
+	scanPause      = 100 * time.Millisecond
+	overwritePause = 500 * time.Millisecond
+	hotSpotPause   = 30 * time.Second
+)
+
+// startCuts starts two operators who cut shards, and the clients that go with them. It does nothing without Splits.
+func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
+	if c == nil || c.cutter == nil {
+		return func() {}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	var all sync.WaitGroup
+	repeat := func(limit time.Duration, do func(r *base.Rand) error) {
+		r := base.NewRand(r.Uint64())
+		all.Go(func() {
+			for ; ctx.Err() == nil; sleep(ctx, time.Duration(r.Int63n(int64(limit)))) {
+				_ = do(r) // anything may fail during a fault
+			}
+		})
+	}
+	t := c.cutter
+	for range 2 {
+		repeat(operatorPause, func(r *base.Rand) error { return t.operate(ctx, r) })
+	}
+	if t.Owners {
+		repeat(hotSpotPause, func(r *base.Rand) error { return os.WriteFile(c.loadFile(), t.drawPoint(r), 0o644) })
+	} else {
+		writes := int64(scanKeys)
+		repeat(scanPause, func(r *base.Rand) error { return t.scanner.scan(ctx, r) })
+		repeat(overwritePause, func(*base.Rand) error {
+			writes++
+			return t.scanner.write(ctx, writes)
+		})
+	}
+	return func() {
+		cancel()
+		all.Wait()
+		_ = os.Remove(c.loadFile()) // only owners have this file
+	}
+}
+
+// pauseOperators stops manual cuts until resume is called.
+func (t *cutter) pauseOperators() (resume func()) {
+	t.pauses.Add(1)
+	return func() { t.pauses.Add(-1) }
+}
+
+// operate starts a split or a merge. The more shards there are, the more likely it is a merge.
+func (t *cutter) operate(ctx context.Context, r *base.Rand) error {
+	if t.pauses.Load() > 0 {
+		return nil
+	}
+	_, err := t.request(ctx, r, 1+r.Int63n(int64(2*t.usualShards()-2)) < int64(t.routes.Len()))
+	return err
+}
+
+// request asks a random node to split or merge a random shard.
+func (t *cutter) request(ctx context.Context, r *base.Rand, merge bool) (started *clusterpb.Reshard, err error) {
+	c, point, all := t.cluster, t.drawPoint(r), t.routes.All()
+	id := t.routes.At(string(point)).ID
+	if merge {
+		id, point = oneOf(r, all[:max(1, len(all)-1)]...).ID, nil
+	} else if oneIn(r, 4) {
+		point = nil // the storage chooses
+	}
+	err = c.callNode(ctx, c.randomNode(r), requestTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+		if merge {
+			resp, err := cl.MergeShards(ctx, &clusterpb.MergeShardsRequest{Group: t.group, Shard: uint32(id)})
+			started = resp.GetReshard()
+			return err
+		}
+		resp, err := cl.SplitShard(ctx, &clusterpb.SplitShardRequest{Group: t.group, Shard: uint32(id), Key: point})
+		started = resp.GetReshard()
+		return err
+	})
+	c.logger.Info("cut requested", "shard", id, "merge", merge, "key", point, "error", err)
+	return started, err
+}
+
+// drawPoint returns the point of a bucket, or of one of the scanner's keys.
+func (t *cutter) drawPoint(r *base.Rand) []byte {
+	return []byte(t.point(oneOf(r, bucketPrefix(oneOf(r, t.cluster.group.shards...)), scanKey(r.Int63n(scanKeys)))))
+}
+
+// complete starts a split or a merge, and returns an error unless it succeeds.
+func (t *cutter) complete(ctx context.Context, r *base.Rand, merge bool) error {
+	change, err := t.request(ctx, r, merge)
+	for err == nil && change.GetState() != clusterpb.ReshardState_RESHARD_STATE_DONE {
+		if change.GetState() == clusterpb.ReshardState_RESHARD_STATE_CANCELLED {
+			return fmt.Errorf("cancelled: %v", change)
+		}
+		err = t.cluster.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+			resp, err := cl.AwaitReshard(ctx, &clusterpb.AwaitReshardRequest{Reshard: change})
+			if err != nil {
+				return fmt.Errorf("%v: %w", change, err)
+			}
+			change = resp.Reshard
+			return nil
+		})
+	}
+	return err
+}
+
+// withoutCuts wraps a nemesis that needs the shards to stay as they are, from its start until its heal.
+func withoutCuts(begin beginFunc) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+		if !c.config.Splits.cutsDatabase() {
+			return begin(ctx, c, r)
+		}
+		resume, nodes := c.cutter.pauseOperators(), c.databaseNodes()
+		err := setStorageFault(nodes, splitprobe.Fault{Step: splitprobe.AtPrepare})
+		sleep(ctx, c.scaleTimeout(changeTimeout)) // a cut that has started may still move replicas, or commit
+		what, heal := "", healFunc(nil)
+		if err = errors.Join(err, c.waitReplicated(ctx)); err == nil {
+			what, heal, err = begin(ctx, c, r)
+		}
+		return what, func(ctx context.Context) (err error) {
+			defer resume()
+			if heal != nil {
+				err = heal(ctx)
+			}
+			return errors.Join(err, setStorageFault(nodes, splitprobe.Fault{}))
+		}, err
+	}
+}

@@ -1,0 +1,57 @@
+package jepsen
+
+import (
+	"slices"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// DrawWithSplits generates the random scenario for a seed in which shards split and merge. Any four consecutive seeds
+// have a majority, an async, a witness and an ownership group.
+func DrawWithSplits(seed uint64) Scenario {
+	r := base.NewRand(^seed) // independent of the choices of DrawWithWitness
+	s := DrawWithWitness(seed)
+	s.Splits = Splits{Partition: oneOf(r, byKey, byHash), Automatic: oneIn(r, 2), Async: seed%4 == 2, Owners: seed%4 == 0}
+	if seed%4 != 3 {
+		s.Topology, s.Nodes = Topology{}, oneOf(r, 3, 3, 3, 4, 4, 5)
+	}
+	if s.Workloads = sample(r, s.Database.Workloads(), 2); s.Splits.Async || s.Splits.Owners {
+		s.Workloads = []string{asyncWorkload}
+	}
+	s.drawCutRounds(r)
+	return s
+}
+
+func (s *Scenario) drawCutRounds(r *base.Rand) {
+	all, _ := runnable(AllNemeses(), s.missingCapabilities())
+	aimed, _ := runnable(cutNemeses(), s.missingCapabilities())
+	faults := slices.DeleteFunc(slices.Clone(all), needsHealth)
+	changes := slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) })
+	if s.Topology.hasWitness() { // the other changes assume that any node can replace any other
+		changes, _ = runnable(drills(), s.missingCapabilities())
+	}
+	s.Rounds = nil
+	add := func(skipRecovery bool, from ...[]Nemesis) {
+		round := Round{HoldMillis: 100 + r.Int63n(200<<r.Int63n(6)), SkipRecovery: skipRecovery}
+		if oneIn(r, 20) {
+			round.HoldMillis += lastingFault.Milliseconds()
+		}
+		for _, nemeses := range from {
+			round.Nemeses = append(round.Nemeses, oneOf(r, nemeses...).Name)
+		}
+		s.Rounds = append(s.Rounds, round)
+	}
+	kinds := []func(){
+		func() { add(false, aimed) },
+		func() { add(false, faults) },
+		func() { add(false, changes) },
+		func() { add(false, faults, aimed) },
+		func() { // the second round hits nodes that have missed cuts
+			add(true, aimed)
+			add(false, oneOf(r, faults, aimed))
+		},
+	}
+	for _, addRounds := range sample(r, kinds, 3) {
+		addRounds()
+	}
+}
