@@ -166,7 +166,7 @@ func (r Request) CheckQuorum(d *metapb.RangeDescriptor, absent Absences) error {
 // Preparation is the result of PrepareCut on one node.
 type Preparation struct {
 	Node        base.NodeID
-	Unreachable bool
+	Unreachable bool   // the node is down, or has no copy of a source
 	Refusal     string // the error of the storage, or that it did not finish in time
 }
 

@@ -222,3 +222,35 @@ func TestReshardCompletesAfterFailuresOfCut(t *testing.T) {
 	}
 	c.wantAllKeys()
 }
+
+// A pause changes the generation while the leader stops, so the range rejects the cut.
+func TestReshardEndsEpochIfCommitFails(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition key")
+	c.must("shard split orders/0 --key m --wait")
+	for _, test := range [][2]string{{"split", "orders/1"}, {"merge", "orders/1"}, {"merge", "orders/2"}} {
+		c.awaitOutput("exit 0", "shard transfer orders/1 --to db1")
+		c.awaitOutput("exit 0", "shard transfer orders/2 --to db1")
+		c.wantAllKeys()
+		before := c.routes.Find("a").Epoch
+		pause := c.whileWriting(func() {
+			c.interrupt("shard "+test[0]+" orders/1 --wait", 0, "Yield", func() { c.must("shard pause " + test[1]) },
+				"cancelled.*the cut was not committed")
+			c.must("shard resume " + test[1])
+		})
+		wantWithin(t, "failed "+test[0], pause, afterCrash)
+		if c.wantAllKeys(); c.routes.Find("a").Epoch == before {
+			t.Errorf("after a failed %s: epoch %d continues", test[0], before)
+		}
+	}
+}
+
+// A majority settles a shard, so the next split can reach a node that is still cutting.
+func TestReshardWaitsForPreviousCut(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition key")
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
+	_, release := c.storages[2].block("Cut")
+	c.must("shard split orders/0 --wait")
+	time.AfterFunc(500*time.Millisecond, release)
+	c.must("shard split orders/1 --wait")
+	c.awaitCuts(2 * 3)
+}

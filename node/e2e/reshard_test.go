@@ -206,22 +206,28 @@ func (c *resharded) wantAllKeys() {
 	}
 }
 
+// awaitCuts waits until the storages have cut that many copies in total.
+func (c *resharded) awaitCuts(want int) {
+	c.t.Helper()
+	c.eventually(10*time.Second, func() error {
+		cuts := 0
+		for _, s := range c.storages {
+			cuts += int(s.cuts.Load())
+		}
+		if cuts != want {
+			return fmt.Errorf("got %d calls of Cut, want %d", cuts, want)
+		}
+		return nil
+	})
+}
+
 // splitAndMerge splits orders/0 twice, and merges it again, under load. All of its copies must be cut in place.
 func (c *resharded) splitAndMerge(copies int) {
 	c.wantOutput("(?s)would start.*exit 0", "shard split orders/0 --dry-run")
 	for i, command := range []string{"split orders/0", "split orders/2", "merge orders/1", "merge orders/5"} {
 		wantWithin(c.t, command, c.whileWriting(func() { c.must("shard " + command + " --wait") }), cutPause)
 		c.wantAllKeys()
-		c.eventually(10*time.Second, func() error {
-			cuts := 0
-			for _, s := range c.storages {
-				cuts += int(s.cuts.Load())
-			}
-			if cuts != (i+1)*copies {
-				return fmt.Errorf("after %s: got %d calls of Cut, want %d", command, cuts, (i+1)*copies)
-			}
-			return nil
-		})
+		c.awaitCuts((i + 1) * copies)
 	}
 	c.wantOutput(`(?s)split at \S+ into orders/1 and orders/2: requested by an operator.*successor of orders/0.*`+
 		`merged orders/1 and orders/3 into orders/5`, "events --shard orders/1")

@@ -127,7 +127,8 @@ func (a *attempt) pendingMove() string {
 // gather waits until both sources of a merge are on the same nodes, and this node leads them.
 func (s *Shards) gather(ctx context.Context, a *attempt) error {
 	sources, home := a.request.Sources, a.homeIndex()
-	for changedAt, pause := time.Now(), reshardPoll; ; pause = min(2*pause, base.RetryMax) {
+	started := time.Now()
+	for changedAt, pause := started, reshardPoll; ; pause = min(2*pause, base.RetryMax) {
 		previous := sources[1-home]
 		if d, err := s.ShardAt(ctx, previous.KeyspaceId, previous.Start); err == nil {
 			if desc.ShardNumber(d) != desc.ShardNumber(previous) {
@@ -153,7 +154,7 @@ func (s *Shards) gather(ctx context.Context, a *attempt) error {
 		if a.setWaiting(waiting); slices.ContainsFunc(other.Replicas, isLearner) {
 			changedAt = time.Now()
 		}
-		switch started := time.UnixMicro(a.snapshot().StartedUnixMicros); {
+		switch {
 		case other.Shard.Paused:
 			return a.request.Check()
 		case time.Since(changedAt) > gatherStallTimeout || time.Since(started) > gatherTimeout:
@@ -219,8 +220,9 @@ func (s *Shards) PrepareCut(ctx context.Context, req *nodepb.PrepareCutRequest) 
 	}
 	var c *localCopy
 	for i, id := range req.RangeIds {
-		if c = s.findCopy(base.RangeID(id)); c == nil || uint32(c.shard) != req.Cut.From[i].Id {
-			return nil, fmt.Errorf("shard %d is not on this node", req.Cut.From[i].Id)
+		var err error
+		if c, err = s.awaitSource(ctx, base.RangeID(id), req.Cut.From[i].Id); err != nil {
+			return nil, err
 		}
 	}
 	p := s.startPreparation(c, req)
@@ -235,6 +237,19 @@ func (s *Shards) PrepareCut(ctx context.Context, req *nodepb.PrepareCutRequest) 
 		return &nodepb.PrepareCutResponse{}, nil
 	case <-ctx.Done():
 		return nil, ctx.Err()
+	}
+}
+
+// awaitSource returns the local copy of a shard. A majority suffices to settle a shard, so this node may still be busy
+// with the cut that has created it.
+func (s *Shards) awaitSource(ctx context.Context, id base.RangeID, shardID uint32) (*localCopy, error) {
+	for deadline := time.Now().Add(reshardLongPoll); ; {
+		if c := s.findCopy(id); c != nil && uint32(c.shard) == shardID {
+			return c, s.awaitCut(ctx, c)
+		}
+		if time.Now().After(deadline) || !sleep(ctx, reshardPoll) {
+			return nil, fmt.Errorf("shard %d is not on this node", shardID)
+		}
 	}
 }
 
