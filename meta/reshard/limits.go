@@ -10,7 +10,7 @@ const (
 	stragglerGrace = 250 * time.Millisecond
 	// stopTimeout limits the pause of a shard whose cut is then cancelled. The copies need a round trip and a sync.
 	stopTimeout = 1500 * time.Millisecond
-	// ownerStopTimeout is the same limit for a shard without data. As in a hand-over, its owner needs time to end its work.
+	// ownerStopTimeout is the same limit for a shard without data, whose owner needs time to end its work.
 	ownerStopTimeout = 5 * time.Second
 	// recallPoll is the interval at which a stopped leader checks whether its agent has returned the lease. An agent
 	// that works has done so before it answers Yield.

@@ -102,7 +102,8 @@ func (s *story) start(t *testing.T, cmd *datadriven.TestData) error {
 
 func TestOperatorHalvesEmptySpanUntilOneHashIsLeft(t *testing.T) {
 	for _, keepsLeft := range []bool{true, false} {
-		d := &metapb.RangeDescriptor{Shard: &metapb.ShardSettings{Partition: metapb.ShardPartition_SHARD_PARTITION_HASH}}
+		d := desctest.InSyncShard("out", 7)
+		d.Shard.Partition = metapb.ShardPartition_SHARD_PARTITION_HASH
 		r, splits := reshard.Request{Sources: []*metapb.RangeDescriptor{d}}, 0
 		for key, err := r.ChooseKey(nil); err == nil && splits <= 64; key, err = r.ChooseKey(nil) {
 			if splits++; keepsLeft {
@@ -119,10 +120,11 @@ func TestOperatorHalvesEmptySpanUntilOneHashIsLeft(t *testing.T) {
 
 // The attempt splits shard 3 into 4 and 5, during epoch 7.
 func TestOutcome(t *testing.T) {
+	const byKey = metapb.ShardPartition_SHARD_PARTITION_KEY
 	shard := func(id, parent uint32, epoch uint64) *metapb.RangeDescriptor {
 		origin := &metapb.ShardCut{From: []*metapb.ShardPart{{Id: parent}}}
 		return &metapb.RangeDescriptor{
-			Shard:       &metapb.ShardSettings{Partition: metapb.ShardPartition_SHARD_PARTITION_KEY, Id: id, Origin: origin},
+			Shard:       &metapb.ShardSettings{Partition: byKey, Id: id, Origin: origin},
 			ShardLeader: &metapb.ShardLeader{Epoch: epoch},
 		}
 	}

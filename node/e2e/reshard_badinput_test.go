@@ -105,7 +105,8 @@ func TestReshardIsCancelledByBadStorage(t *testing.T) {
 		{"merge", 0, storageFault{method: "Yield", before: hangCall}, "has not stopped in time", stopTimeout},
 	} {
 		c.storages[test.node].fault.Store(&test.fault)
-		pause := c.whileWriting(func() { c.wantOutput(test.want+".*\nexit [1-9]", "shard "+test.verb+" orders/1 --wait") })
+		command := "shard " + test.verb + " orders/1 --wait"
+		pause := c.whileWriting(func() { c.wantOutput(test.want+".*\nexit [14]", command) })
 		wantWithin(t, test.want, pause, test.pause+cutPause)
 		c.wantOutput(test.want, "shard why orders/1")
 		c.wantOutput(test.want, "events --shard orders/1 --kind refused")

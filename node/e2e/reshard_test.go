@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -249,4 +250,27 @@ func TestReshardSingleVoterWithObserver(t *testing.T) {
 	c := startPartitioned(t, 3, "--partition key --replicas 1 --observers 1")
 	c.awaitOutput("observer +caught up", "shard show orders/0")
 	c.splitAndMerge(2)
+}
+
+// With many writers, some write has always passed its check of the lease when the leader stops.
+func TestReshardIncludesWritesInFlight(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition key")
+	ctx, stop := context.WithCancel(t.Context())
+	var writers sync.WaitGroup
+	defer writers.Wait()
+	defer stop()
+	for _, key := range c.acked[:8] {
+		writers.Go(func() {
+			for c.kv.Put(ctx, key, nil) == nil {
+			}
+			if ctx.Err() == nil {
+				t.Errorf("a write of %s has failed", key)
+			}
+		})
+	}
+	for i, command := range []string{"split orders/0", "merge orders/1", "split orders/3", "merge orders/4"} {
+		c.must("shard " + command + " --wait --timeout 10s")
+		c.awaitCuts((i + 1) * 3)
+	}
+	c.wantAllKeys()
 }

@@ -135,7 +135,8 @@ func (s *Shards) AwaitReshard(ctx context.Context, st *clusterpb.Reshard) (*clus
 	}
 	if st.State == reshard.Running {
 		node := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.NodeId)))
-		if resp, err := node.PollReshard(ctx, &nodepb.PollReshardRequest{Id: st.Id}); err == nil && resp.Reshard != nil {
+		resp, err := node.PollReshard(ctx, &nodepb.PollReshardRequest{Id: st.Id})
+		if err == nil && resp.Reshard != nil {
 			if st = resp.Reshard; st.State == reshard.Running {
 				return st, nil
 			}
