@@ -132,8 +132,10 @@ type Range struct {
 	// BackingUp reports that the leader is taking a backup, which a hand-over would end. Balancing and the preferences
 	// for leaders wait for the backup. Repairs, drains and requested moves do not.
 	BackingUp bool `json:",omitzero"`
-	// Unmeasured reports that a split or merge has just created the shard, so its Load is not known yet. Only balancing
-	// waits for that.
+	// Partitioned marks a shard that can split and merge. Permanent means that no automatic merge removes its start.
+	Partitioned, Permanent bool `json:",omitzero"`
+	// Unmeasured reports that Load is outdated, because the shard is new or its load has just jumped. Only balancing
+	// waits for such a shard.
 	Unmeasured bool `json:",omitzero"`
 	// Busy is the reason why the range must not change now, such as a merge. It is empty if the range may change.
 	Busy string

@@ -58,6 +58,7 @@ package allocator
 //
 // Balancing worsens none of these criteria. It terminates because each of its decisions lowers the imbalance, a sum
 // over the whole snapshot, by at least minGain. The property tests in laws_test.go check both claims.
+// goal_balance_spans.go has the argument for the shards of partitioned groups.
 //
 // A node whose disk is almost full sheds replicas even if that raises the imbalance. It receives no replicas meanwhile,
 // so shedding terminates too.

@@ -116,13 +116,15 @@ func (p *pass) whyNotBalanced(v *view) string {
 	case v.extra.backingUp:
 		return "balancing and the preferences for leaders wait for the running backup"
 	case v.extra.unmeasured:
-		return "balancing waits until the load of the new shard is known"
+		return "balancing waits until the load of the shard is known"
 	case p.snap.policy.NoBalance:
 		return "well placed; the policy turns balancing off"
 	case v.extra.hasRequestedVoters:
 		return "placed as requested"
 	case p.guard.stop:
 		return "well placed; balancing is off while many nodes fail: " + p.guard.text
+	case v.entry.partitioned:
+		return "well placed; the shard moves only if that evens out the load or the bytes of partitioned shards"
 	}
 	dests := p.newDestinations(false /* withLeader */)
 	for _, n := range v.voters.slice() {

@@ -254,16 +254,19 @@ func (a moveRating) before(b moveRating) bool {
 }
 
 // movable reports whether balancing may move the range: no other goal wants to change it, and it has not moved lately.
-// If so, v is filled with the range.
+// If so, v is filled with the range. Partitioned shards are left to balanceSpans.
 //
 // The range `sys` is never movable. Its leader drives operations and judges the health of nodes, and a new leader
 // restarts the timers for both. That delay costs more than the imbalance from one small range.
 func (p *pass) movable(at row, v *view) bool {
 	e := &p.snap.entries[at]
-	if e.keyspace == base.KeyspaceSys {
-		return false
-	}
-	if e.flags&(isInFlight|hasExtra|isDirty) != 0 || p.snap.recentlyBalanced(e) ||
+	return e.keyspace != base.KeyspaceSys && !e.partitioned && !p.snap.recentlyBalanced(e) && p.isAtRest(at, v)
+}
+
+// isAtRest reports whether the range is healthy, and no other goal wants to change it. If so, v is filled with it.
+func (p *pass) isAtRest(at row, v *view) bool {
+	e := &p.snap.entries[at]
+	if e.flags&(isInFlight|hasExtra|isDirty) != 0 ||
 		e.bucket != 0 && e.bucket < bucketOf(GoalLeader, true /* urgent */) {
 		return false
 	}

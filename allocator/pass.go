@@ -82,6 +82,7 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of
 		// GoalLeader, leaders after the last bucket.
 		if b == int(bucketOf(GoalLeader, true /* urgent */)) && !s.nodesDirty() {
+			p.balanceSpans()
 			p.balance()
 		}
 		p.serve(b)

@@ -35,6 +35,7 @@ func (s *Snapshot) Put(r Range) {
 	}
 	e.id, e.keyspace, e.converted, e.generation = r.ID, r.Keyspace, r.Converted, r.Generation
 	e.bytes, e.load = max(0, r.Bytes), max(0, int64(r.Load*loadUnit))
+	e.partitioned, e.permanent = r.Partitioned, r.Permanent
 	e.copySeconds = uint32(min(max(0, r.CopyTime/time.Second), math.MaxUint32))
 	e.rules = s.rulesFor(e)
 	s.rules[e.rules].ranges++
@@ -190,6 +191,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		MinCopies:  int(e.minCopies),
 		Load:       float64(e.load) / loadUnit,
 	}
+	r.Partitioned, r.Permanent = e.partitioned, e.permanent
 	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
 	for i := range e.numReplicas {
 		x := e.replicas[i]
@@ -248,7 +250,9 @@ func (s *Snapshot) updateNodeSums(at row, sign int64) {
 	if leader != none {
 		s.nodes[leader].sum[dimLeaders] += sign
 		s.nodes[leader].sum[dimLoad] += sign * e.load
-		if e.keyspace.Managed() {
+		if e.partitioned {
+			s.nodes[leader].spans[spanLoad].add(e.spanSize(spanLoad, Copy), sign)
+		} else if e.keyspace.Managed() {
 			s.nodes[leader].shardsLed += sign
 		}
 	}
@@ -261,7 +265,9 @@ func (n *node) countReplica(e *entry, k Kind, sign int64) {
 	if k != Observer {
 		n.voters += sign
 	}
-	if e.isShardCopy(k) {
+	if e.partitioned {
+		n.spans[spanBytes].add(e.spanSize(spanBytes, k), sign)
+	} else if e.isShardCopy(k) {
 		n.shardCopies += sign
 	}
 }

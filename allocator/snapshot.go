@@ -83,18 +83,19 @@ type node struct {
 	held          []row   // the ranges that have a replica on the node
 	dirty         bool    // the node has changed, and held[classified:] is not classified yet
 	classified    int32
-	sum           sums  // totals by dimension, including decisions in flight
-	voters        int64 // the part of sum[dimReplicas] that votes, or is about to
-	shardCopies   int64 // the part of sum[dimReplicas] that has the data of a database's shards
-	shardsLed     int64 // the part of sum[dimLeaders] that is a database's shards
-	incoming      int64 // bytes that are being copied to it
-	bytesAtReport int64 // bytes of its ranges when it last reported its disk usage
-	moves         int   // replicas that are arriving or leaving
-	shedding      bool  // its disk is almost full
-	overdue       int   // number of placements whose FailedAfter has passed while the node is suspect
-	slowTooLong   bool  // slow for longer than the policy allows
-	healthy       bool  // the node gives no cause for a repair or a drain
-	eligible      bool  // the node could take a replica, ignoring short-lived limits
+	sum           sums                  // totals by dimension, including decisions in flight
+	voters        int64                 // the part of sum[dimReplicas] that votes, or is about to
+	shardCopies   int64                 // the part of sum[dimReplicas] that has the data of a database's shards
+	shardsLed     int64                 // the part of sum[dimLeaders] that is a database's shards
+	spans         [spanMeasures]spanSum // the partitioned shards, which shardCopies and shardsLed leave out
+	incoming      int64                 // bytes that are being copied to it
+	bytesAtReport int64                 // bytes of its ranges when it last reported its disk usage
+	moves         int                   // replicas that are arriving or leaving
+	shedding      bool                  // its disk is almost full
+	overdue       int                   // number of placements whose FailedAfter has passed while the node is suspect
+	slowTooLong   bool                  // slow for longer than the policy allows
+	healthy       bool                  // the node gives no cause for a repair or a drain
+	eligible      bool                  // the node could take a replica, ignoring short-lived limits
 }
 
 // replicaRef is a replica of a range. heldIndex is the range's position in node.held.
@@ -133,6 +134,8 @@ type entry struct {
 	numReplicas     uint8
 	minCopies       uint8
 	flags           uint8
+	partitioned     bool
+	permanent       bool
 	converted       bool
 	bucket          uint8 // 0 if the range is in no bucket
 	goal            Goal  // the goal that is blocked, if reason is set

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"flag"
 	"fmt"
@@ -23,6 +24,7 @@ import (
 type probe struct {
 	every, linger time.Duration
 	flaw, hot     string
+	keys          string
 }
 
 func main() {
@@ -47,11 +49,15 @@ func run() error {
 	f.DurationVar(&p.linger, "linger", 0, "time that the function needs to return")
 	f.StringVar(&p.flaw, "flaw", "", "what the function does for shard 0: panic, return or ignore")
 	f.StringVar(&p.hot, "hot", "", "file that lists the shards with a high load")
+	f.StringVar(&p.keys, "keys", "", "file with a key for each unit of load; the group is then partitioned by hash")
 	if err := f.Parse(os.Args[1:]); err != nil {
 		return err
 	}
 	cfg.Join, cfg.Insecure = strings.Split(*join, ","), cfg.Token == ""
 	cfg.Shards = []cairn.ShardGroup{{Name: "jobs", Shards: *shards, Storage: shard.Owner(p.own)}}
+	if p.keys != "" {
+		cfg.Shards[0].Partition = shard.ByHash
+	}
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
 	node, err := cairn.Start(ctx, cfg)
@@ -73,7 +79,7 @@ func (p *probe) own(ctx context.Context, o shard.Ownership) error {
 		// The lease was valid before the call, and is valid after the clock is read. So no pause can falsify a record.
 		if at := time.Now(); o.Held() {
 			record("acts", at)
-			o.AddLoad(p.load(o.ID))
+			o.AddLoad(p.load(o))
 		}
 	}
 	act()
@@ -99,9 +105,14 @@ func (p *probe) own(ctx context.Context, o shard.Ownership) error {
 	}
 }
 
-func (p *probe) load(id shard.ID) uint64 {
+func (p *probe) load(o shard.Ownership) uint64 {
+	if p.keys != "" {
+		list, _ := os.ReadFile(p.keys) // a missing file means no load
+		isForeign := func(key []byte) bool { return !o.Span.Contains(shard.ByHash.RoutingKey(key)) }
+		return uint64(len(slices.DeleteFunc(bytes.Fields(list), isForeign)))
+	}
 	if p.hot != "" {
-		if list, _ := os.ReadFile(p.hot); slices.Contains(strings.Fields(string(list)), fmt.Sprint(id)) {
+		if list, _ := os.ReadFile(p.hot); slices.Contains(strings.Fields(string(list)), fmt.Sprint(o.ID)) {
 			return 20
 		}
 	}

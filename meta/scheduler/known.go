@@ -36,7 +36,7 @@ type rangeInfo struct {
 	reportedLoad     float64      // requests per second in the last report
 	reporter         base.NodeID  // the node that reported it
 	provisionalUntil base.Instant // until then the report may be too low, because the leader is new
-	unmeasured       bool         // the shard is new, and load is still that of its source, or 0
+	unmeasured       bool         // see allocator.Range.Unmeasured
 }
 
 // pendingLoad records when the load reported by a range's new leader can be trusted.
@@ -427,6 +427,9 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 	}
 	if r.desc.Shard != nil && m.RequestsPerSecond != r.reportedLoad {
 		s.holdShardLoad(r.desc, m.RequestsPerSecond-r.reportedLoad)
+	}
+	if desc.Partitioned(r.desc) && !r.unmeasured && m.RequestsPerSecond > max(2*r.load, r.reportedLoad, minLoadJump) {
+		r.unmeasured, r.provisionalUntil = true, s.now.Add(cutWarmup) // the shard may be about to split
 	}
 	if m.Bytes > 0 || !m.Descriptor_.Shard.GetUnsettled() { // the size of a new shard is unknown until it leads
 		r.bytes = int64(m.Bytes)

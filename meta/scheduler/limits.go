@@ -23,12 +23,14 @@ const (
 	shardLoadWindow  = 5 * time.Second
 	shardLoadOverdue = time.Minute
 	// The new leader of a partitioned shard knows its rate after two seconds, so partitionedWarmup adds only the time
-	// for a report. cutWarmup applies to a new shard, and lets it split again before a move could delay that.
+	// for a report. cutWarmup lets a shard split before a move could delay that. It applies to a new shard, and to one
+	// whose load has doubled to more than minLoadJump requests per second.
+	minLoadJump       = 10
 	partitionedWarmup = 2*time.Second + ReportInterval
 	cutWarmup         = load.LoadWindow + 3*time.Second
-	// partitionedOverdue replaces shardLoadOverdue, because a growing group always has some new shard. It allows for the
-	// three rounds of splits that a hot spot usually needs.
-	partitionedOverdue = 30 * time.Second
+	// partitionedOverdue replaces shardLoadOverdue, because the load of a growing group is never steady. By then the
+	// measurement has followed a sudden change.
+	partitionedOverdue = loadWarmup
 	// partitionedResolution lets a group with a low split_size be balanced by bytes.
 	partitionedResolution = 32 << 10
 	// DecideInterval is the interval between passes of the planner. A pass after a change takes less than 50 ms with a

@@ -22,6 +22,9 @@ func PlannerRange(d *metapb.RangeDescriptor) allocator.Range {
 		Generation: base.Generation(d.Generation),
 		Converted:  d.Conversion == metapb.Conversion_CONVERSION_FINISHED,
 	}
+	if desc.Partitioned(d) {
+		out.Partitioned, out.Permanent = true, d.Sticky || len(d.Start) == 0
+	}
 	if desc.HasInSyncSet(d) {
 		out.MinCopies = max(1, int(d.Shard.MinCopies))
 	}

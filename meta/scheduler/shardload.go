@@ -46,7 +46,7 @@ func (s *Scheduler) applyShardLoads() {
 	total, measuring := 0.0, false
 	for _, id := range ids {
 		total += s.ranges[id].reportedLoad
-		measuring = measuring || s.now < s.ranges[id].provisionalUntil
+		measuring = measuring || s.now < s.ranges[id].provisionalUntil && !desc.Partitioned(s.ranges[id].desc)
 	}
 	if (measuring || math.Abs(l.change) > shardLoadSteady*total) && s.now < l.overdueAt {
 		l.checkAt, l.change = s.now.Add(shardLoadWindow), 0

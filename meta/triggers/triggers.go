@@ -117,8 +117,7 @@ func (s *Shard) Observe(f Facts) Action {
 		return None
 	}
 	for a := SplitByLoad; a < numActions; a++ {
-		peakIsOver := a == SplitByLoad && f.LatestLoad < f.Limits.Load/2 // the average takes a while to fall
-		if s.remaining(a) <= 0 && f.Now >= s.triggers[a].retryAt && !peakIsOver {
+		if s.remaining(a) <= 0 && f.Now >= s.triggers[a].retryAt && (a != SplitByLoad || !f.peakIsOver()) {
 			return a
 		}
 	}
@@ -201,6 +200,8 @@ func (s *Shard) Explain() string {
 		case t.since == base.Never:
 		case a == SplitByLoad && s.Hot():
 			return s.condition(a) + ", but " + s.hotReason
+		case a == SplitByLoad && f.peakIsOver():
+			return s.condition(a) + ", but it is falling"
 		case t.obstacle != "":
 			return fmt.Sprintf("%s, but the shard cannot %s: %s", s.condition(a), verb, t.obstacle)
 		case s.remaining(a) > 0:
@@ -219,6 +220,9 @@ func (s *Shard) Explain() string {
 func (f Facts) isCold() bool {
 	return f.Bytes < f.Limits.Bytes/coldFraction && f.Load < f.Limits.Load/coldFraction
 }
+
+// peakIsOver reports whether the load has fallen. Its average stays high for a while after that.
+func (f Facts) peakIsOver() bool { return f.LatestLoad < f.Limits.Load/2 }
 
 func (t *trigger) observe(now base.Instant, holds bool) {
 	if t.since = min(t.since, now); !holds {

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -164,4 +166,32 @@ func TestAutomaticChangesRespectLagCapAndOperator(t *testing.T) {
 	c.wantLastingShards(routes, 4)
 	c.wantOutput("exit 0", "policy set --keyspace orders merge=on")
 	c.wantLastingShards(routes, 3)
+}
+
+func TestOwnersSplitAndMergeByLoad(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "keys")
+	setLoad := func(keys string) { mustDo(t, os.WriteFile(file, []byte(keys), 0o600)) }
+	s := newService(t, 3, 3, 1, "--every 250ms --keys "+file)
+	s.start(s.procs...)
+	s.wantOutput("exit 0", "policy set --keyspace jobs split_load=600 merge_after=5s")
+	routes, err := s.cairnClient(client.Config{}).ShardMap(t.Context(), "jobs", "" /* cache */)
+	mustDo(t, err)
+	defer routes.Close()
+
+	var keys strings.Builder
+	for i := range 400 {
+		fmt.Fprintln(&keys, i)
+	}
+	setLoad(keys.String()) // 1600 per second
+	s.wantLastingShards(routes, 4)
+	s.awaitOutput(`(?s)(app\d +\S+ +4 +[12] .*){3}`, "shard-group show jobs")
+
+	// An owner can only halve its span, which it could repeat 64 times for one key.
+	setLoad(strings.Repeat("hot ", 400))
+	s.awaitOutput("the last 3 splits have not spread it", "events --kind hot-shard")
+	s.wantLastingShards(routes, 3)
+	s.awaitGroupMetric("automatic_splits_total", 6)
+	setLoad("")
+	s.wantLastingShards(routes, 1)
 }
