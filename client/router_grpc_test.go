@@ -21,6 +21,7 @@ import (
 	"google.golang.org/protobuf/types/descriptorpb"
 
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/shard"
 )
 
 // copyServer is a gRPC server that stands for a copy. Its generated service knows nothing about shards.
@@ -61,7 +62,11 @@ func crashBeforeAnswer(ctx context.Context, s *copyServer) error {
 }
 
 func dialCopies(t *testing.T, endpoints ...string) (*Router, *grpc.ClientConn) {
-	r := NewRouter(mapOf(endpoints...))
+	return dialMap(t, mapOf(endpoints...))
+}
+
+func dialMap(t *testing.T, m *ShardMap) (*Router, *grpc.ClientConn) {
+	r := NewRouter(m)
 	conn, err := grpc.NewClient("cairn:///orders", r.DialOption(),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -102,6 +107,25 @@ func TestGeneratedClientReachesLeader(t *testing.T) {
 	}
 	if _, err := watcher.Check(ctx, &grpc_health_v1.HealthCheckRequest{}); !errors.Is(err, errNoKey) {
 		t.Errorf("call without a key: got %v, want %v", err, errNoKey)
+	}
+}
+
+func TestGeneratedClientFollowsSplit(t *testing.T) {
+	leader, span := startCopy(t, freeport.Address(t), answerWith(nil)), shard.Span{Start: "b\x00", End: "\xff"}
+	moved := &NotLeader{Epoch: 6, Endpoint: leader.endpoint, Shard: 17, Span: &span}
+	follower := startCopy(t, freeport.Address(t), answerWith(moved))
+	former := startCopy(t, freeport.Address(t), answerWith(&NotLeader{NoCopy: true}))
+	m := spanMap()
+	m.table.setEndpoints(map[uint64]string{1: former.endpoint, 2: follower.endpoint})
+	m.Heal(ShardRoute{Epoch: 5, Leader: shard.Member{Endpoint: former.endpoint}})
+	router, conn := dialMap(t, m)
+	if err := putKey(t.Context(), conn); err != nil || m.Route(17).Span != span {
+		t.Fatalf("got %v and the routes %+v, want a route for shard 17", err, m.All())
+	}
+	for key, want := range map[string]string{"a": former.endpoint, "k": leader.endpoint} {
+		if got, err := endpointOf(router.WithRequest(t.Context(), Request{Key: key})); got != want {
+			t.Errorf("stream for %q: got %q, %v; want %q", key, got, err, want)
+		}
 	}
 }
 

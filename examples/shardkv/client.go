@@ -161,16 +161,21 @@ func (c *Client) request(routingKey string, txn *kvpb.Txn) *kvpb.DoRequest {
 func (c *Client) send(ctx context.Context, to client.Target, req *kvpb.DoRequest) (*kvpb.Result, error) {
 	req.Shard = uint32(to.Shard)
 	resp, err := kvpb.NewShardKVClient(c.conn).Do(ctx, req)
-	if err != nil || resp.Result != nil {
-		return resp.GetResult(), err
+	if err != nil {
+		return nil, err
 	}
-	refusal := &client.NotLeader{Epoch: shard.Epoch(resp.Leader.GetEpoch()), Endpoint: resp.Leader.GetEndpoint()}
-	if s := resp.Shard; s != nil {
-		refusal.Shard, refusal.Span = shard.ID(s.Id), &shard.Span{Start: string(s.Start), End: string(s.End)}
-	} else {
-		refusal.NoCopy = req.RoutingKey != nil
+	epoch, leader := shard.Epoch(resp.Leader.GetEpoch()), resp.Leader.GetEndpoint()
+	id := shard.ID(resp.Shard.GetId())
+	span := shard.Span{Start: string(resp.Shard.GetStart()), End: string(resp.Shard.GetEnd())}
+	switch {
+	case resp.Result == nil && resp.Shard == nil:
+		return nil, &client.NotLeader{Epoch: epoch, Endpoint: leader, NoCopy: req.RoutingKey != nil}
+	case resp.Result == nil:
+		return nil, &client.NotLeader{Epoch: epoch, Endpoint: leader, Shard: id, Span: new(span)}
+	case resp.Shard != nil && epoch > to.Epoch: // a successor of the expected shard has served the request
+		c.routes.Heal(client.ShardRoute{ID: id, Span: span, Epoch: epoch, Leader: shard.Member{Endpoint: leader}})
 	}
-	return nil, refusal
+	return resp.Result, nil
 }
 
 // withHash returns a copy of a transaction in which each key starts with a hash.

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/shard"
 )
 
 // The tests of this file check the promises of docs/reference/compatibility.md.
@@ -372,27 +373,45 @@ func (c *releasedCluster) wantClientAwaitsVersion() {
 	cl, err := client.New(client.Config{Endpoints: c.endpoints(), Credentials: creds})
 	mustDo(c.t, err)
 	defer cl.Close()
-	_, err = cl.CreateShardGroup(c.t.Context(), "other", client.ShardGroupOptions{Shards: 1, Witnesses: 1})
-	if !strings.Contains(fmt.Sprint(err), needsVersion) {
-		c.t.Errorf("CreateShardGroup with a witness: got %v, want %q", err, needsVersion)
+	for _, o := range []client.ShardGroupOptions{{Shards: 1, Witnesses: 1}, {Shards: 1, Partition: shard.ByKey}} {
+		if _, err = cl.CreateShardGroup(c.t.Context(), "other", o); !strings.Contains(fmt.Sprint(err), needsVersion) {
+			c.t.Errorf("CreateShardGroup with %+v: got %v, want %q", o, err, needsVersion)
+		}
 	}
 }
 
-// A witness waits for the cluster version, and then for the last agent. The clients need no upgrade.
+// wantPartitionRefusesRelease creates the group again with a partition. The release's client must not use it.
+func (c *releasedCluster) wantPartitionRefusesRelease() {
+	c.await(binary, "shard-group drop orders --yes-delete-all-of orders", "")
+	c.await(binary, "shard-group create orders --partition hash --shards 4 --wait", "")
+	put := fmt.Sprintf("put --group orders --cairn %s --certs %s key value", c.procs[0].addr, c.certs)
+	const want = "this client would misroute keys: use a client of release 0.3 or later"
+	if _, err := execute(c.shardKV, put); !strings.Contains(fmt.Sprint(err), want) {
+		c.t.Errorf("the release's client: got %v, want %q", err, want)
+	}
+	_, err := execute(shardKV(), put)
+	mustDo(c.t, err)
+}
+
+// A witness waits for the cluster version, and then for the last agent. The clients need no upgrade. A partitioned
+// group also waits for the cluster version, but needs new clients.
 func TestReleasedGroupGetsWitness(t *testing.T) {
 	c := startReleased(t)
 	if out, err := buildShardKV(); err != nil {
 		t.Fatalf("build shardkv: %v\n%s", err, out)
 	}
 	const convert = "policy set --keyspace orders replicas=2 witnesses=1"
+	const partition = "shard-group create other --partition hash --shards 2"
 	c.wantClientAwaitsVersion()
 	for _, p := range c.procs {
 		c.wantAwaitsVersion(p, convert)
 		c.wantAwaitsVersion(p, "policy set failover_after=5s")
 		c.wantAwaitsVersion(p, "shard-group create other --shards 1 --follow old:5432")
 		c.wantAwaitsVersion(p, "shard promote orders/0 --accept-data-loss --dry-run")
+		c.wantAwaitsVersion(p, partition)
 		c.replace(p, binary)
 		c.wantAwaitsVersion(p, convert)
+		c.wantAwaitsVersion(p, partition)
 	}
 	c.await(binary, "upgrade finalize", "finalized")
 	c.await(binary, convert, "")
@@ -412,4 +431,5 @@ func TestReleasedGroupGetsWitness(t *testing.T) {
 	// The release does not know the new keys, and must not reset them.
 	c.await(c.cairn, "policy set --keyspace orders leaders=~zone=a", "")
 	c.await(binary, "policy show --keyspace orders", `witnesses +1`)
+	c.wantPartitionRefusesRelease()
 }
