@@ -46,6 +46,8 @@ func describeLoss(s *recoverypb.Step) string {
 	switch held := s.Source.GetCopy(); {
 	case s.Descriptor_.Shard.Dataless:
 		return "the shard has no data"
+	case (s.Source == nil || held != nil && !held.Whole) && s.Descriptor_.Shard.Origin != nil:
+		return "ALL DATA LOST, unless the node can cut its copy of the previous shard"
 	case s.Source == nil || held != nil && !held.Whole:
 		return "ALL DATA LOST: no complete copy has survived"
 	case held == nil:

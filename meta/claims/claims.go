@@ -17,6 +17,8 @@ import (
 	"slices"
 	"time"
 
+"google.golang.org/protobuf/proto"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -70,11 +72,35 @@ type Step struct {
 }
 
 // Origin returns the cut that has ended the claim's shard, or nil if no descriptor has it.
+//
+// If an operator has accepted the loss of the other copies, a copy that lagged at a split may be all that is left. The
+// result then has that copy's position, so that the node cuts it. The new copies are below the start of their shards,
+// like any lagging copy. That does not hold for a merge, whose start does not show whether both sources were complete.
 func (f *Facts) Origin() *metapb.ShardCut {
-	if i := slices.IndexFunc(f.Descriptors, f.isResult); i >= 0 {
-		return f.Descriptors[i].Shard.Origin
+	i := slices.IndexFunc(f.Descriptors, f.isResult)
+	if i < 0 {
+		return nil
 	}
-	return nil
+	origin, own := f.Descriptors[i].Shard.Origin, f.Copies[f.Claim.Shard]
+	if len(origin.From) == 1 && own.Whole && slices.ContainsFunc(f.Descriptors, f.acceptsLoss) &&
+		own.Position.Compare(leadership.PositionOf(origin.From[0].Position)) < 0 {
+		origin = proto.CloneOf(origin)
+		for _, part := range slices.Concat(origin.From, origin.To) {
+			part.Position = own.Position.Proto()
+		}
+	}
+	return origin
+}
+
+// acceptsLoss reports whether a result of the claim's shard would let this node lead with whatever data it has.
+func (f *Facts) acceptsLoss(d *metapb.RangeDescriptor) bool {
+	return f.isResult(d) && d.Generation == f.newest(d.Start).Generation &&
+		desc.IsVotingCopy(d, desc.ReplicaOn(d, f.Node).GetReplicaId()) && (d.Shard.AcceptLoss || justRecovered(d))
+}
+
+// justRecovered reports whether a shard has had no leader since its range was recovered without a quorum.
+func justRecovered(d *metapb.RangeDescriptor) bool {
+	return d.ShardLeader.GetEpoch() < leadership.Epoch(&metapb.RangeDescriptor{Recovery: d.Recovery}, 0 /* term */)
 }
 
 // Decide returns the next step for an outdated copy.
@@ -145,7 +171,7 @@ func (f *Facts) neededBy(d *metapb.RangeDescriptor, counted bool) string {
 	switch own := desc.ReplicaOn(d, f.Node); {
 	case id == f.Claim.Shard && own != nil && own.Kind != desc.Witness:
 		return "the node is still a member of the shard"
-	case epoch < leadership.Epoch(&metapb.RangeDescriptor{Recovery: d.Recovery}, 0 /* term */):
+	case justRecovered(d):
 		return fmt.Sprintf("shard %d has had no leader since its recovery", id) // this may be its last data
 	case !d.Shard.Unsettled || !f.isResult(d): // only a settled shard splits or merges again
 	case counted:

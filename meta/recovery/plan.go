@@ -58,6 +58,7 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 	if err := p.checkSystem(); err != nil {
 		return nil, err
 	}
+	p.addSiblings()
 	plan := &recoverypb.Plan{ClusterId: surveys[0].ClusterId}
 	for _, n := range lost {
 		plan.LostNodes = append(plan.LostNodes, uint64(n))
@@ -107,7 +108,7 @@ type candidate struct {
 
 // generation returns the generation of the descriptor with which the range continues.
 func (c *candidate) generation() uint64 {
-	if c.hasQuorum {
+	if c.hasQuorum || c.newest.Shard != nil {
 		return c.newest.Generation
 	}
 	return c.best.Descriptor_.Generation
@@ -265,6 +266,9 @@ func (p *planner) dropping(ks uint64) bool {
 
 // planKeyspace plans the ranges of one keyspace.
 func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoverypb.Step, error) {
+	if desc.Partitioned(ranges[0].newest) {
+		ranges = p.liveShards(ranges)
+	}
 	slices.SortFunc(ranges, func(a, b *candidate) int {
 		return cmp.Or(cmp.Compare(b.newest.Generation, a.newest.Generation),
 			cmp.Compare(a.newest.RangeId, b.newest.RangeId))
@@ -367,6 +371,11 @@ func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.S
 // chooseHost chooses the node for a new empty range: the first node on which no replica overlaps d after the planned
 // steps. For a shard, the nodes with its storage come first.
 func (p *planner) chooseHost(d *metapb.RangeDescriptor) (base.NodeID, error) {
+	if desc.Partitioned(d) {
+		if node, err := p.sourceHost(d); node != 0 || err != nil {
+			return node, err
+		}
+	}
 	for _, s := range slices.SortedStableFunc(slices.Values(p.surveys), func(a, b *recoverypb.Survey) int {
 		return compareBools(p.lacksStorage(a.NodeId, d), p.lacksStorage(b.NodeId, d))
 	}) {

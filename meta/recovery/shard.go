@@ -28,7 +28,8 @@ func (c *candidate) chooseCopy() {
 	for _, s := range c.copies {
 		current := desc.Replica(c.newest, base.ReplicaID(s.replica.ReplicaId))
 		s.Kind = cmp.Or(current, desc.Replica(s.replica.Descriptor_, base.ReplicaID(s.replica.ReplicaId))).GetKind()
-		if s.InSync = current.GetSync() == desc.InSync; s.Kind != desc.Witness {
+		s.InSync = current.GetSync() == desc.InSync
+		if s.Kind != desc.Witness && canProvide(s.replica.Descriptor_, c.newest) {
 			copies = append(copies, s)
 		}
 	}

@@ -10,21 +10,17 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/reshard"
 )
 
 // CheckBoundary returns an error unless Cairn may remove the boundary between two shards without an operator.
 func CheckBoundary(left, right *metapb.RangeDescriptor, group *metapb.PolicyRecord) error {
-	override := func(d *metapb.RangeDescriptor) *metapb.PlacementPolicy {
-		return policy.Shard(group, desc.ShardNumber(d), nil /* inherited */).Placement
-	}
 	switch {
 	case !desc.Adjacent(left, right) || group == nil:
 		return errors.New("it has just changed")
 	case right.Sticky:
 		return errors.New("an operator has created the boundary")
-	case !proto.Equal(override(left), override(right)):
+	case !proto.Equal(desc.OwnPlacement(group, left), desc.OwnPlacement(group, right)):
 		return errors.New("it has another policy")
 	}
 	return nil

@@ -197,7 +197,9 @@ func (c *Controller) publish(ctx context.Context, s *state, d *metapb.RangeDescr
 	if !ok || s.publishedGeneration >= d.Generation {
 		return nil
 	}
-	if base.KeyspaceID(d.KeyspaceId).Managed() && d.Absorbing == 0 {
+	// The index may still list shards whose keys this one has taken over in a merge or a recovery.
+	replacesEntries := desc.Partitioned(d) && (d.Absorbing != 0 || d.Recovery > 0 && len(d.Replicas) == 1)
+	if base.KeyspaceID(d.KeyspaceId).Managed() && !replacesEntries {
 		c.publisher.add(d)
 	} else if !c.inIndex(ctx, index, d) {
 		key := route.DescriptorKey(d)
