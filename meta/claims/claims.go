@@ -17,7 +17,7 @@ import (
 	"slices"
 	"time"
 
-"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -36,6 +36,8 @@ type Facts struct {
 	// Descriptors are from local replicas and from the index. They may be stale, overlap each other, and leave gaps.
 	Descriptors  []*metapb.RangeDescriptor
 	GroupDropped bool
+	// Leaderless lists the shards of which the node has no replica that is in touch with a leader of an open epoch.
+	Leaderless []uint32
 	// Copies has the claimed copy and the other sources of Origin, by shard. It omits those that the storage lacks.
 	Copies       map[uint32]Copy
 	CutFailedFor time.Duration // the time since the first failed Cut began, or 0
@@ -82,7 +84,7 @@ func (f *Facts) Origin() *metapb.ShardCut {
 		return nil
 	}
 	origin, own := f.Descriptors[i].Shard.Origin, f.Copies[f.Claim.Shard]
-	if len(origin.From) == 1 && own.Whole && slices.ContainsFunc(f.Descriptors, f.acceptsLoss) &&
+	if own.Whole && slices.ContainsFunc(f.Descriptors, f.acceptsLoss) &&
 		own.Position.Compare(leadership.PositionOf(origin.From[0].Position)) < 0 {
 		origin = proto.CloneOf(origin)
 		for _, part := range slices.Concat(origin.From, origin.To) {
@@ -94,8 +96,21 @@ func (f *Facts) Origin() *metapb.ShardCut {
 
 // acceptsLoss reports whether a result of the claim's shard would let this node lead with whatever data it has.
 func (f *Facts) acceptsLoss(d *metapb.RangeDescriptor) bool {
-	return f.isResult(d) && d.Generation == f.newest(d.Start).Generation &&
-		desc.IsVotingCopy(d, desc.ReplicaOn(d, f.Node).GetReplicaId()) && (d.Shard.AcceptLoss || justRecovered(d))
+	return f.isOwnHalf(d) && desc.IsVotingCopy(d, desc.ReplicaOn(d, f.Node).ReplicaId) &&
+		(d.Shard.AcceptLoss || justRecovered(d))
+}
+
+// mayNeedLaggingCopy reports whether an operator may yet accept the loss of the other copies of a shard. A settled
+// shard had enough copies once, but only a present leader shows that one of them still exists.
+func (f *Facts) mayNeedLaggingCopy(d *metapb.RangeDescriptor) bool {
+	return f.isOwnHalf(d) && f.Copies[f.Claim.Shard].Whole && slices.Contains(f.Leaderless, d.Shard.Id)
+}
+
+// isOwnHalf reports whether d is the latest state of a half of the claim's shard, and expects data on this node.
+func (f *Facts) isOwnHalf(d *metapb.RangeDescriptor) bool {
+	own := desc.ReplicaOn(d, f.Node)
+	return f.isResult(d) && len(d.Shard.Origin.From) == 1 && d.Generation == f.newest(d.Start).Generation &&
+		own != nil && own.Kind != desc.Witness
 }
 
 // justRecovered reports whether a shard has had no leader since its range was recovered without a quorum.
@@ -128,6 +143,8 @@ func Decide(f *Facts) Step {
 		return Step{Wait, need}
 	case fits || cutBegan:
 		return Step{Drop, "the storage has failed to cut it, and other nodes hold the new shards"}
+	case slices.ContainsFunc(f.Descriptors, f.mayNeedLaggingCopy):
+		return Step{Keep, "it cannot be cut, and may be the last data of a shard that has no leader"}
 	case replaced:
 		return Step{Drop, "the shard has split or merged without this copy"}
 	}
