@@ -150,7 +150,7 @@ func TestPartitionedShardThawsPromptly(t *testing.T) {
 			<-time.After(cutPause)
 			leader.kill()
 			mustDo(t, silent.cmd.Process.Signal(syscall.SIGCONT))
-			limit = afterCrash
+			limit = 2 * afterCrash // a failover, and then the writes of wantAllKeys
 		}
 		began := time.Now()
 		c.wantAllKeys()
