@@ -41,7 +41,7 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/pki"}},
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"node/router"}},
-	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"shard", "internal", "examples/shardkv"}},
+	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"api", "shard", "internal", "examples/shardkv"}},
 	{layer: 5, packages: []string{"linearizability/splitprobe"}},
 	{layer: 6, packages: []string{"node/auth"}},
 	{layer: 6, packages: []string{"node/membership"}},

@@ -23,14 +23,25 @@ type group struct {
 	a, b, c, d *node
 
 	refusalWait, stallWait time.Duration
+	cutAttempts            int
 
 	groupID    uint64
+	id         shard.ID
 	members    []*node
 	all        bool // see shard.Copy.All
 	generation uint64
 	epoch      shard.Epoch
 	leader     *node
-	lease      atomic.Uint64 // the epoch whose leader has a lease; 0 if none has
+	lease      *atomic.Uint64 // the epoch whose leader has a lease; 0 if none has
+
+	// The remaining fields are set in a partitioned group. All its shards share values, lastID and traffic.
+	partition  shard.Partition
+	span       shard.Span
+	start, end shard.Position // of the log, if a cut has created or stopped the shard
+	keys       []string       // those in span, ordered by routing key
+	values     map[string]string
+	lastID     *shard.ID
+	traffic    *traffic
 }
 
 type node struct {
@@ -50,7 +61,10 @@ func newGroup(t testing.TB, open func(string, net.Listener) (Database, error)) *
 		open:        open,
 		refusalWait: refusalWait,
 		stallWait:   checkTimeout,
+		cutAttempts: cutAttempts,
 		groupID:     1,
+		id:          testShard,
+		lease:       new(atomic.Uint64),
 		generation:  1,
 		epoch:       5,
 	}
@@ -104,6 +118,9 @@ func (g *group) restart(n *node) {
 	g.stop(n)
 	l, err := net.Listen("tcp", n.Endpoint)
 	g.must("listen", n, err)
+	if g.traffic != nil {
+		l = meteredListener{l, g.traffic}
+	}
 	db, err := g.open(n.dir, l)
 	if err != nil {
 		_ = l.Close() // the error of open is the one to report
@@ -116,8 +133,9 @@ func (g *group) restart(n *node) {
 func (g *group) copyFor(n *node) shard.Copy {
 	epoch, leads := g.epoch, n == g.leader
 	c := shard.Copy{
-		Group: "shardtest", GroupID: g.groupID, ID: testShard, Replica: n.Replica,
+		Group: "shardtest", GroupID: g.groupID, ID: g.id, Replica: n.Replica,
 		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation, All: g.all,
+		Partition: g.partition, Span: g.span, Slot: uint32(g.id),
 		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) },
 		Notify: func() {
 			select {
@@ -125,6 +143,9 @@ func (g *group) copyFor(n *node) shard.Copy {
 			default:
 			}
 		},
+	}
+	if g.partition != shard.Modulo {
+		c.Slot-- // so that an agent cannot pass by using the ID
 	}
 	c.HasLease, c.FailoverAfter = c.Leads, func() time.Duration { return 0 }
 	for _, m := range g.members {
@@ -157,7 +178,7 @@ func (g *group) elect(leader *node, followers ...*node) {
 func (g *group) recreate(reached ...*node) {
 	g.Helper()
 	for _, n := range reached {
-		g.must("Drop", n, n.Drop(g.ctx, testShard))
+		g.must("Drop", n, n.Drop(g.ctx, g.id))
 	}
 	g.groupID++
 }
@@ -181,7 +202,7 @@ func (g *group) follow(n *node) {
 
 func (g *group) fence(n *node, e shard.Epoch) shard.Held {
 	g.Helper()
-	held, err := n.Fence(g.ctx, testShard, e)
+	held, err := n.Fence(g.ctx, g.id, e)
 	g.must("Fence", n, err)
 	return held
 }
@@ -198,7 +219,7 @@ func (g *group) changeMembers(members ...*node) {
 // yield makes the leader stop serving, and wait until a follower has its whole log.
 func (g *group) yield(to *node) shard.Position {
 	g.Helper()
-	p, err := g.leader.Yield(g.ctx, testShard, g.epoch, to.Member)
+	p, err := g.leader.Yield(g.ctx, g.id, g.epoch, to.Member)
 	g.must("Yield", g.leader, err)
 	return p
 }
@@ -206,20 +227,20 @@ func (g *group) yield(to *node) shard.Position {
 // put writes a key with itself as the value.
 func (g *group) put(key string) {
 	g.Helper()
-	g.must("Put", g.leader, g.leader.Put(g.ctx, testShard, key, key))
+	g.must("Put", g.leader, g.leader.Put(g.ctx, g.id, key, key))
 }
 
 func (g *group) mustNotPut(key, when string) {
 	g.Helper()
 	g.mustNot("the leader acknowledged a write "+when, func(ctx context.Context) error {
-		return g.leader.Put(ctx, testShard, key, key)
+		return g.leader.Put(ctx, g.id, key, key)
 	})
 }
 
 func (g *group) mustNotServe(when string) {
 	g.Helper()
 	g.mustNot("the leader served a read "+when, func(ctx context.Context) error {
-		_, err := g.leader.Get(ctx, testShard, "refused")
+		_, err := g.leader.Get(ctx, g.id, "refused")
 		return err
 	})
 	g.mustNotPut("refused", when)
@@ -227,7 +248,7 @@ func (g *group) mustNotServe(when string) {
 
 func (g *group) wantValue(key, want string) {
 	g.Helper()
-	got, err := g.leader.Get(g.ctx, testShard, key)
+	got, err := g.leader.Get(g.ctx, g.id, key)
 	if g.must("Get", g.leader, err); got != want {
 		g.Fatalf("key %q on node %s at epoch %d: got %q, want %q", key, g.leader.name, g.epoch, got, want)
 	}
@@ -235,12 +256,12 @@ func (g *group) wantValue(key, want string) {
 
 func (g *group) status(n *node) (_ shard.Status, exists bool) {
 	g.Helper()
-	all, err := n.Status(g.ctx, testShard)
+	all, err := n.Status(g.ctx, g.id)
 	if g.must("Status", n, err); len(all) == 0 {
 		return shard.Status{}, false
 	}
-	if len(all) > 1 || all[0].ID != testShard {
-		g.Fatalf("Status of shard %d on node %s: got %+v, want only that shard", testShard, n.name, all)
+	if len(all) > 1 || all[0].ID != g.id {
+		g.Fatalf("Status of shard %d on node %s: got %+v, want only that shard", g.id, n.name, all)
 	}
 	return all[0], true
 }

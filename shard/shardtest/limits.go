@@ -10,4 +10,22 @@ const (
 	refusalWait = 200 * time.Millisecond
 	// pollInterval is the time between two calls of Status.
 	pollInterval = 5 * time.Millisecond
+
+	// keyCount is the number of keys in a partitioned group. It is small, because each write waits for the disk.
+	keyCount = 64
+	// smallValueBytes is the size of a value if only its identity matters.
+	smallValueBytes = 16
+	// mediumShardBytes is far more than the messages of an election, and than a storage's error in estimating sizes.
+	mediumShardBytes = 2 << 20
+	// largeShardBytes is a size that a storage cannot read or copy within cutTolerance.
+	largeShardBytes = 32 << 20
+	// cutTolerance is the time that two cuts of a large shard may take beyond twice the time for an empty shard.
+	cutTolerance = 5 * time.Millisecond
+	// cutAttempts is how often a large shard is split and merged before its cuts count as slow. The attempts spread over
+	// about 12 seconds.
+	cutAttempts = 70
+	// loadRequests is the number of reads before a split by load. It far exceeds the preceding writes.
+	loadRequests = 2000
+	// maxImages limits the crashes during one Cut, because each needs a restart.
+	maxImages = 16
 )

@@ -9,8 +9,11 @@
 // each other over the loopback interface.
 //
 // It covers groups in which Cairn elects the leader and a majority acknowledges writes. If the database declares the
-// capability [shard.InSync], it also covers groups with witnesses. It cannot find a missing sync, or a race inside the
-// database. Later versions may add checks.
+// capability [shard.InSync], it also covers groups with witnesses. If it implements [shard.Splitter], it covers splits
+// and merges, with values of up to 512 KiB. It cannot find a missing sync, or a race inside the database. Later
+// versions may add checks.
+//
+// [RunAgent] makes the same checks through the agent protocol, for a database in any language.
 package shardtest
 
 import (
@@ -22,7 +25,8 @@ import (
 )
 
 // Database is one node of the database under test. Put and Get must run the same code as a client's request to this
-// node. They must not forward the request to another node, and must return when ctx ends.
+// node. They must not forward the request to another node, and must return when ctx ends. In a partitioned group,
+// they get the key itself instead of its routing key, and may find the local copy by that key.
 type Database interface {
 	shard.Storage
 	// Put returns nil if the write is acknowledged.
@@ -48,4 +52,18 @@ func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) 
 			check.run(g)
 		})
 	}
+	runPartitioned := func(p shard.Partition, checks []check) {
+		for _, check := range checks {
+			t.Run(check.name, func(t *testing.T) {
+				g := newGroup(t, open)
+				if _, ok := g.a.Database.(shard.Splitter); !ok {
+					t.Skip("the database does not implement shard.Splitter")
+				}
+				g.partitionBy(p)
+				check.run(g)
+			})
+		}
+	}
+	runPartitioned(shard.ByKey, splitChecks)
+	runPartitioned(shard.ByHash, hashChecks)
 }

@@ -8,6 +8,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/cairndb/cairn/examples/shardkv"
@@ -18,8 +19,9 @@ import (
 // sample is the sample database, with a flaw if one is named.
 type sample struct {
 	*shardkv.DB
-	flaw   string
-	stored *[]shard.Member // the members of the first Lead; they survive a restart
+	flaw      string
+	stored    *[]shard.Member // the members of the first Lead; they survive a restart
+	partition *atomic.Int32   // of the latest Lead
 }
 
 func openSample(flaw string) func(string, net.Listener) (Database, error) {
@@ -30,12 +32,21 @@ func openSample(flaw string) func(string, net.Listener) (Database, error) {
 			return nil, err
 		}
 		go func() { _ = db.Serve(l) }()
-		return sample{db, flaw, stored}, nil
+		return sample{db, flaw, stored, new(atomic.Int32)}, nil
 	}
 }
 
-func (s sample) do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
-	resp, err := s.Do(ctx, &kvpb.DoRequest{Shard: uint32(id), Txn: txn})
+// do runs a transaction for a key, which it routes and prefixes as the database's client does.
+func (s sample) do(ctx context.Context, id shard.ID, key string, txn func(string) *kvpb.Txn) (*kvpb.Result, error) {
+	req, partition := &kvpb.DoRequest{Shard: uint32(id)}, shard.Partition(s.partition.Load())
+	if partition != shard.Modulo {
+		req.RoutingKey = partition.RoutingKey([]byte(key))
+	}
+	if partition == shard.ByHash {
+		key = string(req.RoutingKey) + key
+	}
+	req.Txn = txn(key)
+	resp, err := s.Do(ctx, req)
 	if err == nil && resp.Result == nil {
 		err = errors.New("not the leader")
 	}
@@ -43,12 +54,16 @@ func (s sample) do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Resul
 }
 
 func (s sample) Put(ctx context.Context, id shard.ID, key, value string) error {
-	_, err := s.do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: []byte(value)}}})
+	_, err := s.do(ctx, id, key, func(key string) *kvpb.Txn {
+		return &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: []byte(value)}}}
+	})
 	return err
 }
 
 func (s sample) Get(ctx context.Context, id shard.ID, key string) (string, error) {
-	result, err := s.do(ctx, id, &kvpb.Txn{ReadFrom: []byte(key), ReadTo: []byte(key + "\x00")})
+	result, err := s.do(ctx, id, key, func(key string) *kvpb.Txn {
+		return &kvpb.Txn{ReadFrom: []byte(key), ReadTo: []byte(key + "\x00")}
+	})
 	if len(result.GetItems()) == 0 {
 		return "", err
 	}
@@ -72,6 +87,7 @@ func (s sample) Follow(ctx context.Context, c shard.Copy) error {
 }
 
 func (s sample) Lead(ctx context.Context, c shard.Copy) error {
+	s.partition.Store(int32(c.Partition))
 	if s.flaw == "ignores the lease" {
 		c.Leads = func() bool { return true }
 	}
@@ -138,7 +154,10 @@ func (s sample) Drop(ctx context.Context, id shard.ID) error {
 	return s.DB.Drop(ctx, id)
 }
 
-func TestSampleKeepsContract(t *testing.T) { Run(t, openSample("")) }
+func TestSampleKeepsContract(t *testing.T) {
+	t.Parallel()
+	Run(t, openSample(""))
+}
 
 // failure records the failure of a check, instead of failing the test.
 type failure struct {
@@ -194,16 +213,18 @@ func TestChecksFindFlaws(t *testing.T) {
 		{"ignores an ended context", cancelledLeadCreatesNoCopy, "created a copy"},
 		{"leads with stored voters", patiently(leadReplacesStoredVoters), "before its restart"},
 	} {
-		t.Run(c.flaw, func(t *testing.T) {
-			f, done := &failure{TB: t}, make(chan struct{})
-			g := newGroup(f, openSample(c.flaw))
-			go func() {
-				defer close(done)
-				c.check(g)
-			}()
-			if <-done; !strings.Contains(f.message, c.want) {
-				t.Errorf("got failure %q, want %q", f.message, c.want)
-			}
-		})
+		t.Run(c.flaw, func(t *testing.T) { wantFailure(t, openSample(c.flaw), c.check, c.want) })
+	}
+}
+
+func wantFailure(t *testing.T, open func(string, net.Listener) (Database, error), check func(*group), want string) {
+	f, done := &failure{TB: t}, make(chan struct{})
+	g := newGroup(f, open)
+	go func() {
+		defer close(done)
+		check(g)
+	}()
+	if <-done; !strings.Contains(f.message, want) {
+		t.Errorf("got failure %q, want %q", f.message, want)
 	}
 }

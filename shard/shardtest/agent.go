@@ -1,0 +1,244 @@
+package shardtest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Agent is one node of a database that serves the agent protocol. Its methods have the same meaning as in Database.
+type Agent interface {
+	Put(ctx context.Context, id shard.ID, key, value string) error
+	Get(ctx context.Context, id shard.ID, key string) (string, error)
+	Close() error
+}
+
+// RunAgent is like Run, but makes Cairn's calls through the agent protocol. open starts a node that serves the protocol
+// on a Unix socket, and may return before the socket exists. If the node is a separate process, forward the connections
+// from l to it. The agent's features select the optional checks.
+func RunAgent(t *testing.T, open func(dir, socket string, l net.Listener) (Agent, error)) {
+	Run(t, throughAgent(open))
+}
+
+// remote is a Database that takes the node's side of the agent protocol.
+type remote struct {
+	agent     Agent
+	socketDir string
+	conn      *grpc.ClientConn
+	rpc       agentpb.AgentClient
+	attached  *agentpb.AttachResponse
+
+	mu     sync.Mutex
+	copies map[shard.ID]shard.Copy // the arguments of the latest calls
+	lends  uint64
+}
+
+// splittingRemote is a remote whose agent has the feature "split".
+type splittingRemote struct{ *remote }
+
+const session = 1
+
+func throughAgent(open func(string, string, net.Listener) (Agent, error)) func(string, net.Listener) (Database, error) {
+	return func(dir string, l net.Listener) (_ Database, err error) {
+		r := &remote{copies: map[shard.ID]shard.Copy{}}
+		if r.socketDir, err = os.MkdirTemp("", ""); err != nil { // dir may be too long for a socket
+			return nil, err
+		}
+		socket := filepath.Join(r.socketDir, "socket")
+		if r.agent, err = open(dir, socket, l); err != nil {
+			return nil, errors.Join(err, os.RemoveAll(r.socketDir))
+		}
+		if err := r.attach(socket); err != nil {
+			return nil, errors.Join(fmt.Errorf("attach to the agent: %w", err), r.Close())
+		}
+		if slices.Contains(r.attached.Features, agentwire.FeatureSplit) {
+			return splittingRemote{r}, nil
+		}
+		return r, nil
+	}
+}
+
+func (r *remote) attach(socket string) (err error) {
+	retry := backoff.Config{BaseDelay: pollInterval, Multiplier: 1, MaxDelay: pollInterval}
+	r.conn, err = grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: checkTimeout}))
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), checkTimeout)
+	defer cancel()
+	r.rpc = agentpb.NewAgentClient(r.conn)
+	r.attached, err = r.rpc.Attach(ctx, &agentpb.AttachRequest{
+		NodeId:   1,
+		Session:  session,
+		Group:    "shardtest",
+		Versions: []uint32{agentwire.Version},
+		Features: []string{agentwire.FeatureInSync, agentwire.FeatureSplit},
+	}, grpc.WaitForReady(true))
+	if err != nil {
+		return err
+	}
+	watch, err := r.rpc.Watch(inSession(context.Background()), &agentpb.WatchRequest{})
+	if err == nil {
+		_, err = watch.Recv()
+		go r.notify(watch)
+	}
+	return err
+}
+
+func inSession(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, agentwire.SessionHeader, fmt.Sprint(session))
+}
+
+// notify passes the agent's notifications on, until the connection is closed.
+func (r *remote) notify(watch agentpb.Agent_WatchClient) {
+	for resp, err := watch.Recv(); err == nil; resp, err = watch.Recv() {
+		r.mu.Lock()
+		for _, id := range resp.Shards {
+			if c, ok := r.copies[shard.ID(id)]; ok {
+				c.Notify()
+			}
+		}
+		r.mu.Unlock()
+	}
+}
+
+// lend grants or revokes a copy's right to serve, according to its lease. It precedes each request of a client.
+func (r *remote) lend(id shard.ID) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	c, ok := r.copies[id]
+	if !ok {
+		return nil
+	}
+	right := &agentpb.Right{Shard: c.Slot}
+	if c.HasLease() {
+		right.Epoch = uint64(c.Epoch)
+	}
+	// The request's context may end at any time, and a lost call would end the session.
+	ctx, cancel := context.WithTimeout(context.Background(), checkTimeout)
+	defer cancel()
+	r.lends++
+	_, err := r.rpc.Lend(inSession(ctx), &agentpb.LendRequest{
+		Number:  r.lends,
+		Until:   r.attached.Now + uint64(checkTimeout),
+		Changes: []*agentpb.Right{right},
+	})
+	return err
+}
+
+// assign remembers a copy, and encodes it.
+func (r *remote) assign(c shard.Copy) *agentpb.Copy {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if c.Epoch >= r.copies[c.ID].Epoch {
+		r.copies[c.ID] = c
+	}
+	return agentwire.EncodeCopy(c)
+}
+
+// Put implements Database.
+func (r *remote) Put(ctx context.Context, id shard.ID, key, value string) error {
+	if err := r.lend(id); err != nil {
+		return err
+	}
+	return r.agent.Put(ctx, id, key, value)
+}
+
+// Get implements Database.
+func (r *remote) Get(ctx context.Context, id shard.ID, key string) (string, error) {
+	if err := r.lend(id); err != nil {
+		return "", err
+	}
+	return r.agent.Get(ctx, id, key)
+}
+
+// Close implements Database. It ends the session first, so that the agent does not wait for a hand-over.
+func (r *remote) Close() (err error) {
+	if r.conn != nil {
+		err = r.conn.Close()
+	}
+	return errors.Join(err, r.agent.Close(), os.RemoveAll(r.socketDir))
+}
+
+// Supports implements shard.Capable.
+func (r *remote) Supports(c shard.Capability) bool {
+	return slices.Contains(r.attached.Features, string(c))
+}
+
+// Fence implements shard.Storage.
+func (r *remote) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+	resp, err := r.rpc.Fence(inSession(ctx), &agentpb.FenceRequest{Shard: uint32(id), Epoch: uint64(e)})
+	return agentwire.DecodeHeld(resp.GetHeld()), err
+}
+
+// Follow implements shard.Storage.
+func (r *remote) Follow(ctx context.Context, c shard.Copy) error {
+	_, err := r.rpc.Follow(inSession(ctx), &agentpb.FollowRequest{Copy: r.assign(c)})
+	return err
+}
+
+// Lead implements shard.Storage.
+func (r *remote) Lead(ctx context.Context, c shard.Copy) error {
+	_, err := r.rpc.Lead(inSession(ctx), &agentpb.LeadRequest{Copy: r.assign(c)})
+	return err
+}
+
+// Confirm implements shard.Storage.
+func (r *remote) Confirm(ctx context.Context, c shard.Copy) error {
+	_, err := r.rpc.Confirm(inSession(ctx), &agentpb.ConfirmRequest{Copy: r.assign(c)})
+	return err
+}
+
+// Yield implements shard.Storage.
+func (r *remote) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
+	req := &agentpb.YieldRequest{Shard: uint32(id), Epoch: uint64(e), To: agentwire.EncodeMember(to)}
+	resp, err := r.rpc.Yield(inSession(ctx), req)
+	return agentwire.DecodePosition(resp.GetPosition()), err
+}
+
+// Drop implements shard.Storage.
+func (r *remote) Drop(ctx context.Context, id shard.ID) error {
+	_, err := r.rpc.Drop(inSession(ctx), &agentpb.DropRequest{Shard: uint32(id)})
+	return err
+}
+
+// Status implements shard.Storage.
+func (r *remote) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	shards := agentwire.ConvertAll(ids, func(id shard.ID) uint32 { return uint32(id) })
+	resp, err := r.rpc.Status(inSession(ctx), &agentpb.StatusRequest{Shards: shards})
+	return agentwire.ConvertAll(resp.GetCopies(), agentwire.DecodeStatus), err
+}
+
+// SplitKey implements shard.Splitter.
+func (r splittingRemote) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte, error) {
+	resp, err := r.rpc.SplitKey(inSession(ctx), &agentpb.SplitKeyRequest{Shard: uint32(id), ByLoad: byLoad})
+	return resp.GetKey(), err
+}
+
+// PrepareCut implements shard.Splitter.
+func (r splittingRemote) PrepareCut(ctx context.Context, c shard.Cut) error {
+	_, err := r.rpc.PrepareCut(inSession(ctx), &agentpb.PrepareCutRequest{Cut: agentwire.EncodeCut(c)})
+	return err
+}
+
+// Cut implements shard.Splitter.
+func (r splittingRemote) Cut(ctx context.Context, c shard.Cut) error {
+	_, err := r.rpc.Cut(inSession(ctx), &agentpb.CutRequest{Cut: agentwire.EncodeCut(c)})
+	return err
+}
