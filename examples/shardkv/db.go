@@ -89,6 +89,17 @@ func pebbleOptions() *pebble.Options {
 		MemTableStopWritesThreshold: maxMemtables,
 	}
 	o.Levels[0].FilterPolicy = bloom.FilterPolicy(10) // each put reads its key first; the other levels inherit this
+	// Large values go to separate files, so that compactions need not rewrite them. The settings favour writes
+	// over scans and disk space.
+	o.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
+		return pebble.ValueSeparationPolicy{
+			Enabled:               true,
+			MinimumSize:           512,
+			MaxBlobReferenceDepth: 100,
+			RewriteMinimumAge:     5 * time.Minute,
+			TargetGarbageRatio:    0.3,
+		}
+	}
 	return o
 }
 
