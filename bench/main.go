@@ -62,7 +62,7 @@ standard error, and prints a report. Every suite accepts --quick and -o table|js
 	addGroup("Puts and gets", kv.Throughput(), kv.TLS(), kv.Console())
 	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite(), postgres.Witness(),
 		postgres.Large())
-	addGroup("Shards that split and merge", shards.Growth())
+	addGroup("Shards that split and merge", shards.Splits(), shards.Growth())
 	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.IdleLoad(), ranges.Txns(), ranges.Snapshot(),
 		ranges.Split(), ranges.Moves())
 	addGroup("Many keys", ranges.Scan(), ranges.Big(), ranges.Delete())

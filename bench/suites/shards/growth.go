@@ -2,21 +2,13 @@ package shards
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
 
-	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/suite"
-	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/linearizability/elastic"
 )
 
@@ -53,44 +45,12 @@ The policy scales with the flags: split_size is 1/22 of the data, split_load is 
 }
 
 func runGrowth(ctx context.Context, env *suite.Env, cfg elastic.Config) error {
-	const name = "orders"
-	database, errDatabase := suite.Build(ctx, "shardkv")
-	command, errCommand := suite.Build(ctx, suite.Cairn)
-	addresses, err := freeport.Reserve(2 * cfg.Nodes)
-	if err := errors.Join(err, errDatabase, errCommand); err != nil {
-		return err
-	}
-	nodes := addresses[:cfg.Nodes]
-	for i, address := range nodes {
-		dir := filepath.Join(env.Dir, fmt.Sprint("db", i+1))
-		p, err := proc.Start(exec.Command(database, "serve", "--name", filepath.Base(dir), "--dir", dir, "--group", name,
-			"--cairn", address, "--join", strings.Join(nodes, ","), "--listen", addresses[cfg.Nodes+i]), dir+".log")
-		if err != nil {
-			return err
-		}
-		defer p.Kill()
-	}
-	for _, args := range [][]string{
-		{"shard-group", "create", name, "--partition", "key", "--wait"},
-		append([]string{"policy", "set", "--keyspace", name}, cfg.Policy()...),
-	} {
-		if err := load.Poll(ctx, time.Second, time.Minute, func(ctx context.Context) error {
-			return proc.Run(ctx, command, append(args, "--host", nodes[0])...)
-		}); err != nil {
-			return err
-		}
-	}
-	cl, err := client.New(client.Config{Endpoints: nodes})
+	group, err := startPartitioned(ctx, env, cfg.Nodes, cfg.Policy()...)
+	defer group.stop()
 	if err != nil {
 		return err
 	}
-	defer cl.Close()
-	routes, err := cl.ShardMap(ctx, name, "" /* cache */)
-	if err != nil {
-		return err
-	}
-	defer routes.Close()
-	phases, err := elastic.Run(ctx, cfg, routes)
+	phases, err := elastic.Run(ctx, cfg, group.routes)
 	reportGrowth(env, cfg, phases)
 	return err
 }
