@@ -75,6 +75,8 @@ func (r *replica) splitBeside(point string, requests []string) []byte {
 	below, _ := slices.BinarySearch(requests, point)
 	notAbove, _ := slices.BinarySearch(requests, point+"\x00")
 	switch {
+	case notAbove-below < len(requests)/8: // the point is not hot, so its side hardly matters
+		return []byte(point)
 	case len(requests)-notAbove > below:
 		return []byte(next)
 	case below > 0, point != "" && r.hasItems(shard.Span{End: point}):
