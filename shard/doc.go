@@ -41,7 +41,7 @@
 //		return nil, errNotLeader
 //	}
 //	value := db.readCommitted(key)
-//	if !c.Leads() {
+//	if !c.HasLease() { // the same check, but it does not count the read again
 //		return nil, errNotLeader
 //	}
 //	return value, nil

@@ -77,7 +77,8 @@ type Copy struct {
 	// before each write, and before and after each read. Cairn counts the calls to measure the shard's load. Leads
 	// returns false until Lead has returned, and on a follower.
 	Leads func() bool
-	// HasLease is like Leads, but does not count as a request. Use it for watchdogs and health checks.
+	// HasLease is like Leads, but does not count as a request. Use it after a read, and for watchdogs and health
+	// checks.
 	HasLease func() bool
 	// FailoverAfter returns how long the other nodes wait for a silent leader. So if Leads becomes false, it may become
 	// true again within about that time: delay clients instead of failing them, and add this duration to every time-out

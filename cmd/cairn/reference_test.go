@@ -158,7 +158,9 @@ func policyReference() string {
 		if value := key.Get(policy.Cluster(nil)); value != "default" {
 			fmt.Fprintf(&m, "- Default: `%s`\n", value)
 		}
-		if key.GroupOnly {
+		if key.PartitionedOnly {
+			m.WriteString("- Only a partitioned shard group can set it.\n")
+		} else if key.GroupOnly {
 			m.WriteString("- Only a shard group can set it.\n")
 		} else if key.PerKeyspace {
 			m.WriteString("- A keyspace or shard group can override it.\n")

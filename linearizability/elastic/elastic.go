@@ -20,12 +20,12 @@ import (
 const (
 	// HotBound is the load of the busiest node, relative to the mean, below which a hot spot counts as spread.
 	HotBound = 1.5
-	// quietTime is how long the shards must stay unchanged to count as settled. It is longer than the scheduler needs to
-	// react to a change.
+	// quietTime is how long the shards must stay unchanged to count as settled. It is longer than the scheduler needs
+	// to react to a change.
 	quietTime = 20 * time.Second
 	// settleLimit and mergeLimit end a phase that does not reach its goal.
 	settleLimit = 90 * time.Second
-	mergeLimit  = 4 * time.Minute
+	mergeLimit  = 3 * time.Minute
 	// writers is the number of clients that add or delete data at once.
 	writers = 16
 )
@@ -83,9 +83,10 @@ func Run(ctx context.Context, cfg Config, routes *client.ShardMap) ([]Phase, err
 	r.forEachValue(ctx, cfg.GrowFor, r.addValue)
 	r.endPhase("grow", time.Since(start), true /* reached */)
 	r.await(ctx, "settle", settleLimit, quietTime, func() bool { return time.Since(r.changedAt) > time.Second })
+	isSpread := func() bool { return r.loadSkew() < HotBound }
 	for i, slot := range []int{slots / 5, slots * 7 / 10} {
 		r.locked(func() { r.hotSlot = slot })
-		r.await(ctx, fmt.Sprint("hot spot ", i+1), settleLimit, quietTime, func() bool { return r.loadSkew() < HotBound })
+		r.await(ctx, fmt.Sprint("hot spot ", i+1), settleLimit, quietTime, isSpread)
 	}
 	r.locked(func() { r.hotSlot, r.rate = noHotSpot, float64(cfg.Rate)/50 })
 	start = time.Now()
@@ -170,7 +171,7 @@ func (p *Phase) countChanges(before, after []client.ShardRoute) {
 			p.HandOvers++
 		}
 		for _, c := range now.Copies {
-			if !slices.ContainsFunc(before[i].Copies, func(old shard.Member) bool { return old.Endpoint == c.Endpoint }) {
+			if !slices.ContainsFunc(before[i].Copies, func(m shard.Member) bool { return m.Endpoint == c.Endpoint }) {
 				p.Copies++
 			}
 		}

@@ -169,3 +169,16 @@ func verdict(v load.Observation) string {
 	return fmt.Sprintf("%s at %q (left %.2f, right %.2f, across %.2f)",
 		what, v.Best.Key, v.Best.Left, v.Best.Right, v.Best.Across)
 }
+
+func TestExtrapolatedRateIsRightAfterOneSecond(t *testing.T) {
+	m := load.NewMeter(0, base.NewRand(1))
+	m.Extrapolate()
+	if got := m.Observe(base.Instant(time.Millisecond), 1, 0).Rate; got > 2 {
+		t.Errorf("after one request: got %.1f/s, want about 1", got)
+	}
+	for at := time.Second; at < time.Minute; at += time.Second {
+		if got := m.Observe(base.Instant(at), 100, 0).Rate; got < 98 || got > 102 {
+			t.Errorf("after %s: got %.1f/s, want 100", at, got)
+		}
+	}
+}

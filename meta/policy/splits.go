@@ -48,8 +48,8 @@ func SplitLimitsOf(p *metapb.PlacementPolicy) SplitLimits {
 
 // String returns the three triggers as assignments.
 func (l SplitLimits) String() string {
-	return fmt.Sprintf("split_size=%s split_load=%s merge=%s",
-		orOff(l.BySize, FormatSize(uint64(l.Bytes))), orOff(l.ByLoad, formatNumber(uint64(l.Load))), orOff(l.Merge, "on"))
+	return fmt.Sprintf("split_size=%s split_load=%s merge=%s", orOff(l.BySize, FormatSize(uint64(l.Bytes))),
+		orOff(l.ByLoad, formatNumber(uint64(l.Load))), orOff(l.Merge, "on"))
 }
 
 // FillSplitDefaults sets the keys for splits and merges that are not set in the placement of a partitioned group.

@@ -15,16 +15,7 @@ import (
 func TestShardsMoveOnlyForLastingImbalance(t *testing.T) {
 	for _, skew := range []float64{0, 2} {
 		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
-		var nodes []*metapb.NodeRecord
-		var replicas []*metapb.Replica
-		for n := range uint64(3) {
-			nodes = append(nodes, &metapb.NodeRecord{NodeId: n + 1, State: metapb.NodeState_NODE_STATE_ACTIVE})
-			replicas = append(replicas, &metapb.Replica{
-				ReplicaId: n + 1,
-				NodeId:    n + 1,
-				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
-			})
-		}
+		nodes, replicas := threeNodes()
 		s.SetNodes(nodes, nil)
 		var led [3][]*rangepb.RangeReport
 		for i := range uint64(90) {
@@ -51,4 +42,47 @@ func TestShardsMoveOnlyForLastingImbalance(t *testing.T) {
 			t.Errorf("skew %v: got %d decisions, want some only with skew", skew, s.Size())
 		}
 	}
+}
+
+// One node leads all six results of some splits.
+func TestNewShardsMoveOnlyWhenSettledAndMeasured(t *testing.T) {
+	for _, unsettled := range []bool{false, true} {
+		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
+		nodes, replicas := threeNodes()
+		s.SetNodes(nodes, nil)
+		var led []*rangepb.RangeReport
+		for i := range uint32(6) {
+			d := &metapb.RangeDescriptor{RangeId: uint64(100 + i), KeyspaceId: 100, Generation: 1, Replicas: replicas}
+			d.Shard = &metapb.ShardSettings{
+				Partition: metapb.ShardPartition_SHARD_PARTITION_KEY,
+				Id:        i + 1,
+				Origin:    &metapb.ShardCut{},
+				Unsettled: unsettled,
+			}
+			s.Update(d)
+			led = append(led, &rangepb.RangeReport{Descriptor_: d, Bytes: 1 << 30, RequestsPerSecond: 100})
+		}
+		for second := range 16 {
+			now := base.Instant(time.Duration(second) * time.Second)
+			s.OnReport(1, &rangepb.ReportResponse{Version: uint64(second + 1), All: true, Ranges: led}, nil, now)
+			if s.Step(now); s.Size() > 0 && (unsettled || second < 8) {
+				t.Fatalf("unsettled=%t: got %d decisions after %d s, want none", unsettled, s.Size(), second)
+			}
+		}
+		if !unsettled && s.Size() != 4 {
+			t.Errorf("got %d decisions, want 4 hand-overs", s.Size())
+		}
+	}
+}
+
+func threeNodes() (nodes []*metapb.NodeRecord, replicas []*metapb.Replica) {
+	for n := range uint64(3) {
+		nodes = append(nodes, &metapb.NodeRecord{NodeId: n + 1, State: metapb.NodeState_NODE_STATE_ACTIVE})
+		replicas = append(replicas, &metapb.Replica{
+			ReplicaId: n + 1,
+			NodeId:    n + 1,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
+	}
+	return nodes, replicas
 }

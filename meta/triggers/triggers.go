@@ -139,7 +139,7 @@ func (s *Shard) Begin(a Action) (reason string) {
 	return s.condition(a)
 }
 
-// End records the outcome of the action that has begun, and the obstacle unless the outcome is Done.
+// End records the outcome of the running action, and the obstacle unless the outcome is Done.
 func (s *Shard) End(now base.Instant, o Outcome, obstacle string) {
 	a, pause := s.running, recheck
 	switch {
@@ -214,7 +214,8 @@ func (s *Shard) Explain() string {
 	if s.Hot() {
 		return "the load was recently above split_load, but " + s.hotReason
 	}
-	return fmt.Sprintf("size %s and load %.0f/s call for no split or merge (%s)", formatBytes(f.Bytes), f.Load, f.Limits)
+	return fmt.Sprintf("size %s and load %.0f/s call for no split or merge (%s)",
+		formatBytes(f.Bytes), f.Load, f.Limits)
 }
 
 func (f Facts) isCold() bool {
@@ -255,7 +256,8 @@ func (s *Shard) judgeSplit() {
 		s.futileSplits++
 	}
 	if extra := s.futileSplits - maxFutileSplits; extra >= 0 {
-		s.hotReason = fmt.Sprintf("the last %d splits have not spread it: the requests go to one key, or to the newest keys",
+		s.hotReason = fmt.Sprintf(
+			"the last %d splits have not spread it: the requests go to one key, or to the newest keys",
 			s.futileSplits)
 		s.triggers[SplitByLoad].retryAt = s.facts.Now.Add(futilePause << min(extra, maxDoublings))
 	}

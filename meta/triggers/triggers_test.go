@@ -106,7 +106,7 @@ func (s *story) explain() string {
 	return b.String() + s.shard.Explain()
 }
 
-// piece is a shard in TestSteadyLoadComesToRest. It has the loads of its keys.
+// piece is a shard in TestChangesEndUnderSteadyLoad. It has the loads of its keys.
 type piece struct {
 	triggers.Shard
 	keys []float64
@@ -120,7 +120,7 @@ func newPiece(keys []float64) *piece {
 
 // Whatever the load of each key and the choice of split keys, the changes end, although each measurement is up to 30 %
 // off. Every shard is then near its limit or has one key, and no two neighbors are clearly cold.
-func TestSteadyLoadComesToRest(t *testing.T) {
+func TestChangesEndUnderSteadyLoad(t *testing.T) {
 	limits := policy.SplitLimitsOf(&metapb.PlacementPolicy{SplitLoad: 100, MergeAfterMillis: 10_000})
 	sum := func(p *piece) (load float64) {
 		for _, l := range p.keys {

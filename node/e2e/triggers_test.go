@@ -52,6 +52,8 @@ func TestShardsFollowGrowthAndHotSpots(t *testing.T) {
 			t.Errorf("got %+v, want 22 to 44 shards, and no node above 1.25 times the mean", p)
 		case strings.HasPrefix(p.Name, "hot spot") && (p.Took > time.Minute || p.PeakLoadSkew < elastic.HotBound):
 			t.Errorf("got %+v, want a hot node that is relieved within a minute", p)
+		case strings.HasPrefix(p.Name, "hot spot") && p.Copies > p.Splits+p.Merges:
+			t.Errorf("got %+v, want at most one new copy for each split or merge", p)
 		case p.Name == "settle" && p.Merges > 0, p.Name == "merge" && p.Splits > 0:
 			t.Errorf("got %+v, want no change in the opposite direction", p)
 		}
@@ -109,7 +111,8 @@ func (c *cluster) wantLastingShards(routes *client.ShardMap, want int) {
 	})
 	before := routes.All()
 	<-time.After(30 * time.Second)
-	if after := routes.All(); !slices.EqualFunc(before, after, func(a, b client.ShardRoute) bool { return a.ID == b.ID }) {
+	after := routes.All()
+	if !slices.EqualFunc(before, after, func(a, b client.ShardRoute) bool { return a.ID == b.ID }) {
 		c.t.Fatalf("got the shards %+v, want still %+v", after, before)
 	}
 }

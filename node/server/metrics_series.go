@@ -117,8 +117,8 @@ func (s *sink) shardBackups(group string, b *backup.Summary) {
 func (s *sink) shardTriggers(g Group) {
 	const splits = "cairn_shard_group_automatic_splits_total"
 	const splitsHelp = "Shards that this node has split because of split_size or split_load."
-	s.counter(splits, splitsHelp, g.Triggers.SplitsBySize, "group", g.Group, "reason", "size")
-	s.counter(splits, splitsHelp, g.Triggers.SplitsByLoad, "group", g.Group, "reason", "load")
+	s.counter(splits, splitsHelp, g.Triggers.SplitsBySize, "group", g.Group, "cause", "size")
+	s.counter(splits, splitsHelp, g.Triggers.SplitsByLoad, "group", g.Group, "cause", "load")
 	s.counter("cairn_shard_group_automatic_merges_total", "Pairs of cold shards that this node has merged.",
 		g.Triggers.Merges, "group", g.Group)
 	s.gauge("cairn_shard_group_hot_shards",

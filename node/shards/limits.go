@@ -39,8 +39,8 @@ const (
 	monitorInterval = time.Second
 	sweepTicks      = 5
 	sweepCopies     = 64
-	// resizerMemory is how long a node remembers the triggers of a shard that it no longer leads. It covers the time until
-	// the shard's successors lead, or until the next epoch after a failed attempt.
+	// resizerMemory is how long a node remembers the triggers of a shard that it no longer leads. It covers the time
+	// until the shard's successors lead, or until the next epoch after a failed attempt.
 	resizerMemory = time.Minute
 	// statusBatch limits the number of copies in one call of Status, to keep messages small.
 	statusBatch = 1000

@@ -92,7 +92,8 @@ func (z *resizer) onTick() (active []shard.ID) {
 			}
 			continue
 		}
-		if l.servedAt = time.Now(); p == nil { // the defaults may not be what the operator wants
+		// Without its policy or its size, a shard could split against the operator's wish, or seem to be empty.
+		if l.servedAt = time.Now(); p == nil || !l.copy.hasStatusSince(l.openedAt) {
 			continue
 		}
 		f := z.facts(l, p)
@@ -111,6 +112,12 @@ func (z *resizer) onTick() (active []shard.ID) {
 	z.start(split.ledShard, split.action, &z.splitting)
 	z.start(merge.ledShard, merge.action, &z.merging)
 	return active
+}
+
+func (c *localCopy) hasStatusSince(t time.Time) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return !c.statusAt.Before(t)
 }
 
 func (z *resizer) facts(l *ledShard, p *metapb.PlacementPolicy) triggers.Facts {
@@ -227,7 +234,9 @@ func (z *resizer) merge(ctx context.Context, req reshard.Request) (triggers.Outc
 }
 
 // offer offers a merge to one neighbor of a shard, and returns the neighbor's descriptor if it accepts.
-func (z *resizer) offer(ctx context.Context, d *metapb.RangeDescriptor, fromLeft bool) (*metapb.RangeDescriptor, error) {
+func (z *resizer) offer(
+	ctx context.Context, d *metapb.RangeDescriptor, fromLeft bool,
+) (*metapb.RangeDescriptor, error) {
 	s := z.shards
 	other, err := z.findNeighbor(ctx, d, fromLeft)
 	if err != nil {

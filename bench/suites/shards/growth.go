@@ -56,7 +56,7 @@ func runGrowth(ctx context.Context, env *suite.Env, cfg elastic.Config) error {
 }
 
 func reportGrowth(env *suite.Env, cfg elastic.Config, phases []elastic.Phase) {
-	balance := env.NewTable("Balance at the end of each phase, with "+strings.Join(cfg.Policy(), " "), "" /* baseline */)
+	balance := env.NewTable("Balance after each phase, with "+strings.Join(cfg.Policy(), " "), "" /* baseline */)
 	work := env.NewTable("Changes and requests during each phase", "" /* baseline */)
 	for _, p := range phases {
 		b := balance.NewBlock(p.Name, suite.Cairn)
