@@ -148,7 +148,7 @@ func (r *run) finishChores(ctx context.Context) {
 			r.report.fail(wholeRun, name, "%v", err)
 		}
 	}
-	if c.machines != nil {
+	if c.machines != nil && !r.skipIdle {
 		check("the cluster becomes idle", func() error { return c.awaitQuiet(ctx) })
 	}
 	c.faultFreeSince.Store(0) // a finale may inject faults

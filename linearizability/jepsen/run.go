@@ -35,7 +35,8 @@ type Options struct {
 	MinOK     int     // successful operations that the run needs to pass; it repeats stages to reach them
 	Logger    *slog.Logger
 
-	stages []stage // from a scenario; nil: they are drawn from Nemeses
+	stages   []stage // from a scenario; nil: they are drawn from Nemeses
+	skipIdle bool    // see Scenario.SkipIdle
 }
 
 // DefaultLimits returns thresholds for a small machine that runs all nodes. They are several times below its normal

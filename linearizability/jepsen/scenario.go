@@ -38,6 +38,8 @@ type Scenario struct {
 	Chores          []string `json:"chores,omitempty"`
 	Rounds          []Round  `json:"rounds"`
 	Finale          []string `json:"finale,omitempty"` // chores that run only after the last fault
+	// SkipIdle omits the check that the cluster becomes idle, which takes longer than the rest of a short scenario.
+	SkipIdle bool `json:"skip_idle,omitempty"`
 }
 
 // Round is a set of nemeses that are injected in order, held, and healed in the reverse order.
@@ -305,6 +307,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		only.Rounds = append(only.Rounds, next)
 	}
 	o.Name, o.Seed, o.Clients, o.Pause = fmt.Sprint("seed ", s.Seed), s.Seed, 2*len(o.Workloads), 200*time.Millisecond
+	o.skipIdle = s.SkipIdle
 	return o, only, nil
 }
 

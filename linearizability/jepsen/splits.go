@@ -11,6 +11,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
@@ -22,7 +23,7 @@ import (
 // merge.
 type Splits struct {
 	Partition string `json:"partition"` // key or hash
-	// Automatic sets such low limits that Cairn cuts shards too, and not only the operators of the harness.
+	// Automatic varies the limits, so that Cairn cuts shards too, and not only the operators of the harness.
 	Automatic bool `json:"automatic,omitempty"`
 	Async     bool `json:"async,omitempty"`
 	// Owners cuts a second group, which has no data. The shards of the database then stay fixed.
@@ -90,6 +91,9 @@ type cutter struct {
 	routes    *goclient.ShardMap
 	scanner   *scanner     // nil for owners
 	pauses    atomic.Int64 // the operators rest while it is positive
+	awaited   atomic.Bool  // a nemesis waits for a cut
+	created   time.Time
+	limits    string // lowLimits, highLimits, or "" if unknown; only one goroutine at a time sets them
 	stopWatch func()
 
 	mu       sync.Mutex
@@ -120,6 +124,8 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 	t, r := &cutter{
 		Splits:   c.config.Splits,
 		cluster:  c,
+		created:  time.Now(),
+		limits:   highLimits,
 		group:    groupName,
 		routes:   c.group.routes,
 		journal:  splitprobe.NewJournal(),
@@ -141,11 +147,8 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 		return err
 	}
 	t.stopWatch, c.cutter = c.watchDescriptors(t.id, t.countCut), t
-	limits := "split_size=off split_load=off merge=off"
-	if t.Automatic {
-		limits = fmt.Sprint("split_size=16KiB split_load=12 merge=on merge_after=2s max_shards=", 2*t.usualShards())
-	}
-	return c.retryCommand(ctx, r, "policy set --keyspace %s %s", t.group, limits)
+	return c.retryCommand(ctx, r, "policy set --keyspace %s %s merge_after=1s max_shards=%d",
+		t.group, highLimits, 2*t.usualShards())
 }
 
 // usualShards is the number of shards at which a split and a merge by an operator are equally likely.

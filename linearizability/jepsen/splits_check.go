@@ -195,6 +195,7 @@ func (r *run) checkCuts(ctx context.Context, recovered bool) {
 		r.report.fail(wholeRun, "shards split and merge", "%v", err)
 	}
 	conditions := []condition{
+		{"the limits can be reset", func(ctx context.Context) error { return t.setLimits(ctx, rand, highLimits) }},
 		{"a shard splits without faults", func(ctx context.Context) error { return t.complete(ctx, rand, false) }},
 		{"shards merge without faults", func(ctx context.Context) error { return t.complete(ctx, rand, true) }},
 		{"shards settle", t.checkSettled},

@@ -60,6 +60,9 @@ func setStorageFault(nodes []*Node, f splitprobe.Fault) (err error) {
 func (t *cutter) injectAndAwait(ctx context.Context, nodes []*Node, f splitprobe.Fault) (hit *Node, err error) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
+	// Give automatic cuts a head start, before the operators help.
+	defer t.awaited.Store(false)
+	defer time.AfterFunc(stepTimeout/2, func() { t.awaited.Store(true) }).Stop()
 	before := map[*Node]int{}
 	t.withJournal(func(j *splitprobe.Journal) {
 		for _, n := range nodes {

@@ -21,6 +21,14 @@ const (
 	hotSpotPause   = 30 * time.Second
 )
 
+// With Splits.Automatic, a group alternates between limits under which most shards split, and limits under which they
+// merge. A shard must exceed a limit for five seconds, so the operators then act only once in automaticOneIn turns.
+const (
+	lowLimits, lowTime   = "split_size=4KiB split_load=6", 13 * time.Second
+	highLimits, highTime = "split_size=64GiB split_load=1000000", 6 * time.Second
+	automaticOneIn       = 8
+)
+
 // startCuts starts two operators who cut shards, and the clients that go with them. It does nothing without Splits.
 func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 	if c == nil || c.cutter == nil {
@@ -40,6 +48,14 @@ func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 	for range 2 {
 		repeat(operatorPause, func(r *base.Rand) error { return t.operate(ctx, r) })
 	}
+	if t.Automatic {
+		repeat(time.Second, func(r *base.Rand) error {
+			if time.Since(t.created)%(lowTime+highTime) < lowTime {
+				return t.setLimits(ctx, r, lowLimits)
+			}
+			return t.setLimits(ctx, r, highLimits)
+		})
+	}
 	if t.Owners {
 		repeat(hotSpotPause, func(r *base.Rand) error { return os.WriteFile(c.loadFile(), t.drawPoint(r), 0o644) })
 	} else {
@@ -57,6 +73,18 @@ func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 	}
 }
 
+// setLimits changes the group's policy. It never interrupts the command, which could then take effect late.
+func (t *cutter) setLimits(ctx context.Context, r *base.Rand, limits string) error {
+	if t.limits == limits {
+		return nil
+	}
+	_, err := t.cluster.runCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, limits)
+	if t.limits = limits; err != nil {
+		t.limits = ""
+	}
+	return err
+}
+
 // pauseOperators stops manual cuts until resume is called.
 func (t *cutter) pauseOperators() (resume func()) {
 	t.pauses.Add(1)
@@ -65,7 +93,7 @@ func (t *cutter) pauseOperators() (resume func()) {
 
 // operate starts a split or a merge. The more shards there are, the more likely it is a merge.
 func (t *cutter) operate(ctx context.Context, r *base.Rand) error {
-	if t.pauses.Load() > 0 {
+	if t.pauses.Load() > 0 || t.Automatic && !t.awaited.Load() && !oneIn(r, automaticOneIn) {
 		return nil
 	}
 	_, err := t.request(ctx, r, 1+r.Int63n(int64(2*t.usualShards()-2)) < int64(t.routes.Len()))
@@ -78,7 +106,7 @@ func (t *cutter) request(ctx context.Context, r *base.Rand, merge bool) (started
 	id := t.routes.At(string(point)).ID
 	if merge {
 		id, point = oneOf(r, all[:max(1, len(all)-1)]...).ID, nil
-	} else if oneIn(r, 4) {
+	} else if oneIn(r, 4) || t.routes.Route(id).Span.Start == string(point) {
 		point = nil // the storage chooses
 	}
 	err = c.callNode(ctx, c.randomNode(r), requestTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {

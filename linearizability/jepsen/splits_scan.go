@@ -27,8 +27,8 @@ type scanner struct {
 const (
 	scanPrefix, scanKeys = "m", 16
 	scansSeeKeysOnce     = "scans see each key once"
-	// The values alternate between 0 and largeValue bytes, so that shards cross the limits for splits and merges.
-	largeValue = 4 << 10
+	// scanValueBytes makes the keys exceed lowLimits.
+	scanValueBytes = 1 << 10
 	// slowReader is the longest pause of a scan after an item. It gives cuts the time to overtake the scan.
 	slowReader = 200 * time.Millisecond
 )
@@ -50,11 +50,8 @@ func newScanner(ctx context.Context, t *cutter) (*scanner, error) {
 func (s *scanner) write(ctx context.Context, n int64) error {
 	ctx, cancel := s.cutter.cluster.withTimeout(ctx, requestTimeout)
 	defer cancel()
-	key, size := scanKey(n), 0
-	if n/scanKeys%3 == 1 {
-		size = largeValue
-	}
-	result, err := s.kv.DoKey(ctx, key, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: make([]byte, size)}}})
+	key, value := scanKey(n), make([]byte, scanValueBytes)
+	result, err := s.kv.DoKey(ctx, key, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
 	if err == nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()

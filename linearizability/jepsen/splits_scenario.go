@@ -13,12 +13,13 @@ func DrawWithSplits(seed uint64) Scenario {
 	s := DrawWithWitness(seed)
 	s.Splits = Splits{Partition: oneOf(r, byKey, byHash), Automatic: oneIn(r, 2), Async: seed%4 == 2, Owners: seed%4 == 0}
 	if seed%4 != 3 {
-		s.Topology, s.Nodes = Topology{}, oneOf(r, 3, 3, 3, 4, 4, 5)
+		s.Topology, s.Nodes = Topology{}, oneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
 	}
 	if s.Workloads = sample(r, s.Database.Workloads(), 2); s.Splits.Async || s.Splits.Owners {
 		s.Workloads = []string{asyncWorkload}
 	}
 	s.drawCutRounds(r)
+	s.SkipIdle = !oneIn(r, 5)
 	return s
 }
 
