@@ -96,3 +96,14 @@ func TestFrozenShardOpensNoEpoch(t *testing.T) {
 	f.Descriptor.Frozen = nil
 	wantAction(t, c, f, leadership.Fence)
 }
+
+func TestEmptyCopyWaitsForLiveVotersAfterAcceptedLoss(t *testing.T) {
+	c, f := new(leadership.Copy), afterSplit(t, partitionedShard(false))
+	f.Descriptor.Shard.AcceptLoss = true
+	epoch := wantAction(t, c, f, leadership.Fence).Epoch
+	c.OnHeld(epoch, 1, leadership.Held{Whole: true})
+	c.OnHeld(epoch, 2, leadership.Held{})
+	wantAction(t, c, f, leadership.Fence)
+	f.Down = append(f.Down, 3)
+	wantAction(t, c, f, leadership.Propose)
+}

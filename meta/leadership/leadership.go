@@ -297,6 +297,9 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	if reason := c.adoptionBlocker(f); reason != "" {
 		best, wait = 0, reason
 	}
+	if best != 0 && c.awaitsLateCut(f, c.answers[best]) {
+		best, wait = 0, "the best copy is empty, and a running node has not reported what it holds"
+	}
 	if step, ok := c.avoidBanned(f, best); ok {
 		return step
 	}
