@@ -102,6 +102,7 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 		e.Shard = new(desc.ShardNumber(d))
 		if desc.Partitioned(d) {
 			e.Span = "from " + formatBound(d, d.Start, "the start") + " to " + formatBound(d, d.End, "the end")
+			e.Hot = s.survey.hot[d.RangeId]
 		}
 		e.Leader = d.ShardLeader.GetNodeId()
 		// Without a leader of `sys`, the cluster may have lost its majority. Shards then still fail over, but the index

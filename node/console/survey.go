@@ -33,6 +33,7 @@ type survey struct {
 	serving  map[uint64]uint64                        // by shard: the node whose copy serves
 	leaders  map[uint64]uint64                        // by range: the leader's node
 	usage    map[uint64]usageEntry                    // by range
+	hot      map[uint64]bool                          // by range: splits cannot spread the load of its shard
 	stuck    map[uint64]string                        // by explained range: why it cannot move, or ""
 	events   []event
 	omitted  uint64            // number of events that were left out
@@ -54,6 +55,7 @@ func (c *Console) takeSurvey(ctx context.Context, q surveyRequest) *survey {
 		serving: map[uint64]uint64{},
 		leaders: map[uint64]uint64{},
 		usage:   map[uint64]usageEntry{},
+		hot:     map[uint64]bool{},
 		stuck:   map[uint64]string{},
 	}
 	start := time.Now()
@@ -106,7 +108,7 @@ func (s *survey) mergeReplicas() {
 			id := shard.Descriptor_.GetRangeId()
 			for _, c := range shard.Copies {
 				if c.Serves {
-					s.serving[id] = c.NodeId
+					s.serving[id], s.hot[id] = c.NodeId, c.Hot
 				}
 				s.usage[id] = usageEntry{Rate: s.usage[id].Rate, Bytes: max(s.usage[id].Bytes, round(float64(c.Bytes)))}
 			}

@@ -96,6 +96,7 @@ type rangeEntry struct {
 	Upstream   string   `json:"upstream,omitempty"`   // the foreign primary that the shard follows
 
 	Span string `json:"span,omitempty"` // describes the keys or hashes of a shard, if its group is partitioned
+	Hot  bool   `json:"hot,omitempty"`  // its load is above split_load, and splits cannot spread it
 }
 
 // usageEntry has the key "usage/RANGE". Its numbers have two significant digits.

@@ -138,7 +138,7 @@ function addRange(c: Cluster, id: number, entry: Entries['range']) {
     keyspace: entry.keyspace, shard: entry.shard, start: entry.start, voters: entry.voters, learners: entry.learners, epoch: entry.epoch,
     paused: entry.paused, constraints: entry.constraints, violates: entry.violates, stuck: entry.stuck, // not spread, which is ten times slower
     witnesses: entry.witnesses, observers: entry.observers, inSync: entry.inSync, minCopies: entry.minCopies,
-    sharedZone: entry.sharedZone, upstream: entry.upstream, span: entry.span,
+    sharedZone: entry.sharedZone, upstream: entry.upstream, span: entry.span, hot: entry.hot,
     id, kind, live, quorum, served,
     name: kind === 'shards' ? `${entry.keyspace}/${entry.shard}` : `r${id}`,
     leader: served && leader?.up ? leader.id : undefined,
@@ -146,7 +146,7 @@ function addRange(c: Cluster, id: number, entry: Entries['range']) {
   c.range.set(id, range)
   c[kind].push(range)
   const exposed = entry.sharedZone || isAlone(range) || outOfSync(range).length > 0
-  if (!served || exposed || live < entry.voters.length || entry.stuck || entry.violates || entry.learners || entry.paused) c.troubled.push(range)
+  if (!served || exposed || live < entry.voters.length || entry.stuck || entry.violates || entry.learners || entry.paused || entry.hot) c.troubled.push(range)
   for (const holder of holders(range)) {
     const node = c.node.get(holder)
     node?.piles[kind][pileOf(range, node)].push(range)

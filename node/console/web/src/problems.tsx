@@ -67,7 +67,7 @@ function unserved(): Problem[] {
   })
 }
 
-/** exposed finds the shards that are served, but are less safe than their number of voters suggests. */
+/** exposed finds the shards that are served, but are overloaded, or less safe than their number of voters suggests. */
 function exposed(): Problem[] {
   const report = (applies: (r: Range) => boolean, what: string, text: (first: Range) => string): Problem[] => {
     const ranges = cluster().troubled.filter(r => r.served && applies(r))
@@ -84,6 +84,7 @@ function exposed(): Problem[] {
     ...report(isAlone, 'only one copy in sync', r => `Do not stop ${nodeList(r.inSync!)}: no other copy can take over.`),
     ...report(r => !isAlone(r) && outOfSync(r).length > 0, 'a copy that is not in sync', () => 'It cannot take over until it has caught up.'),
     ...report(r => r.sharedZone !== undefined, 'a witness in the zone of a copy', r => `A failure of ${r.sharedZone} would stop both.`),
+    ...report(r => r.hot === true, 'a load that splits cannot spread', r => `Cache or spread the requests for the keys ${r.span}, or raise split_load.`),
   ]
 }
 

@@ -31,6 +31,7 @@ export interface Entries {
     shard?: number
     start?: string
     span?: string
+    hot?: boolean
     voters: number[]
     learners?: number[]
     leader?: number

@@ -94,6 +94,7 @@ function condition(r: Range) {
   if (r.stuck) return `${served}, but ${verb('cannot')} ${leaving.length > 0 ? `leave ${nodeList(leaving)}` : 'move'}`
   if (down.length > 0) return `${served}; its copy on ${nodeList(down)} ${verb('does')} not answer`
   if (outOfSync(r).length > 0) return `${served}; its copy on ${nodeList(outOfSync(r))} ${verb('is')} not in sync`
+  if (r.hot) return `${served}, but splits ${verb('cannot')} spread its load`
   if (r.sharedZone) return `${served}, but ${verb('has')} a witness and a copy in ${r.sharedZone}`
   if (leaving.length > 0) return `${served}, and ${verb('has')} to leave ${nodeList(leaving)}`
   return `${served}, and ${verb('is')} ${r.paused ? 'paused' : 'where it should be'}`

@@ -14,7 +14,7 @@ import { servedText } from './Overview'
 
 const PAGE = 50 // rows of the table
 
-const trouble = (r: Range) => (!r.served ? 5 : r.stuck || isAlone(r) ? 4 : r.learners ? 3 : r.violates ? 2 : r.live < r.voters.length || r.paused ? 1 : 0)
+const trouble = (r: Range) => (!r.served ? 5 : r.stuck || isAlone(r) ? 4 : r.learners ? 3 : r.violates ? 2 : r.live < r.voters.length || r.paused || r.hot ? 1 : 0)
 const ORDERS: Record<string, (range: Range) => number> = { load: lensValue('load'), size: lensValue('size'), epoch: r => r.epoch ?? 0 }
 
 /** Shards answers: where is each shard or range, and which are not as they should be? */
@@ -94,6 +94,7 @@ function note(r: Range) {
   if (r.live < r.voters.length) return `No answer from ${nodeList(r.voters.filter(id => !node.get(id)?.up))}`
   if (outOfSync(r).length > 0) return `Not in sync on ${nodeList(outOfSync(r))}`
   if (r.sharedZone) return `A witness shares ${r.sharedZone} with a copy`
+  if (r.hot) return 'Hot: splits cannot spread its load'
   if (r.upstream) return `Follows ${r.upstream}`
   return r.voters.some(id => isLeaving(node.get(id))) ? 'Waits for its turn to move' : ''
 }

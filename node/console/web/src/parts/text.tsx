@@ -3,7 +3,7 @@ import { cluster, type Range } from '../cluster'
 import { duration, list } from '../format'
 import { href, isPast, moment, state } from '../state'
 
-const IDS = /(?<![\w=/+~.-])(n\d+|r\d+|operation \d+)(?![\w=/-])/g
+const IDS = /(?<![\w=/+~."-])(n\d+|r\d+|operation \d+)(?![\w=/"-])/g
 
 export const nodePath = (name: string) => `nodes/${encodeURIComponent(name)}`
 export const rangePath = (range: Range) => `shards/${range.name.split('/').map(encodeURIComponent).join('/')}`
