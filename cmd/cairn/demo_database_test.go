@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"context"
 	"io"
 	"os"
@@ -12,15 +13,20 @@ import (
 	"time"
 )
 
-// TestDatabaseDemo follows the README: it starts the sample database, kills the first process, and writes again.
-func TestDatabaseDemo(t *testing.T) {
-	t.Setenv("TMPDIR", t.TempDir())
+func buildShardKV(t *testing.T) string {
 	program := filepath.Join(t.TempDir(), "shardkv")
 	build := exec.Command("go", "build", "-o", program, "../shardkv")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as released, also in make test SUITE=race
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build shardkv: %v\n%s", err, out)
 	}
+	return program
+}
+
+// TestDatabaseDemo follows the README: it starts the sample database, kills the first process, and writes again.
+func TestDatabaseDemo(t *testing.T) {
+	t.Setenv("TMPDIR", t.TempDir())
+	program := buildShardKV(t)
 	ctx, stop := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer stop()
 	out, in := io.Pipe()
@@ -65,6 +71,27 @@ func TestDatabaseDemo(t *testing.T) {
 	}
 	if code := <-exit; code != exitOK || ctx.Err() != nil {
 		t.Errorf("demo: got exit code %d, context error %v; want 0 before the deadline", code, ctx.Err())
+	}
+}
+
+func TestHotSpotDemoPrintsSplit(t *testing.T) {
+	t.Setenv("TMPDIR", t.TempDir())
+	args := []string{"demo", "--hot-spot", "--nodes", "1", "--database", buildShardKV(t)}
+	ctx, stop := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer stop()
+	out, in := io.Pipe()
+	exit := make(chan int, 1)
+	go func() {
+		exit <- run(ctx, env{out: in, err: os.Stderr, getenv: func(string) string { return "" }}, args)
+		_ = in.Close()
+	}()
+	for lines := bufio.NewScanner(out); lines.Scan(); {
+		if t.Log(lines.Text()); strings.Contains(lines.Text(), "is above split_load") {
+			stop()
+		}
+	}
+	if code := <-exit; code != exitOK || ctx.Err() != context.Canceled {
+		t.Errorf("got exit code %d, context error %v; want 0 after a split", code, ctx.Err())
 	}
 }
 

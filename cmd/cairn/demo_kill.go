@@ -62,11 +62,12 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 	if len(running) == 0 {
 		return errors.New("no demo with a database is running on this machine: start one with make demo")
 	}
-	shardsLed := map[string]uint32{}
+	shardsLed, total := map[string]uint32{}, uint32(demoShards)
 	countLeaders := func(g groupStatusView) bool {
 		for _, a := range g.Agents {
 			shardsLed[a.Endpoint] = a.Leaders
 		}
+		total = g.Shards
 		return true
 	}
 	if err := awaitDemoGroup(ctx, running[0].Address, countLeaders); err != nil {
@@ -87,7 +88,7 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 		return fmt.Errorf("kill %s (process %d): %w", victim.Name, victim.PID, err)
 	}
 	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n",
-		victim.Name, victim.PID, shardsLed[victim.Endpoint], demoShards)
+		victim.Name, victim.PID, shardsLed[victim.Endpoint], total)
 	if running = slices.Delete(running, chosen, chosen+1); len(running) < 2 {
 		_, err := fmt.Fprintf(e.out,
 			"no majority is left: the shards are unavailable until the processes restart, within %s\n",

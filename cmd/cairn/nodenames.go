@@ -82,8 +82,14 @@ func (n *nodeDirectory) list(ids []uint64) string {
 // /data/n3, n3.yaml and n3.example.org unchanged.
 var nodeIDs = regexp.MustCompile(`[\w/-]+\.[a-z][\w./-]*|\bn[1-9][0-9]*\b|\B/\S+`)
 
-// withNames rewrites a message from the cluster, so that it refers to nodes and shards by name instead of by ID.
+var quotedWord = regexp.MustCompile(`"[^"\s]+"`)
+
+// withNames rewrites a message from the cluster, so that it refers to nodes and shards by name instead of by ID. It
+// leaves quoted words unchanged, because they may be keys.
 func (n *nodeDirectory) withNames(text string) string {
+	if at := quotedWord.FindStringIndex(text); at != nil {
+		return n.withNames(text[:at[0]]) + text[at[0]:at[1]] + n.withNames(text[at[1]:])
+	}
 	return n.withShardNames(nodeIDs.ReplaceAllStringFunc(text, func(s string) string {
 		id, err := strconv.ParseUint(s[1:], 10, 64)
 		if err != nil || s[0] == '/' {

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/reshard"
 )
 
 // This file has the output that only the shards of partitioned groups have. Scripts rely on the JSON of its views:
@@ -82,14 +83,10 @@ func toCutView(partition metapb.ShardPartition, cut *metapb.ShardCut) cutView {
 
 // cutTitle returns "split of orders/3", or "merge of orders/16 and orders/17".
 func cutTitle(group string, cut *metapb.ShardCut) string {
-	var names []string
-	for _, p := range cut.GetFrom() {
-		names = append(names, shardName(group, p.Id))
+	if len(cut.GetFrom()) == 2 {
+		return "merge of " + reshard.Names(group, cut.From)
 	}
-	if len(names) == 1 {
-		return "split of " + names[0]
-	}
-	return "merge of " + strings.Join(names, " and ")
+	return "split of " + reshard.Names(group, cut.GetFrom())
 }
 
 // toSplitsView returns the zero view unless st is a shard of a partitioned group. st may be nil.
@@ -108,8 +105,8 @@ func toSplitsView(st *clusterpb.ShardStatus) (v splitsView) {
 	}
 	for _, c := range st.Copies {
 		switch r := c.Reshard; {
-		case r == nil, r.State == reshardDone:
-		case r.State == reshardCancelled:
+		case r == nil, r.State == reshard.Done:
+		case r.State == reshard.Cancelled:
 			v.Reshard = cmp.Or(v.Reshard, toReshardView(partition, r))
 			v.cancelled = cutTitle(group, r.Cut) + ": " + r.Refusal
 		default:

@@ -15,17 +15,12 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/reshard"
 	"github.com/cairndb/cairn/shard"
 )
 
-const (
-	reshardPlanned   = clusterpb.ReshardState_RESHARD_STATE_PLANNED
-	reshardDone      = clusterpb.ReshardState_RESHARD_STATE_DONE
-	reshardCancelled = clusterpb.ReshardState_RESHARD_STATE_CANCELLED
-
-	// hashBytes is the length of a boundary in a hash group.
-	hashBytes = 8
-)
+// hashBytes is the length of a boundary in a hash group.
+const hashBytes = 8
 
 // reshardView is the output for an attempt to split or merge. Scripts rely on its JSON: fields may only be added.
 type reshardView struct {
@@ -91,7 +86,7 @@ func newShardMerge(e env) *cobra.Command {
 		Short: "Merge a shard with its right neighbour",
 		Long: `Merge a shard with its right neighbour, which is the next one in cairn shard ls. Both shards end, and a
 shard with a new number takes over their keys. The smaller shard first moves to the nodes of the other one, while both
-serve. Requests then pause briefly. All voters of both shards must be up.
+serve. Requests then pause briefly. All nodes of both shards must be up.
 
 Small, idle neighbours merge automatically, unless they were split manually. A merged shard splits again if it
 exceeds split_size or split_load: see cairn policy set --help.`,
@@ -144,7 +139,7 @@ func (w *shardWait) awaitReshard(
 ) (*clusterpb.Reshard, error) {
 	ctx, cancel := withWaitLimit(context.WithValue(ctx, noNotice{}, true), limit)
 	defer cancel()
-	for failures := 0; r.State != reshardDone && r.State != reshardCancelled; {
+	for failures := 0; r.State != reshard.Done && r.State != reshard.Cancelled; {
 		if w.reason = r.Waiting; w.reason != "" {
 			w.report("the " + cutTitle(r.Group, r.Cut))
 		}
@@ -178,7 +173,7 @@ func toReshardView(partition metapb.ShardPartition, r *clusterpb.Reshard) *resha
 		State:   enumString("RESHARD_STATE_", r.State.String()),
 		Waiting: r.Waiting,
 		Refusal: r.Refusal,
-		DryRun:  r.State == reshardPlanned,
+		DryRun:  r.State == reshard.Planned,
 	}
 	if v.DryRun {
 		for i := range v.To {
@@ -191,7 +186,7 @@ func toReshardView(partition metapb.ShardPartition, r *clusterpb.Reshard) *resha
 // reshard prints a split or merge. It returns an error if the attempt was cancelled.
 func (p printer) reshard(partition metapb.ShardPartition, r *clusterpb.Reshard) error {
 	v, title, source := toReshardView(partition, r), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard)
-	if r.State == reshardCancelled {
+	if r.State == reshard.Cancelled {
 		return cmp.Or[error](p.rows(v, nil), &exitError{exitUnsuccessful, fmt.Sprintf(
 			"the %s was cancelled, and no keys have changed their shard: %s. "+
 				"Check the copies with cairn shard show %s, and try again",
@@ -199,9 +194,9 @@ func (p printer) reshard(partition metapb.ShardPartition, r *clusterpb.Reshard) 
 	}
 	verb, footer := "started", "show its progress with cairn shard show "+source
 	switch r.State {
-	case reshardPlanned:
+	case reshard.Planned:
 		verb, footer = "would start", p.nodes.withNames(r.Waiting)
-	case reshardDone:
+	case reshard.Done:
 		verb, footer = "completed", ""
 	}
 	rows := [][]string{{verb + " the " + title + " into:"}, {"SHARD", "START", "END"}}
