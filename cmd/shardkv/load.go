@@ -27,11 +27,14 @@ type keyChooser func(client, n int) string
 func evenKeys(client, n int) string { return fmt.Sprintf("load/%d/%d", client, n%1000) }
 
 // hotSpotKeys returns keys with a hot spot that moves after each period.
-func hotSpotKeys(period time.Duration) keyChooser {
+func hotSpotKeys(ctx context.Context, period time.Duration) keyChooser {
 	const interval = time.Second * loadClients / hotSpotRate // between two writes of one client
 	start, spots := time.Now(), []int{2000, 7000, 4500}
 	return func(int, int) string {
-		time.Sleep(interval - time.Since(start)%interval)
+		select {
+		case <-time.After(interval - time.Since(start)%interval):
+		case <-ctx.Done():
+		}
 		user := rand.N(allUsers)
 		if rand.Float64() < hotShare {
 			user = spots[int(time.Since(start)/period)%len(spots)] + rand.N(hotUsers)
@@ -45,7 +48,7 @@ func hotSpotKeys(period time.Duration) keyChooser {
 func load(ctx context.Context, kv *shardkv.Client, hot, duration time.Duration) error {
 	nextKey := evenKeys
 	if hot > 0 {
-		nextKey = hotSpotKeys(hot)
+		nextKey = hotSpotKeys(ctx, hot)
 	}
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()

@@ -1,5 +1,6 @@
 // A hot spot splits a shard while no page is open.
 import assert from 'node:assert/strict'
+import { once } from 'node:events'
 import { after, before, describe, it } from 'node:test'
 import { accessible, Cluster, eventually, go, headline, launch, shows, visit } from './harness.js'
 
@@ -54,5 +55,14 @@ describe('splits and merges', () => {
     await headline(page, `${name} has ended in a merge`)
     await go(page, 'shards?view=keys')
     await page.locator('.ticks .shard_merged').waitFor()
+  }))
+
+  it('reports a hot key', () => visit(browser, `http://${cluster.host}/#/overview`, async page => {
+    for (const hex of ['7a', '7a00']) await cluster.cairn('shard', 'split', `orders/${(await shards()).at(-1).shard}`, '--hex', hex, '--wait') // isolates z
+    await cluster.cairn('policy', 'set', '--keyspace=orders', 'split_load=1', 'max_shards=default')
+    await eventually(async () => {
+      await once(cluster.start('put', 'shardkv', 'put', '--group=orders', '--cairn', cluster.host, 'z', 'hot'), 'exit')
+      assert.match(await page.locator('main').innerText(), /a load that splits cannot spread\s+.*from "z" to/)
+    })
   }))
 })
