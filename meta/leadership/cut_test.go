@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/shard"
 )
 
 var cutAt = leadership.Position{Epoch: 7, Offset: 20}
@@ -48,6 +49,34 @@ func TestEpochsGrowAcrossSplit(t *testing.T) {
 	d.ShardLeader.Epoch = leadership.Epoch(d, 7)
 	if got, want := leadership.Epoch(afterSplit(t, d).Descriptor, 1), d.ShardLeader.Epoch+1; got != want {
 		t.Errorf("got epoch %d in term 1, want %d", got, want)
+	}
+}
+
+func TestEpochsCountRecoveriesAcrossMerge(t *testing.T) {
+	stop := func(d *metapb.RangeDescriptor, newShards ...uint32) *kvpb.ShardStop {
+		return &kvpb.ShardStop{Epoch: d.ShardLeader.Epoch, Position: cutAt.Proto(), NewShards: newShards}
+	}
+	for _, recoveries := range [][2]uint64{{0, 0}, {2, 0}, {0, 2}, {1, 2}} {
+		left, right := partitionedShard(false), partitionedShard(false)
+		left.End, right.Start, right.RangeId, right.Shard.Id = []byte("m"), []byte("m"), 101, 1
+		left.Recovery, right.Recovery = recoveries[0], recoveries[1]
+		left.ShardLeader.Epoch, right.ShardLeader.Epoch = leadership.Epoch(left, 7), leadership.Epoch(right, 900)
+		frozen, err := desc.FreezeShard(left, right, stop(right))
+		if err != nil {
+			t.Fatal(err)
+		}
+		whole, err := desc.MergeShards(left, frozen, stop(left, 2))
+		if err != nil {
+			t.Fatal(err)
+		}
+		previous, want := max(left.ShardLeader.Epoch, right.ShardLeader.Epoch), max(left.Recovery, right.Recovery)
+		for _, term := range []uint64{7, 1} { // the merge keeps the term, and a further recovery lowers it
+			got := leadership.Epoch(whole, term)
+			if got <= previous || shard.Epoch(got).Recoveries() != want {
+				t.Errorf("%v: got epoch %#x, want one above %#x with %d recoveries", recoveries, got, previous, want)
+			}
+			previous, want, whole.Recovery = got, want+1, whole.Recovery+1
+		}
 	}
 }
 

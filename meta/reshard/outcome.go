@@ -76,15 +76,13 @@ func Names(group string, parts []*metapb.ShardPart) string {
 }
 
 // Describe returns the message of the event for a committed cut.
-func Describe(settings *metapb.ShardSettings, cut *metapb.ShardCut) string {
-	from, to := Names(settings.Group, cut.From), Names(settings.Group, cut.To)
-	switch {
-	case len(cut.To) == 1:
+func Describe(source *metapb.RangeDescriptor, cut *metapb.ShardCut) string {
+	from, to := Names(source.Shard.Group, cut.From), Names(source.Shard.Group, cut.To)
+	if len(cut.To) == 1 {
 		return fmt.Sprintf("merged %s into %s: %s", from, to, cut.Reason)
-	case settings.Partition == metapb.ShardPartition_SHARD_PARTITION_HASH:
-		return fmt.Sprintf("split at %#x into %s: %s", cut.To[1].Start, to, cut.Reason)
 	}
-	return fmt.Sprintf("split at %q into %s: %s", cut.To[1].Start, to, cut.Reason)
+	key := desc.FormatPoint(source, cut.To[1].Start, "" /* empty */)
+	return fmt.Sprintf("split at %s into %s: %s", key, to, cut.Reason)
 }
 
 func hasShard(parts []*metapb.ShardPart, id uint32) bool {

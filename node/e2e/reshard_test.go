@@ -43,6 +43,8 @@ type storageFault struct {
 	method string
 	before func(context.Context) error // an error replaces the call
 	key    string                      // replaces the result of SplitKey
+	// queueTime imitates a database whose writes reach the log up to this long after their check of the lease.
+	queueTime time.Duration
 }
 
 func (s *faultyStorage) inject(ctx context.Context, method string) error {
@@ -76,6 +78,20 @@ func (s *faultyStorage) Yield(
 		return shard.Position{}, err
 	}
 	return s.DB.Yield(ctx, id, e, to)
+}
+
+func (s *faultyStorage) Lead(ctx context.Context, c shard.Copy) error {
+	var checkedAt atomic.Int64
+	leads := c.Leads
+	c.Leads = func() bool {
+		if leads() {
+			checkedAt.Store(time.Now().UnixNano())
+			return true
+		}
+		f := s.fault.Load()
+		return f != nil && time.Since(time.Unix(0, checkedAt.Load())) < f.queueTime
+	}
+	return s.DB.Lead(ctx, c)
 }
 
 func (s *faultyStorage) Follow(ctx context.Context, c shard.Copy) error {
@@ -252,9 +268,12 @@ func TestReshardSingleVoterWithObserver(t *testing.T) {
 	c.splitAndMerge(2)
 }
 
-// With many writers, some write has always passed its check of the lease when the leader stops.
+// The end of the lease does not stop the writes that have already checked it. Only Yield does.
 func TestReshardIncludesWritesInFlight(t *testing.T) {
 	c := startPartitioned(t, 3, "--partition key")
+	for _, s := range c.storages {
+		s.fault.Store(&storageFault{queueTime: 50 * time.Millisecond})
+	}
 	ctx, stop := context.WithCancel(t.Context())
 	var writers sync.WaitGroup
 	defer writers.Wait()

@@ -158,7 +158,7 @@ func (s *Shards) runAttempt(ctx context.Context, a *attempt) {
 		event.Kind, event.Message = eventpb.Kind_KIND_REFUSED, a.err.Error()
 	default:
 		a.update(func(st *clusterpb.Reshard) { st.State, st.Waiting = reshard.Committed, "" })
-		event.Kind, event.Message = eventpb.Kind_KIND_SHARD_SPLIT, reshard.Describe(a.request.Sources[0].Shard, a.cut)
+		event.Kind, event.Message = eventpb.Kind_KIND_SHARD_SPLIT, reshard.Describe(a.request.Sources[0], a.cut)
 		if parts = append(parts, a.cut.To...); a.request.IsMerge() {
 			event.Kind = eventpb.Kind_KIND_SHARD_MERGED
 		}
