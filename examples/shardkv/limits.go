@@ -37,6 +37,8 @@ const (
 	maxSamples = 4096
 	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes.
 	maxLeaderWait = 100 * time.Millisecond
+	// leasePoll is the first pause of a request that waits for the lease, which usually starts just after Lead.
+	leasePoll = 200 * time.Microsecond
 	// maxLag is how long a follower may take to acknowledge records and still count as caught up.
 	maxLag = time.Second
 	// stallInterval is how often a leader looks for stalled followers while it waits. It adds little to

@@ -42,14 +42,14 @@ func (d *DB) lockServing(ctx context.Context, req *kvpb.DoRequest) (_ *replica, 
 // awaitServing reports whether the copy may serve requests, and waits for that until maxLeaderWait after start. epoch
 // is the latest epoch that the client knows. The wait ends early if the copy can redirect the client to a newer leader.
 func (r *replica) awaitServing(ctx context.Context, epoch uint64, start time.Time) bool {
-	for {
+	for poll := leasePoll; ; {
 		waited := time.Since(start)
 		pause := maxLeaderWait - waited
 		if r.leader != nil && r.leader.serving {
 			if r.assignment.Leads() {
 				return true
 			}
-			pause = maxLeaderWait/500 + waited/2 // poll, because nothing signals the start of the lease
+			pause, poll = poll, poll*3/2 // nothing signals the start of the lease
 		}
 		route := r.redirect()
 		yielded := r.leader != nil && route != nil && route.Epoch == epoch

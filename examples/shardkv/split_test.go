@@ -8,6 +8,7 @@ import (
 	"net"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
@@ -220,6 +221,38 @@ func TestAscendingKeysAreNotSplitByLoad(t *testing.T) {
 	}
 	if got := s.splitKey(0, true /* byLoad */); got != "" {
 		t.Errorf("got %q, want no key", got)
+	}
+}
+
+// A request that has waited for a cut must not sleep for long if the lease starts a moment after Lead.
+func TestWaitingRequestNoticesLeaseSoon(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, ledAt := new(DB).newReplica(0), time.Now()
+		r.meta.Epoch, r.leader = 1, &leader{serving: true}
+		r.assignment.Leads = func() bool { return time.Since(ledAt) >= time.Millisecond }
+		r.mu.Lock()
+		serves := r.awaitServing(t.Context(), 1, ledAt.Add(-maxLeaderWait/2))
+		if took := time.Since(ledAt); !serves || took > 2*time.Millisecond {
+			t.Errorf("got %t after %s, want true within 2ms", serves, took)
+		}
+	})
+}
+
+// These keys have the layout of release 0.2, for a shard 0 whose items came from a snapshot.
+func TestLayoutOfModuloShardIsUnchanged(t *testing.T) {
+	s := newSolo(t, shard.Modulo)
+	for k, v := range map[string]string{
+		"\x01\x00\x00\x00\x00k": "\x0a\x01k\x12\x01v",
+		"\x03\x00\x00\x00\x00":  "\x10\x01\x1a\x02\x10\x07\x22\x02\x10\x07\x28\x07\x30\x07\x38\x02\x40\x01",
+	} {
+		must(s.db.pebble.Set([]byte(k), []byte(v), nil))
+	}
+	must(s.db.Close())
+	s.open(s.db.dir)
+	s.lead()
+	resp := value(s.db.Do(t.Context(), &kvpb.DoRequest{Txn: &kvpb.Txn{ReadTo: []byte("z")}}))
+	if items := resp.Result.GetItems(); len(items) != 1 || string(items[0].Value) != "v" {
+		t.Errorf("got %v, want the stored item", resp)
 	}
 }
 
