@@ -75,9 +75,32 @@
 // own [Member.Voter] or [Member.Observer] changes. A voter whose [Status] is not whole is taken out of the set, so that
 // writes do not wait while it is rebuilt.
 //
+// # Splits and merges
+//
+// In a partitioned group, each shard owns a [Span] of routing keys, and the storage must be a [Splitter]. A split ends
+// one shard and creates two, and a merge does the reverse. Each node cuts its own copy, so no data crosses the network:
+//
+//  1. For a split, Cairn asks the leader for a [Splitter.SplitKey], unless an operator has chosen the key.
+//  2. Cairn calls [Splitter.PrepareCut] on the copies, which continue to serve and to replicate.
+//  3. Cairn calls [Storage.Yield] on the leader, once for each copy and concurrently. One call names the leader itself.
+//  4. Cairn commits the change, and calls [Splitter.Cut] on each node whose copies end at the position from Yield.
+//  5. Each new shard gets Fence, Lead and Follow, as after a hand-over.
+//
+// Clients wait from step 3 to step 5. Until step 4, Cairn may cancel the change. A node that misses the position gets
+// Drop for the old shard, and then Follow for the new ones. Besides the methods of Splitter, the storage must:
+//
+//   - Serve no key outside a copy's span. Store the span, and report it in [Status.Span].
+//   - Report [Status.Held] after a restart, even before the next Fence, because Cairn reads it to decide about Cut.
+//   - Keep the copies independent, even if they share files. Drop of a source or of one half leaves the others intact.
+//   - Send a snapshot to a follower whose position precedes the start of the leader's log.
+//   - Report the zero position for a new copy until its snapshot is complete (see [Held]).
+//   - Count only the live data of a copy's span in [Status.Bytes]. An estimate suffices, but it must follow a cut or a
+//     deletion within seconds. Otherwise shards split again, or never merge.
+//
 // # Testing a storage
 //
-// Package [github.com/cairndb/cairn/shard/shardtest] takes your database through failovers, moves and a lost disk:
+// Package [github.com/cairndb/cairn/shard/shardtest] takes your database through failovers, moves, splits and a
+// lost disk:
 //
 //	func TestStorage(t *testing.T) {
 //		shardtest.Run(t, func(dir string, l net.Listener) (shardtest.Database, error) {
@@ -88,6 +111,7 @@
 // # Optional interfaces
 //
 //   - A [Capable] storage can run groups with witnesses, or follow a foreign primary.
+//   - A [Splitter] lets shards split and merge.
 //   - A [Configurable] storage receives its settings from Cairn's rollouts.
 //   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and pause copying while it slows clients.
 //   - A [Supervisor] runs a separate database server for each copy.

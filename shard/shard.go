@@ -163,6 +163,9 @@ type Held struct {
 	// replays the log from its start is whole all the time, unless it is lost (see Copy.Lost). A copy that receives a
 	// snapshot returns the position that its source had when copying started, without Whole. Cairn compares positions
 	// by epoch, then by offset.
+	//
+	// In a partitioned group, a new copy that receives a snapshot returns the zero Position instead, unless it is lost.
+	// It may already be a voter, and its source's position could keep the only whole copy from leading.
 	Position Position
 	Whole    bool
 	// Missing reports that the node has no copy, although it may have stored an accepted epoch. The storage need not
@@ -287,7 +290,7 @@ type Storage interface {
 	Confirm(ctx context.Context, c Copy) error
 	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position at which
 	// both logs then end. If the wait fails, the copy must stay stopped. A cancelled call may arrive after the next
-	// Lead: if ctx has already ended, change nothing.
+	// Lead: if ctx has already ended, change nothing. Before a Cut, `to` may be the leader itself.
 	Yield(ctx context.Context, id ID, e Epoch, to Member) (Position, error)
 	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low
 	// epochs. Cairn calls it only when the shard's members do not include the copy any more.

@@ -58,12 +58,21 @@ type Part struct {
 type Splitter interface {
 	// SplitKey returns a routing key that halves the bytes of the leader's copy, or its recent requests if byLoad is
 	// set. The key becomes the start of the right shard. SplitKey returns nil if no split helps.
+	//
+	// The key must be inside the span, above its start, and have eight bytes in a ByHash group. If one key gets most
+	// requests, isolate it: split at that key, and directly after it, and then return nil.
 	SplitKey(ctx context.Context, id ID, byLoad bool) ([]byte, error)
 	// PrepareCut does the slow part of a Cut while the shards still serve. An error cancels the change. The positions
-	// are not known yet, and Cut may never follow.
+	// are not known yet, and Cut may never follow. Writes continue until Cut, and the process may restart in between.
+	// Cairn does not announce a cancellation, so discard the preparation at the source's next PrepareCut or Drop.
 	PrepareCut(ctx context.Context, c Cut) error
 	// Cut replaces the copies c.From by the copies c.To, atomically and durably. It fails unless each source is whole
 	// at its Position. A repeated call changes nothing. Clients wait during Cut, so its duration must not depend on the
 	// amount of data.
+	//
+	// All records of a source are committed, even if the copy has not applied them. Afterwards the sources are missing,
+	// as after Drop. Each result is whole at its Position, neither leads nor follows, and has accepted no epoch above
+	// that of its Position. After an error or a crash, either all sources or all results exist. A node that was
+	// unreachable may get Cut without PrepareCut. If that call fails, the node copies the new shards from their leaders.
 	Cut(ctx context.Context, c Cut) error
 }
