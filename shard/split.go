@@ -73,6 +73,6 @@ type Splitter interface {
 	// All records of a source are committed, even if the copy has not applied them. Afterwards the sources are missing,
 	// as after Drop. Each result is whole at its Position, neither leads nor follows, and has accepted no epoch above
 	// that of its Position. After an error or a crash, either all sources or all results exist. A node that was
-	// unreachable may get Cut without PrepareCut. If that call fails, the node copies the new shards from their leaders.
+	// unreachable may get Cut without PrepareCut. If that call fails, the node copies the new shards instead.
 	Cut(ctx context.Context, c Cut) error
 }

@@ -86,7 +86,8 @@ func (g *group) planSplitAt(key []byte) cut {
 }
 
 func planMerge(left, right *group) cut {
-	whole := left.successor(shard.Span{Start: left.span.Start, End: right.span.End}, slices.Concat(left.keys, right.keys))
+	span := shard.Span{Start: left.span.Start, End: right.span.End}
+	whole := left.successor(span, slices.Concat(left.keys, right.keys))
 	return cut{left, []*group{left, right}, []*group{whole}}
 }
 

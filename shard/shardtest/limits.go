@@ -21,8 +21,8 @@ const (
 	largeShardBytes = 32 << 20
 	// cutTolerance is the time that two cuts of a large shard may take beyond twice the time for an empty shard.
 	cutTolerance = 5 * time.Millisecond
-	// cutAttempts is how often a large shard is split and merged before its cuts count as slow. The attempts spread over
-	// about 12 seconds.
+	// cutAttempts is how often a large shard is split and merged before its cuts count as slow. The attempts spread
+	// over about 12 seconds.
 	cutAttempts = 70
 	// loadRequests is the number of reads before a split by load. It far exceeds the preceding writes.
 	loadRequests = 2000

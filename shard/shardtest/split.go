@@ -225,7 +225,7 @@ func cutTimeIsIndependentOfSize(g *group) {
 	g.write(largeShardBytes/keyCount, g.keys...)
 	var large []time.Duration
 	for attempt := range g.cutAttempts {
-		time.Sleep(time.Duration(attempt) * pollInterval) // the disk may still be busy with the data
+		pause(g.ctx, time.Duration(attempt)*pollInterval) // the disk may still be busy with the data
 		if large = append(large, splitAndMerge()); slices.Min(large) <= 2*small[1]+cutTolerance {
 			return
 		}
@@ -243,7 +243,7 @@ func partialCopyReportsNoPosition(g *group) {
 	defer resume()
 	left.follow(g.c)
 	left.await("the new copy to receive the data from before the split", g.traffic.stopped)
-	for start := time.Now(); time.Since(start) < g.refusalWait; time.Sleep(pollInterval) {
+	for start := time.Now(); time.Since(start) < g.refusalWait; pause(g.ctx, pollInterval) {
 		if s, _ := left.status(g.c); s.Held.Position != (shard.Position{}) {
 			g.Fatalf("Status of a new copy with half of the data: got %+v, want the zero position", s.Held)
 		}
@@ -258,10 +258,18 @@ func partialCopyReportsNoPosition(g *group) {
 	left.wantValues("after the node has missed a split")
 }
 
+// pause waits for the given time, or until ctx ends.
+func pause(ctx context.Context, d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+}
+
 // await polls until done returns true.
 func (g *group) await(what string, done func() bool) {
 	g.Helper()
-	for start := time.Now(); !done(); time.Sleep(pollInterval) {
+	for start := time.Now(); !done(); pause(g.ctx, pollInterval) {
 		if time.Since(start) > g.stallWait/2 { // before the check's context ends
 			g.Fatalf("timed out waiting for %s", what)
 		}

@@ -106,7 +106,7 @@ func (s *badSplitter) Cut(ctx context.Context, c shard.Cut) error {
 	case s.flaw == "cuts in two steps":
 		return s.cutInTwoSteps(ctx, c)
 	case s.flaw == "reads all data in Cut":
-		time.Sleep(time.Duration(source.Bytes) * 30 * time.Nanosecond)
+		pause(ctx, time.Duration(source.Bytes)*30*time.Nanosecond)
 	case s.flaw == "passes its fence on":
 		_, _ = s.DB.Fence(ctx, c.To[0].ID, s.fenced)
 	}
@@ -120,7 +120,7 @@ func (s *badSplitter) cutInTwoSteps(ctx context.Context, c shard.Cut) error {
 	if err := errors.Join(s.DB.Cut(ctx, c), ctx.Err()); err != nil {
 		return err
 	}
-	time.Sleep(time.Second) // long enough for the check to see this state on a busy machine
+	pause(ctx, time.Second) // long enough for the check to see this state on a busy machine
 	return s.DB.Cut(ctx, shard.Cut{From: c.To[:1], To: []shard.Part{final}})
 }
 
@@ -270,7 +270,9 @@ func TestChecksFindFlawsOfSplitter(t *testing.T) {
 		open := openBadSplitter(c.flaw)
 		t.Run(c.flaw, func(t *testing.T) { wantFailure(t, open, check, c.want) })
 		if c.want != cancelled { // gRPC does not send a call whose context has ended
-			t.Run(c.flaw+" as an agent", func(t *testing.T) { wantFailure(t, throughAgent(asAgent(open)), check, c.want) })
+			t.Run(c.flaw+" as an agent", func(t *testing.T) {
+				wantFailure(t, throughAgent(asAgent(open)), check, c.want)
+			})
 		}
 	}
 }

@@ -144,10 +144,11 @@ func (s *splits) measure(ctx context.Context, out *report.Block) error {
 }
 
 // slowestWrite runs the writers from before a change until each has completed a write that began after the change.
-func (s *splits) slowestWrite(ctx context.Context, change func(context.Context) error) (slowest time.Duration, _ error) {
+func (s *splits) slowestWrite(ctx context.Context, change func(context.Context) error) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 	var mu sync.Mutex
+	var slowest time.Duration
 	write := func(key string) {
 		start := time.Now()
 		err := s.client.Put(ctx, key, []byte("value"))
