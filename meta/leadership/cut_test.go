@@ -8,7 +8,6 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/leadership"
-	"github.com/cairndb/cairn/shard"
 )
 
 var cutAt = leadership.Position{Epoch: 7, Offset: 20}
@@ -72,7 +71,7 @@ func TestEpochsCountRecoveriesAcrossMerge(t *testing.T) {
 		previous, want := max(left.ShardLeader.Epoch, right.ShardLeader.Epoch), max(left.Recovery, right.Recovery)
 		for _, term := range []uint64{7, 1} { // the merge keeps the term, and a further recovery lowers it
 			got := leadership.Epoch(whole, term)
-			if got <= previous || shard.Epoch(got).Recoveries() != want {
+			if got <= previous || got>>40 != want { // as in shard.Epoch.Recoveries
 				t.Errorf("%v: got epoch %#x, want one above %#x with %d recoveries", recoveries, got, previous, want)
 			}
 			previous, want, whole.Recovery = got, want+1, whole.Recovery+1
