@@ -129,7 +129,8 @@ func (f *startFlags) databaseFlags(fs *pflag.FlagSet) {
 			"document is not named after the shard group; the flag can be repeated")
 	fs.StringArrayVar(&f.owners, "owner", nil,
 		"let a local service without data own shards, given as `group=NAME,shards=N`; the node creates the group; "+
-			"append ,endpoint=HOST:PORT if the service has clients; the flag can be repeated")
+			"append ,endpoint=HOST:PORT if the service has clients, and ,partition=hash to let its shards split; "+
+			"the flag can be repeated")
 	fs.StringArrayVar(&f.configFiles, "document-file", nil,
 		"write a document of cairn config to a file for another program, given as `document=NAME,path=FILE`; append "+
 			",reload=COMMAND to run a command after each change; the flag can be repeated, and its former name "+

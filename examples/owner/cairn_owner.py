@@ -1,4 +1,5 @@
 """The client's side of Cairn's call Own, which docs/how-to/owners.md describes. Copy this file into your service."""
+import base64
 import http.client
 import json
 import logging
@@ -15,9 +16,11 @@ def now():
 class Ownership(threading.Thread):
     """The work on one shard. Pass `epoch` to other systems as a fencing token, and return when `ended` is set."""
 
-    def __init__(self, shard, epoch, work):
+    def __init__(self, shard, epoch, span, work):
         super().__init__(daemon=True)
         self.id, self.epoch, self.ended = int(shard), int(epoch), threading.Event()
+        # In a partitioned group, the shard owns the keys or hashes in [start, end). An empty end means no limit.
+        self.span = tuple(base64.b64decode(span.get(bound, "")) for bound in ("start", "end"))
         self.work, self.failure, self.deadline, self.load, self.reported = work, "", 0, 0, 0
 
     def wait(self):
@@ -54,7 +57,7 @@ def own(node, group, work):
                 request["failures"][shard] = tasks.pop(shard).failure
         sent, response = now(), call(node, group, request)
         for shard in response["owned"].keys() - tasks.keys():
-            tasks[shard] = Ownership(shard, response["owned"][shard], work)
+            tasks[shard] = Ownership(shard, response["owned"][shard], response.get("spans", {}).get(shard, {}), work)
         for shard, task in tasks.items():
             leased = response["leased"].get(shard) == str(task.epoch)
             task.deadline = sent + response["lease_micros"] / 1e6 if leased else 0

@@ -33,7 +33,7 @@ type resharded struct {
 
 // faultyStorage is the sample database with a replaceable fault.
 type faultyStorage struct {
-	*shardkv.DB
+	*auditedStorage
 	fault atomic.Pointer[storageFault]
 	cuts  atomic.Int64 // successful calls of Cut
 }
@@ -98,13 +98,13 @@ func (s *faultyStorage) Follow(ctx context.Context, c shard.Copy) error {
 	if err := s.inject(ctx, "Follow"); err != nil {
 		return err
 	}
-	return s.DB.Follow(ctx, c)
+	return s.auditedStorage.Follow(ctx, c)
 }
 
 func (s *faultyStorage) Cut(ctx context.Context, c shard.Cut) error {
 	err := s.inject(ctx, "Cut")
 	if err == nil {
-		err = s.DB.Cut(ctx, c)
+		err = s.auditedStorage.Cut(ctx, c)
 	}
 	if err == nil {
 		s.cuts.Add(1)
@@ -145,7 +145,7 @@ func serveFaultyStorage(t *testing.T, socket, endpoint string) *faultyStorage {
 	l, err := net.Listen("tcp", endpoint)
 	mustDo(t, err)
 	go db.Serve(l)
-	s, served := &faultyStorage{DB: db}, make(chan error)
+	s, served := &faultyStorage{auditedStorage: &auditedStorage{DB: db, t: t}}, make(chan error)
 	ctx, stop := context.WithCancel(context.Background())
 	go func() { served <- agent.Serve(ctx, socket, s) }()
 	t.Cleanup(func() {

@@ -241,3 +241,16 @@ func TestServeWaitsForHandOver(t *testing.T) {
 	n.stop()
 	n.leads(false)
 }
+
+// The ID of a partitioned shard may exceed the size of the lease file, or equal the slot of another shard.
+func TestPartitionedCopyReadsItsSlot(t *testing.T) {
+	n, _ := leading(t)
+	for id, slot := range map[uint32]uint32{maxShards: 3, 3: 4} {
+		c := shard.Copy{ID: shard.ID(id), Slot: slot, Epoch: 5, Partition: shard.ByKey}
+		_, err := n.Lead(n.session, &agentpb.LeadRequest{Copy: agentwire.EncodeCopy(c)})
+		n.want(codes.OK, err)
+		if got, want := n.db.led.Load().Leads(), slot == 3; got != want {
+			t.Errorf("shard %d in slot %d: got Leads %t, want %t", id, slot, got, want)
+		}
+	}
+}
