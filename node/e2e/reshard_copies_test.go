@@ -206,6 +206,22 @@ func TestCopiesAreReplacedIfCutHangs(t *testing.T) {
 	c.wantThirdServes(2)
 }
 
+func TestCopiesAreCutEvenIfAllNodesAreSlow(t *testing.T) {
+	c := startLedByFirst(t, 3)
+	for _, s := range c.storages {
+		s.fault.Store(&storageFault{method: "Cut", before: func(ctx context.Context) error {
+			select {
+			case <-time.After(15 * time.Second):
+			case <-ctx.Done():
+			}
+			return ctx.Err()
+		}})
+	}
+	c.must("shard split orders/0 --wait --timeout 40s")
+	c.awaitCopies(2, 1, 2)
+	c.wantThirdServes(0)
+}
+
 func TestCopiesAreCompletedIfCutFailsHalfWay(t *testing.T) {
 	c := startLedByFirst(t, 3)
 	c.storages[2].afterCut.Store(new(func(cut shard.Cut) error {

@@ -19,7 +19,9 @@ const (
 	// that, a copy on another node gets the chance to lead.
 	cutWait = 500 * time.Millisecond
 	// indexPage is the number of descriptors that an outdated copy reads at once. It usually needs one or two.
-	indexPage = 16
+	// indexTimeout limits that read, during which the copy does not notice what its local replicas learn.
+	indexPage    = 16
+	indexTimeout = 2 * time.Second
 	// callTimeout limits Follow, Confirm and Cut. longCallTimeout limits Drop, and the time for which Lead may make no
 	// progress. Those two calls may have to delete or recover much data.
 	callTimeout     = 10 * time.Second

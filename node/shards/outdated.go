@@ -52,7 +52,7 @@ func (s *Shards) isOutdated(c *localCopy) bool {
 // cutOrDrop takes the next step of an outdated copy. It reads the index only if the local replicas do not suffice, so a
 // split depends on no other range.
 func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
-	lookup, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	lookup, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.mu.Lock()
 	c.role, c.action, c.cancel, c.started = role{}, leadership.Idle, cancel, false // a new replica ends the lookup
@@ -116,31 +116,36 @@ func (s *Shards) localDescriptors(c *localCopy) (out []*metapb.RangeDescriptor) 
 }
 
 // readIndex adds what the index knows about the span of a claim.
-func (s *Shards) readIndex(ctx context.Context, f *claims.Facts) error {
-	ks := base.KeyspaceID(f.Claim.KeyspaceId)
+func (s *Shards) readIndex(ctx context.Context, f *claims.Facts) (err error) {
 	for key := f.Claim.Start; ; {
-		start, end := route.IndexSpan(ks, key)
-		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPage}
-		resp, err := s.router.Range(ctx, base.KeyspaceMeta, req)
-		if err != nil {
+		if key, err = s.readIndexPage(ctx, f, key); len(key) == 0 || !desc.EndAfter(f.Claim.End, key) {
 			return err
-		}
-		if len(resp.Kvs) == 0 {
-			f.GroupDropped, err = sysrecords.KeyspaceDropped(ctx, s.router, ks)
-			return err
-		}
-		for _, kv := range resp.Kvs {
-			d, err := desc.Decode(kv.Value)
-			if err != nil {
-				return err
-			}
-			// Entries beyond the span count too: the result of a merge follows the stale entry of its left source.
-			f.Descriptors, key = append(f.Descriptors, d), d.End
-		}
-		if len(key) == 0 || !desc.EndAfter(f.Claim.End, key) {
-			return nil
 		}
 	}
+}
+
+// readIndexPage adds the descriptors from a key on, and returns the end of the last one.
+func (s *Shards) readIndexPage(ctx context.Context, f *claims.Facts, key []byte) (next []byte, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, indexTimeout)
+	defer cancel()
+	ks := base.KeyspaceID(f.Claim.KeyspaceId)
+	start, end := route.IndexSpan(ks, key)
+	resp, err := s.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPage})
+	if err == nil && len(resp.Kvs) == 0 {
+		f.GroupDropped, err = sysrecords.KeyspaceDropped(ctx, s.router, ks)
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, kv := range resp.Kvs {
+		d, err := desc.Decode(kv.Value)
+		if err != nil {
+			return nil, err
+		}
+		// Entries beyond the span count too: the result of a merge follows the stale entry of its left source.
+		f.Descriptors, next = append(f.Descriptors, d), d.End
+	}
+	return next, nil
 }
 
 // decide completes the facts, and carries out the decision.
@@ -260,8 +265,13 @@ func (s *Shards) cut(ctx context.Context, c *localCopy, sources []*localCopy, or
 }
 
 func (s *Shards) callCut(ctx context.Context, c *localCopy, origin *metapb.ShardCut) error {
-	began := time.Now()
-	call, cancel := context.WithTimeout(ctx, callTimeout)
+	began, timeout := time.Now(), callTimeout
+	c.mu.Lock()
+	if c.outdated.cutErr != nil { // there is no way back, so a Cut that is slow on all nodes must complete eventually
+		timeout += began.Sub(c.outdated.cutFailedAt)
+	}
+	c.mu.Unlock()
+	call, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	storage, err := c.splitter()
 	if err == nil {
