@@ -1600,6 +1600,102 @@ func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
 	return file_api_nodepb_node_proto_rawDescGZIP(), []int{32}
 }
 
+type ReadPositionRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadPositionRequest) Reset() {
+	*x = ReadPositionRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadPositionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadPositionRequest) ProtoMessage() {}
+
+func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadPositionRequest.ProtoReflect.Descriptor instead.
+func (*ReadPositionRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ReadPositionRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *ReadPositionRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+type ReadPositionResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Position      *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadPositionResponse) Reset() {
+	*x = ReadPositionResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadPositionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadPositionResponse) ProtoMessage() {}
+
+func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadPositionResponse.ProtoReflect.Descriptor instead.
+func (*ReadPositionResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
 type Obstacle struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -1611,7 +1707,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_api_nodepb_node_proto_msgTypes[33]
+	mi := &file_api_nodepb_node_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +1719,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[33]
+	mi := &file_api_nodepb_node_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +1732,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{33}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -1673,7 +1769,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[34]
+	mi := &file_api_nodepb_node_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1685,7 +1781,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[34]
+	mi := &file_api_nodepb_node_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1698,7 +1794,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{34}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -1749,7 +1845,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[35]
+	mi := &file_api_nodepb_node_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +1857,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[35]
+	mi := &file_api_nodepb_node_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +1870,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{35}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -1823,7 +1919,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[36]
+	mi := &file_api_nodepb_node_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1835,7 +1931,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[36]
+	mi := &file_api_nodepb_node_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1848,7 +1944,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{36}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -1881,7 +1977,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[37]
+	mi := &file_api_nodepb_node_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1893,7 +1989,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[37]
+	mi := &file_api_nodepb_node_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1906,7 +2002,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{37}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2016,7 +2112,12 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
 	"capability\x18\x02 \x01(\tR\n" +
 	"capability\"\x1b\n" +
-	"\x19RequireCapabilityResponse\"\\\n" +
+	"\x19RequireCapabilityResponse\"F\n" +
+	"\x13ReadPositionRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\"P\n" +
+	"\x14ReadPositionResponse\x128\n" +
+	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\"\\\n" +
 	"\bObstacle\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -2061,7 +2162,7 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xec\a\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xcc\b\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
@@ -2074,7 +2175,8 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\vPollReshard\x12!.cairn.node.v1.PollReshardRequest\x1a\".cairn.node.v1.PollReshardResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
 	"\n" +
 	"PrepareCut\x12 .cairn.node.v1.PrepareCutRequest\x1a!.cairn.node.v1.PrepareCutResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
-	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
+	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
+	"\fReadPosition\x12\".cairn.node.v1.ReadPositionRequest\x1a#.cairn.node.v1.ReadPositionResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aReplace\x12\x1d.cairn.node.v1.ReplaceRequest\x1a\x1e.cairn.node.v1.ReplaceResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
 
 var (
@@ -2089,7 +2191,7 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_api_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -2124,112 +2226,117 @@ var file_api_nodepb_node_proto_goTypes = []any{
 	(*OfferMergeResponse)(nil),            // 30: cairn.node.v1.OfferMergeResponse
 	(*RequireCapabilityRequest)(nil),      // 31: cairn.node.v1.RequireCapabilityRequest
 	(*RequireCapabilityResponse)(nil),     // 32: cairn.node.v1.RequireCapabilityResponse
-	(*Obstacle)(nil),                      // 33: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 34: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 35: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 36: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 37: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 38: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 39: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),            // 40: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 41: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 42: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 43: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 44: cairn.meta.v1.ShardBackup
-	(*clusterpb.Reshard)(nil),             // 45: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 46: cairn.meta.v1.ShardCut
-	(*metapb.ShardPosition)(nil),          // 47: cairn.meta.v1.ShardPosition
-	(*metapb.Replacement)(nil),            // 48: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 49: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 50: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),         // 51: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),        // 52: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),    // 53: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),       // 54: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),       // 55: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 56: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),        // 57: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),        // 58: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),       // 59: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil),   // 60: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),      // 61: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),      // 62: cairn.archive.v1.ExportResponse
+	(*ReadPositionRequest)(nil),           // 33: cairn.node.v1.ReadPositionRequest
+	(*ReadPositionResponse)(nil),          // 34: cairn.node.v1.ReadPositionResponse
+	(*Obstacle)(nil),                      // 35: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 36: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 37: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 38: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 39: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 40: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 41: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),            // 42: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 43: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 44: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 45: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 46: cairn.meta.v1.ShardBackup
+	(*clusterpb.Reshard)(nil),             // 47: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 48: cairn.meta.v1.ShardCut
+	(*metapb.ShardPosition)(nil),          // 49: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 50: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 51: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 52: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),         // 53: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),        // 54: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),    // 55: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),       // 56: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),       // 57: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 58: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),        // 59: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),        // 60: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),       // 61: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil),   // 62: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),      // 63: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),      // 64: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	38, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	39, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	39, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	39, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	41, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	33, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	42, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	43, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	44, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	39, // 10: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	45, // 11: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	45, // 12: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	46, // 13: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	39, // 14: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 15: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	47, // 16: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	48, // 17: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	49, // 18: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 19: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	50, // 20: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 21: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 22: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 23: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 24: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 25: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 26: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	51, // 27: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	52, // 28: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 29: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	53, // 30: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	54, // 31: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	55, // 32: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	34, // 33: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	15, // 34: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	17, // 35: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	19, // 36: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	27, // 37: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	29, // 38: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	21, // 39: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	23, // 40: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	25, // 41: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	31, // 42: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	36, // 43: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 44: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	56, // 45: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 46: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 47: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 48: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 49: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 50: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	57, // 51: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	58, // 52: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	59, // 53: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 54: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	60, // 55: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	61, // 56: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	62, // 57: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	35, // 58: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	16, // 59: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	18, // 60: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	20, // 61: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	28, // 62: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	30, // 63: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	22, // 64: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	24, // 65: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	26, // 66: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	32, // 67: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	37, // 68: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	44, // [44:69] is the sub-list for method output_type
-	19, // [19:44] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	40, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	41, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	41, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	41, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	43, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	35, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	44, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	45, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	46, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	41, // 10: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 11: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	47, // 12: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	48, // 13: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	41, // 14: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	49, // 15: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	49, // 16: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	49, // 17: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	50, // 18: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	51, // 19: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 20: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	52, // 21: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 22: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 23: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 24: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 25: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 26: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 27: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	53, // 28: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	54, // 29: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 30: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	55, // 31: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	56, // 32: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	57, // 33: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	36, // 34: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	15, // 35: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	17, // 36: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	19, // 37: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	27, // 38: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	29, // 39: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	21, // 40: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	23, // 41: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	25, // 42: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	31, // 43: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	33, // 44: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	38, // 45: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 46: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	58, // 47: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 48: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 49: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 50: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 51: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 52: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	59, // 53: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	60, // 54: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	61, // 55: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 56: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	62, // 57: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	63, // 58: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	64, // 59: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	37, // 60: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	16, // 61: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	18, // 62: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	20, // 63: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	28, // 64: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	30, // 65: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	22, // 66: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	24, // 67: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	26, // 68: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	32, // 69: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	34, // 70: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	39, // 71: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	46, // [46:72] is the sub-list for method output_type
+	20, // [20:46] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_api_nodepb_node_proto_init() }
@@ -2243,7 +2350,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   38,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -928,6 +928,7 @@ const (
 	Shards_PollReshard_FullMethodName       = "/cairn.node.v1.Shards/PollReshard"
 	Shards_PrepareCut_FullMethodName        = "/cairn.node.v1.Shards/PrepareCut"
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
+	Shards_ReadPosition_FullMethodName      = "/cairn.node.v1.Shards/ReadPosition"
 	Shards_Replace_FullMethodName           = "/cairn.node.v1.Shards/Replace"
 )
 
@@ -961,6 +962,9 @@ type ShardsClient interface {
 	PrepareCut(ctx context.Context, in *PrepareCutRequest, opts ...grpc.CallOption) (*PrepareCutResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error)
+	// ReadPosition returns the position of the node's copy of a partitioned shard. It fails unless that copy is whole. A
+	// node calls it before it deletes an outdated copy of the same keys.
+	ReadPosition(ctx context.Context, in *ReadPositionRequest, opts ...grpc.CallOption) (*ReadPositionResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
 }
@@ -1073,6 +1077,16 @@ func (c *shardsClient) RequireCapability(ctx context.Context, in *RequireCapabil
 	return out, nil
 }
 
+func (c *shardsClient) ReadPosition(ctx context.Context, in *ReadPositionRequest, opts ...grpc.CallOption) (*ReadPositionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReadPositionResponse)
+	err := c.cc.Invoke(ctx, Shards_ReadPosition_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *shardsClient) Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReplaceResponse)
@@ -1113,6 +1127,9 @@ type ShardsServer interface {
 	PrepareCut(context.Context, *PrepareCutRequest) (*PrepareCutResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error)
+	// ReadPosition returns the position of the node's copy of a partitioned shard. It fails unless that copy is whole. A
+	// node calls it before it deletes an outdated copy of the same keys.
+	ReadPosition(context.Context, *ReadPositionRequest) (*ReadPositionResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)
 	mustEmbedUnimplementedShardsServer()
@@ -1154,6 +1171,9 @@ func (UnimplementedShardsServer) PrepareCut(context.Context, *PrepareCutRequest)
 }
 func (UnimplementedShardsServer) RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RequireCapability not implemented")
+}
+func (UnimplementedShardsServer) ReadPosition(context.Context, *ReadPositionRequest) (*ReadPositionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadPosition not implemented")
 }
 func (UnimplementedShardsServer) Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Replace not implemented")
@@ -1359,6 +1379,24 @@ func _Shards_RequireCapability_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_ReadPosition_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadPositionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).ReadPosition(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_ReadPosition_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).ReadPosition(ctx, req.(*ReadPositionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_Replace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReplaceRequest)
 	if err := dec(in); err != nil {
@@ -1423,6 +1461,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RequireCapability",
 			Handler:    _Shards_RequireCapability_Handler,
+		},
+		{
+			MethodName: "ReadPosition",
+			Handler:    _Shards_ReadPosition_Handler,
 		},
 		{
 			MethodName: "Replace",

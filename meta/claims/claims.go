@@ -36,11 +36,11 @@ type Facts struct {
 	// Descriptors are from local replicas and from the index. They may be stale, overlap each other, and leave gaps.
 	Descriptors  []*metapb.RangeDescriptor
 	GroupDropped bool
-	// Leaderless lists the shards of which the node has no replica that is in touch with a leader of an open epoch.
-	Leaderless []uint32
 	// Copies has the claimed copy and the other sources of Origin, by shard. It omits those that the storage lacks.
 	Copies       map[uint32]Copy
 	CutFailedFor time.Duration // the time since the first failed Cut began, or 0
+	// Elsewhere has the position of a whole copy on another node, by shard, as that node has just reported it.
+	Elsewhere map[uint32]leadership.Position
 }
 
 // Copy is the state of a local copy.
@@ -100,12 +100,6 @@ func (f *Facts) acceptsLoss(d *metapb.RangeDescriptor) bool {
 		(d.Shard.AcceptLoss || justRecovered(d))
 }
 
-// mayNeedLaggingCopy reports whether an operator may yet accept the loss of the other copies of a shard. A settled
-// shard had enough copies once, but only a present leader shows that one of them still exists.
-func (f *Facts) mayNeedLaggingCopy(d *metapb.RangeDescriptor) bool {
-	return f.isOwnHalf(d) && f.Copies[f.Claim.Shard].Whole && slices.Contains(f.Leaderless, d.Shard.Id)
-}
-
 // isOwnHalf reports whether d is the latest state of a half of the claim's shard, and expects data on this node.
 func (f *Facts) isOwnHalf(d *metapb.RangeDescriptor) bool {
 	own := desc.ReplicaOn(d, f.Node)
@@ -143,8 +137,6 @@ func Decide(f *Facts) Step {
 		return Step{Wait, need}
 	case fits || cutBegan:
 		return Step{Drop, "the storage has failed to cut it, and other nodes hold the new shards"}
-	case slices.ContainsFunc(f.Descriptors, f.mayNeedLaggingCopy):
-		return Step{Keep, "it cannot be cut, and may be the last data of a shard that has no leader"}
 	case replaced:
 		return Step{Drop, "the shard has split or merged without this copy"}
 	}
@@ -169,16 +161,34 @@ func (f *Facts) lacks(source *metapb.ShardPart) bool {
 // need returns why some key of the copy may still be needed, or "". counted is set if the leader may have counted the
 // copy among those that hold the new shards.
 func (f *Facts) need(counted bool) string {
-	for key := f.Claim.Start; ; {
-		d := f.newest(key)
-		if d == nil || d.Generation < f.Claim.Generation {
-			return "the present shards of its span are not known yet"
-		}
+	cover := f.Cover()
+	if cover == nil {
+		return "the present shards of its span are not known yet"
+	}
+	for _, d := range cover {
 		if reason := f.neededBy(d, counted); reason != "" {
 			return reason
 		}
-		if key = d.End; len(key) == 0 || !contains(f.Claim, key) {
-			return ""
+	}
+	// A descriptor only shows that other copies existed once. Their nodes may have been lost since.
+	own, exists := f.Copies[f.Claim.Shard]
+	for _, d := range cover {
+		if other, ok := f.Elsewhere[d.Shard.Id]; exists && (!ok || other.Compare(own.Position) < 0) {
+			return fmt.Sprintf("no other node has confirmed that it holds shard %d", d.Shard.Id)
+		}
+	}
+	return ""
+}
+
+// Cover returns the shards that own the claim's span, in key order. It returns nil if one of them is unknown.
+func (f *Facts) Cover() (out []*metapb.RangeDescriptor) {
+	for key := f.Claim.Start; ; {
+		d := f.newest(key)
+		if d == nil || d.Generation < f.Claim.Generation {
+			return nil
+		}
+		if out, key = append(out, d), d.End; len(key) == 0 || !contains(f.Claim, key) {
+			return out
 		}
 	}
 }
@@ -211,12 +221,12 @@ func (f *Facts) newest(key []byte) (best *metapb.RangeDescriptor) {
 	return best
 }
 
-// isResult reports whether a shard was cut directly from the claim's shard.
-func (f *Facts) isResult(d *metapb.RangeDescriptor) bool {
-	return slices.ContainsFunc(d.Shard.Origin.GetFrom(), func(p *metapb.ShardPart) bool {
-		return p.Id == f.Claim.Shard
-	})
+// IsSource reports whether a shard was cut directly from the shard of a claim.
+func IsSource(claim *metapb.ShardCopy, d *metapb.RangeDescriptor) bool {
+	return slices.ContainsFunc(d.Shard.Origin.GetFrom(), func(p *metapb.ShardPart) bool { return p.Id == claim.Shard })
 }
+
+func (f *Facts) isResult(d *metapb.RangeDescriptor) bool { return IsSource(f.Claim, d) }
 
 // isSuccessor reports whether a later shard owns keys of the claim's shard.
 func (f *Facts) isSuccessor(d *metapb.RangeDescriptor) bool {

@@ -33,6 +33,7 @@ var history = []struct {
 //	claim id= [age=]                        starts over, with a whole copy at its closing position
 //	copy id= [offset=] [partial] [missing] [in-use]
 //	shard id= [age=] [moved] [witness] [recovered]  a descriptor; it has a leader from age 1, and is settled from age 2
+//	elsewhere id= [offset=] [missing]       the copy on another node; after "shard", it is at the closing position
 //	overlap id=                             another claim
 //	cut-fails seconds=
 //	group-dropped
@@ -60,12 +61,18 @@ func change(t *testing.T, f *Facts, c *datadriven.TestData) {
 	switch c.Cmd {
 	case "claim":
 		*f = Facts{Node: 1, Claim: claim, Copies: map[uint32]Copy{id: local}}
+		f.Elsewhere = map[uint32]leadership.Position{}
 	case "copy":
 		if f.Copies[id] = local; c.HasArg("missing") {
 			delete(f.Copies, id)
 		}
 	case "shard":
 		f.Descriptors = append(f.Descriptors, descriptorOf(claim, age, c))
+		f.Elsewhere[id] = local.Position
+	case "elsewhere":
+		if f.Elsewhere[id] = local.Position; c.HasArg("missing") {
+			delete(f.Elsewhere, id)
+		}
 	case "overlap":
 		f.Overlapping = append(f.Overlapping, claim)
 	case "cut-fails":

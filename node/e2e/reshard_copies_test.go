@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -25,10 +26,19 @@ type auditedStorage struct {
 	recopied atomic.Int64                          // copies that Follow has created, except of the first shard
 	afterCut atomic.Pointer[func(shard.Cut) error] // replaces the result of a successful Cut
 	latest   sync.Map                              // shard.Copy by ID
+
+	unreadable atomic.Bool // Status fails
+}
+
+func (s *auditedStorage) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	if s.unreadable.Load() {
+		return nil, errors.New("input/output error")
+	}
+	return s.DB.Status(ctx, ids...)
 }
 
 func (s *auditedStorage) copies() map[shard.ID]shard.Status {
-	all, err := s.Status(context.Background())
+	all, err := s.DB.Status(context.Background())
 	if err != nil {
 		s.t.Error(err)
 	}
@@ -118,22 +128,23 @@ func (c *resharded) awaitCopies(node int, want ...shard.ID) {
 // network.
 func (c *resharded) wantThirdServes(recopied int) {
 	c.t.Helper()
-	c.procs[0].kill()
+	c.killNode(0)
 	c.wantAllKeys()
 	if got := c.storages[2].recopied.Load(); got != int64(recopied) {
 		c.t.Errorf("db3 has copied %d shards over the network, want %d", got, recopied)
 	}
 }
 
-// killThird kills the node db3. Its database keeps following.
-func (c *resharded) killThird() {
-	c.procs[2].kill()
-	c.awaitOutput("db3.*suspect", "node ls")
+// killNode kills a node, and waits until the leases of its database have ended. The database keeps following.
+func (c *resharded) killNode(node int) {
+	c.procs[node].kill()
+	<-time.After(lending.MaxLoan)
+	c.awaitOutput(c.procs[node].name+".*suspect", "node ls")
 }
 
 func TestCopiesRecoverFromHundredMissedSplits(t *testing.T) {
 	c := startLedByFirst(t, 3)
-	c.killThird()
+	c.killNode(2)
 	for i := range 100 {
 		key := fmt.Sprintf("%c%d", 'a'+(12+i*7)%26, i)
 		c.must("shard split " + c.shardOf(key) + " --wait --key " + key)
@@ -144,19 +155,40 @@ func TestCopiesRecoverFromHundredMissedSplits(t *testing.T) {
 	c.procs[2].start()
 	c.awaitCopies(2, live...)
 	t.Logf("db3 has all %d shards after %s", len(live), time.Since(began))
-	c.procs[0].kill()
+	c.killNode(0)
 	c.wantAllKeys()
 }
 
 // The node never applies the split, because the left range has removed it. The right shard still needs the data.
 func TestCopiesAreCutAfterRemovalOfTheirReplica(t *testing.T) {
 	c := startLedByFirst(t, 4)
-	c.killThird()
+	c.killNode(2)
 	c.must("shard split orders/0 --key m --wait")
 	c.awaitOutput("exit 0", "shard move orders/1 --to db1,db2,db4 --wait")
 	c.procs[2].start()
 	c.awaitCopies(2, 2)
 	c.wantThirdServes(0)
+}
+
+// The ranges have quorums and settled descriptors, but the outdated copy may be the only data that is left.
+func TestCopiesAreKeptUntilAnotherNodeHoldsTheirKeys(t *testing.T) {
+	c := startLedByFirst(t, 3)
+	c.killNode(2)
+	_, err := c.storages[2].Fence(t.Context(), 0, 1000)
+	mustDo(t, err)
+	c.wantAllKeys()
+	for id := range 3 {
+		c.must(fmt.Sprintf("shard split orders/%d --wait", id))
+	}
+	c.storages[0].unreadable.Store(true)
+	c.storages[1].unreadable.Store(true)
+	c.procs[2].start()
+	<-time.After(time.Minute)
+	c.awaitCopies(2, 0)
+	c.awaitOutput("keeps its copy of orders/0: no other node has confirmed", "shard show orders/3")
+	c.killNode(0)
+	c.storages[1].unreadable.Store(false)
+	c.wantThirdServes(4)
 }
 
 func TestCopiesSurviveCrashesAroundCut(t *testing.T) {
@@ -259,7 +291,7 @@ func TestCopiesThatLagMakeRoomForMajority(t *testing.T) {
 	}
 	c.wantOutput("stopped waiting", "shard split orders/0 --wait --timeout 20s")
 	c.awaitCopies(2, 0) // no node has cut its copy yet
-	c.procs[0].kill()
+	c.killNode(0)
 	c.storages[1].fault.Store(nil)
 	c.wantThirdServes(2)
 }
@@ -268,7 +300,7 @@ func TestCopiesOfDroppedGroupEndBeforeItsSuccessor(t *testing.T) {
 	c := startLedByFirst(t, 3)
 	c.must("shard split orders/0 --wait")
 	for _, flags := range []string{"--partition key", "--shards 1", "--partition hash --shards 1"} {
-		c.killThird()
+		c.killNode(2)
 		c.must("shard-group drop orders --yes-delete-all-of orders --force")
 		c.procs[2].start()
 		c.awaitOutput("exit 0", "shard-group create orders --wait "+flags)

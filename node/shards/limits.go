@@ -18,6 +18,8 @@ const (
 	// cutWait is how long Fence and Follow of a new shard wait for the local Cut. It allows for several syncs. After
 	// that, a copy on another node gets the chance to lead.
 	cutWait = 500 * time.Millisecond
+	// concurrentHolders limits the shards about which an outdated copy asks other nodes at once.
+	concurrentHolders = 16
 	// indexPage is the number of descriptors that an outdated copy reads at once. It usually needs one or two.
 	// indexTimeout limits that read, during which the copy does not notice what its local replicas learn.
 	indexPage    = 16

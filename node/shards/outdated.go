@@ -83,6 +83,7 @@ func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
 		}
 	}
 	lookupErr := s.readIndex(lookup, f)
+	f.Elsewhere = s.findHolders(lookup, f.Cover())
 	step, err := s.decide(ctx, c, f)
 	if err == nil && (step.Action == claims.Wait || step.Action == claims.Keep) {
 		return errors.Join(errors.New("the outdated copy is kept: "+step.Reason), lookupErr)
@@ -150,7 +151,6 @@ func (s *Shards) readIndexPage(ctx context.Context, f *claims.Facts, key []byte)
 
 // decide completes the facts, and carries out the decision.
 func (s *Shards) decide(ctx context.Context, c *localCopy, f *claims.Facts) (step claims.Step, err error) {
-	f.Leaderless = s.leaderless(f.Descriptors)
 	sources := s.sourcesOf(c, f.Origin())
 	err = withRecords(ctx, sources, func() error {
 		if c.record == nil { // the other source of a merge has cut both
@@ -174,19 +174,6 @@ func (s *Shards) decide(ctx context.Context, c *localCopy, f *claims.Facts) (ste
 		err = s.drop(ctx, c, step.Reason)
 	}
 	return step, err
-}
-
-// leaderless returns claims.Facts.Leaderless.
-func (s *Shards) leaderless(shards []*metapb.RangeDescriptor) (out []uint32) {
-	for _, d := range shards {
-		st, _ := s.store.State(base.RangeID(d.RangeId))
-		view := s.store.View(base.RangeID(d.RangeId))
-		if view == nil || st.Leader == 0 ||
-			view.Descriptor.ShardLeader.GetEpoch() != leadership.Epoch(view.Descriptor, st.Term) {
-			out = append(out, d.Shard.Id)
-		}
-	}
-	return out
 }
 
 // sourcesOf returns the local sources of a cut in key order, or only c if origin is nil.

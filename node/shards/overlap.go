@@ -112,10 +112,12 @@ func (s *Shards) lastingOverlap(c *localCopy, claim *metapb.ShardCopy, wake bool
 	if wake {
 		s.wake(other)
 	}
-	if s.descriptorOf(c).GetShard().GetAcceptLoss() { // a copy that was kept so far may be cut now
+	d := s.descriptorOf(c)
+	if d.GetShard().GetAcceptLoss() { // a copy that was kept so far may be cut now
 		return nil
 	}
-	if state.step.Action == claims.Keep && claim.Generation < c.part.Generation && s.owner(c.shardName) == nil {
+	cannotCut := state.step.Action == claims.Keep || d != nil && !claims.IsSource(claim, d)
+	if cannotCut && state.step.Reason != "" && claim.Generation < c.part.Generation && s.owner(c.shardName) == nil {
 		return fmt.Errorf("%w, and keeps its copy of %s: %s", errNotCut, other.shardName, state.step.Reason)
 	}
 	return nil

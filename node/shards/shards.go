@@ -15,6 +15,7 @@
 //	policy.go    conversion to an in-sync set, and never_lead
 //	claim.go     which range owns the data of a shard, and its deletion
 //	outdated.go  cuts or drops a copy whose shard has split, merged or moved
+//	holders.go   asks whether other nodes hold the keys of such a copy
 //	overlap.go   keeps the copies of a partitioned group from overlapping
 //	recovery.go  before and after cairn recover
 //	replace.go   restores and upgrades
