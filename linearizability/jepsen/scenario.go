@@ -292,7 +292,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 	}
 	only = stage{Name: "scenario", Rest: time.Second, Length: 40 * time.Second}
 	if s.Splits.enabled() {
-		only.Length /= 2 // cuts make each second expensive
+		only.Length = 0 // cuts make each second expensive
 	}
 	for i, rd := range s.Rounds {
 		nemeses, err := lookUpByName(s, AllNemeses(), rd.Nemeses, describeNemesis)

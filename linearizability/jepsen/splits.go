@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -147,8 +148,21 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 		return err
 	}
 	t.stopWatch, c.cutter = c.watchDescriptors(t.id, t.countCut), t
-	return c.retryCommand(ctx, r, "policy set --keyspace %s %s merge_after=1s max_shards=%d",
-		t.group, highLimits, 2*t.usualShards())
+	if t.Automatic {
+		t.limits = lowLimits
+	}
+	err = c.retryCommand(ctx, r, "policy set --keyspace %s %s merge_after=1s max_shards=%d",
+		t.group, t.limits, 2*t.usualShards())
+	if err != nil || !t.Automatic {
+		return err
+	}
+	// Let the limits take effect, so that the first faults meet automatic splits, or merges of their results.
+	err = t.moveHotSpot(r)
+	sleep(ctx, lowTime/3+rand.N(lowTime))
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.counts = CutCounts{}
+	return err
 }
 
 // usualShards is the number of shards at which a split and a merge by an operator are equally likely.

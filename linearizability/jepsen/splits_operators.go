@@ -24,8 +24,8 @@ const (
 // With Splits.Automatic, a group alternates between limits under which most shards split, and limits under which they
 // merge. A shard must exceed a limit for five seconds, so the operators then act only once in automaticOneIn turns.
 const (
-	lowLimits, lowTime   = "split_size=4KiB split_load=6", 13 * time.Second
-	highLimits, highTime = "split_size=64GiB split_load=1000000", 6 * time.Second
+	lowLimits, lowTime   = "split_size=4KiB split_load=6", 11 * time.Second
+	highLimits, highTime = "split_size=64GiB split_load=1000000", 11 * time.Second
 	automaticOneIn       = 8
 )
 
@@ -57,7 +57,7 @@ func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 		})
 	}
 	if t.Owners {
-		repeat(hotSpotPause, func(r *base.Rand) error { return os.WriteFile(c.loadFile(), t.drawPoint(r), 0o644) })
+		repeat(hotSpotPause, t.moveHotSpot)
 	} else {
 		writes := int64(scanKeys)
 		repeat(scanPause, func(r *base.Rand) error { return t.scanner.scan(ctx, r) })
@@ -69,8 +69,13 @@ func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 	return func() {
 		cancel()
 		all.Wait()
-		_ = os.Remove(c.loadFile()) // only owners have this file
+		_ = os.Remove(c.loadFile()) // it may not exist
 	}
+}
+
+// moveHotSpot chooses the point whose owner reports load.
+func (t *cutter) moveHotSpot(r *base.Rand) error {
+	return os.WriteFile(t.cluster.loadFile(), t.drawPoint(r), 0o644)
 }
 
 // setLimits changes the group's policy. It never interrupts the command, which could then take effect late.
