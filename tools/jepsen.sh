@@ -43,14 +43,15 @@ define witness-2+2+1-faults --scenario $scenarios/2+2+1.json "${witness[@]}" --m
 define witness-2+2+1-moves --scenario $scenarios/2+2+1-moves.json "${witness[@]}"
 
 # Shards that split and merge. The three groups with data serve a million operations.
-splits=(--database mixed --automatic --splits)
-define splits-majority --for 200s "${splits[@]}" key --nodes 4 --min-operations 400000 \
+splits=(--database mixed --splits)
+define splits-majority --for 200s "${splits[@]}" key --automatic --nodes 4 --min-operations 400000 \
 	--nemesis cuts,kill-all,halves,pause-agent,kill-node-only,clock-drift,disk-error-sync,replace-database-disk,rolling
 define splits-async --for 120s "${splits[@]}" hash --nodes 3 --async --workload spread --min-operations 300000 \
 	--nemesis cuts,isolate-leader,restart-agent
 define splits-witness --for 140s "${splits[@]}" key --nodes 3 --topology 2+1 --min-operations 300000 \
 	--nemesis cuts,crash-machine,cut-link,stale-copy,lose-database-disk
-define splits-owners --for 100s "${splits[@]}" hash --nodes 4 --owners --clients 6 --nemesis cuts,pause-node-only
+define splits-owners --for 100s "${splits[@]}" hash --nodes 4 --automatic --owners --clients 6 \
+	--nemesis cuts,pause-node-only
 
 define quick-keys --for 130s --workload register,set,append,bank,monotonic,liveness
 define quick-ranges --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix \

@@ -1,5 +1,5 @@
 // Command splitprobe is "shardkv serve" with a probe around its storage (see linearizability/splitprobe). The command
-// jepsen runs it to test splits and merges. With --owners, it also serves a group without data, and probes that instead.
+// jepsen runs it to test splits and merges. With --owners, it probes an additional group without data instead.
 package main
 
 import (

@@ -86,16 +86,16 @@ func (s Splits) point(key string) string {
 // cutter splits and merges the shards of a group, and checks the results. It is safe for concurrent use.
 type cutter struct {
 	Splits
-	cluster   *Cluster
-	group     string
-	id        base.KeyspaceID
-	routes    *goclient.ShardMap
-	scanner   *scanner     // nil for owners
-	pauses    atomic.Int64 // the operators rest while it is positive
-	awaited   atomic.Bool  // a nemesis waits for a cut
-	created   time.Time
-	limits    string // lowLimits, highLimits, or "" if unknown; only one goroutine at a time sets them
-	stopWatch func()
+	cluster    *Cluster
+	group      string
+	id         base.KeyspaceID
+	routes     *goclient.ShardMap
+	scanner    *scanner     // nil for owners
+	pauses     atomic.Int64 // the operators rest while it is positive
+	awaited    atomic.Bool  // a nemesis waits for a cut
+	cycleStart time.Time    // of the alternation between the limits
+	limits     string       // lowLimits, highLimits, or "" if unknown; only one goroutine at a time sets them
+	stopWatch  func()
 
 	mu       sync.Mutex
 	journal  *splitprobe.Journal
@@ -125,7 +125,6 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 	t, r := &cutter{
 		Splits:   c.config.Splits,
 		cluster:  c,
-		created:  time.Now(),
 		limits:   highLimits,
 		group:    groupName,
 		routes:   c.group.routes,
@@ -156,9 +155,19 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 	if err != nil || !t.Automatic {
 		return err
 	}
-	// Let the limits take effect, so that the first faults meet automatic splits, or merges of their results.
-	err = t.moveHotSpot(r)
-	sleep(ctx, lowTime/3+rand.N(lowTime))
+	return t.warmUp(ctx, r)
+}
+
+// warmUp waits for some automatic splits, so that the first faults can meet merges of their results. It does not count
+// these splits.
+func (t *cutter) warmUp(ctx context.Context, r *base.Rand) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*lowTime)
+	defer cancel()
+	err := t.moveHotSpot(r)
+	for want := t.routes.Len() + 2; t.routes.Len() < want && ctx.Err() == nil; {
+		sleep(ctx, time.Second)
+	}
+	t.cycleStart = time.Now().Add(-min(lowTime, rand.N(2*lowTime)))
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.counts = CutCounts{}

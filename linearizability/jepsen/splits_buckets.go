@@ -21,7 +21,7 @@ import (
 // Workloads and nemeses address the shards 0 to n-1. If shards split, each of these numbers names a bucket instead: a
 // prefix of keys, which no split divides. A request for a bucket goes to the shard that owns the bucket at that moment.
 
-// bucketPrefix returns the prefix of a bucket. The even buckets sort before the scanner's keys, and the odd ones after them.
+// bucketPrefix returns the prefix of a bucket. Even buckets sort before the scanner's keys, and odd ones after them.
 func bucketPrefix(id shard.ID) string {
 	return fmt.Sprintf("%c%02d%s", "az"[id%2], id, splitprobe.BucketSuffix)
 }

@@ -116,8 +116,12 @@ func thenRelease(begin beginFunc) beginFunc {
 func disturbStorages(hang bool) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		nodes, fault := c.storageNodes(r), splitprobe.Fault{Step: drawStep(r), Hang: hang}
-		if nodes = nodes[:oneOf(r, 1, 2, len(nodes))]; oneIn(r, 8) {
+		if oneIn(r, 8) {
 			fault.Step = splitprobe.AtSplitKey
+		}
+		switch fault.Step {
+		case splitprobe.AtPrepare, splitprobe.BeforeCut, splitprobe.AfterCut: // only a leader reaches the other steps
+			nodes = nodes[:oneOf(r, 1, 2, len(nodes))]
 		}
 		var indexes []int
 		for _, n := range nodes {

@@ -50,7 +50,7 @@ func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 	}
 	if t.Automatic {
 		repeat(time.Second, func(r *base.Rand) error {
-			if time.Since(t.created)%(lowTime+highTime) < lowTime {
+			if time.Since(t.cycleStart)%(lowTime+highTime) < lowTime {
 				return t.setLimits(ctx, r, lowLimits)
 			}
 			return t.setLimits(ctx, r, highLimits)

@@ -11,7 +11,8 @@ import (
 func DrawWithSplits(seed uint64) Scenario {
 	r := base.NewRand(^seed) // independent of the choices of DrawWithWitness
 	s := DrawWithWitness(seed)
-	s.Splits = Splits{Partition: oneOf(r, byKey, byHash), Automatic: oneIn(r, 2), Async: seed%4 == 2, Owners: seed%4 == 0}
+	s.Splits = Splits{Partition: oneOf(r, byKey, byHash), Automatic: oneIn(r, 2)}
+	s.Splits.Async, s.Splits.Owners = seed%4 == 2, seed%4 == 0
 	if seed%4 != 3 {
 		s.Topology, s.Nodes = Topology{}, oneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
 	}
@@ -30,6 +31,11 @@ func (s *Scenario) drawCutRounds(r *base.Rand) {
 	changes := slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) })
 	if s.Topology.hasWitness() { // the other changes assume that any node can replace any other
 		changes, _ = runnable(drills(), s.missingCapabilities())
+	}
+	if t := s.Topology; (t.Convertible || t.needsAllCopies()) && oneIn(r, 2) { // few scenarios can run these drills
+		changes = slices.DeleteFunc(changes, func(n Nemesis) bool {
+			return !slices.Contains(n.Needs, Convertible) && !slices.Contains(n.Needs, MinCopies)
+		})
 	}
 	s.Rounds = nil
 	add := func(skipRecovery bool, from ...[]Nemesis) {

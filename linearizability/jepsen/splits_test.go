@@ -65,6 +65,7 @@ func TestCheckShardsFindsEachFlaw(t *testing.T) {
 	var shards []*metapb.RangeDescriptor
 	var routes []goclient.ShardRoute
 	var copies string
+	const partition = metapb.ShardPartition_SHARD_PARTITION_KEY
 	for _, c := range []struct {
 		flaw func()
 		want string
@@ -87,14 +88,15 @@ func TestCheckShardsFindsEachFlaw(t *testing.T) {
 				Start:       []byte(r.Span.Start),
 				End:         []byte(r.Span.End),
 				Replicas:    []*metapb.Replica{{NodeId: 1}},
-				Shard:       &metapb.ShardSettings{Partition: metapb.ShardPartition_SHARD_PARTITION_KEY, Id: uint32(r.ID)},
+				Shard:       &metapb.ShardSettings{Partition: partition, Id: uint32(r.ID)},
 				ShardLeader: &metapb.ShardLeader{NodeId: 1, Epoch: 7},
 			})
 			j.Read("a", splitprobe.Record{Kind: splitprobe.FirstHeld, Shard: r.ID, Epoch: 7, At: 1}.String())
 		}
 		c.flaw()
 		j.Read("a", splitprobe.Record{Kind: splitprobe.Copies, Text: copies}.String())
-		if got := checkShards(shards, routes, map[uint64]string{1: "a"}, j); !strings.Contains(fmt.Sprint(got), c.want) {
+		got := checkShards(shards, routes, map[uint64]string{1: "a"}, j)
+		if !strings.Contains(fmt.Sprint(got), c.want) {
 			t.Errorf("got %v, want %s", got, c.want)
 		}
 	}

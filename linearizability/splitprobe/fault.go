@@ -61,9 +61,16 @@ func (p *Probe) pass(ctx context.Context, step Step, id shard.ID) error {
 		return fmt.Errorf("injected failure at %s", step)
 	}
 	for pause := time.Millisecond; ctx.Err() == nil && p.fault() == f; pause = min(2*pause, hangInterval) {
-		time.Sleep(pause)
+		sleep(ctx, pause)
 	}
 	return ctx.Err()
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
 }
 
 // around applies the present fault before and after a call.

@@ -91,7 +91,7 @@ func (j *Journal) HasLed(node string, id shard.ID, e shard.Epoch) bool {
 func (j *Journal) CheckCopies(node string, assigned []shard.ID) error {
 	for id := range strings.FieldsSeq(strings.Trim(j.copies[node], "[]")) {
 		if !slices.ContainsFunc(assigned, func(a shard.ID) bool { return fmt.Sprint(a) == id }) {
-			return fmt.Errorf("%s still has a copy of shard %s, but is a member only of %s", node, id, listText(assigned))
+			return fmt.Errorf("%s still has a copy of shard %s, but belongs only to %s", node, id, listText(assigned))
 		}
 	}
 	return nil
@@ -106,7 +106,8 @@ func (j *Journal) Check() (found []linearizability.Violation) {
 			if property != "" && !slices.ContainsFunc(found, func(v linearizability.Violation) bool {
 				return v.Checker == property
 			}) {
-				found = append(found, linearizability.Violation{Checker: property, What: fmt.Sprintf("%v, and %v", a, b)})
+				what := fmt.Sprintf("%v, and %v", a, b)
+				found = append(found, linearizability.Violation{Checker: property, What: what})
 			}
 		}
 	}
@@ -132,7 +133,9 @@ func violatedBy(a, b *term) string {
 // hash. An asynchronous group may do that. A split or a merge may not, so only a later leader of the same shard counts.
 func (j *Journal) Discarded(point string, at shard.Position) bool {
 	all := j.sorted()
-	from, _ := slices.BinarySearchFunc(all, at.Epoch, func(t *term, e shard.Epoch) int { return cmp.Compare(t.epoch, e) })
+	from, _ := slices.BinarySearchFunc(all, at.Epoch, func(t *term, e shard.Epoch) int {
+		return cmp.Compare(t.epoch, e)
+	})
 	var writer *term
 	// For each later epoch, this tells whether its log has the position. A leader that fails to open has no say,
 	// unless a later leader continues its log.

@@ -1,6 +1,6 @@
 // Package splitprobe observes and disturbs a storage whose shards split and merge. A Probe sits between Cairn and the
-// storage. It prints when its process may serve which keys, and makes calls fail or hang on request. A Journal reads the
-// output of all probes, and checks that each key has one leader at a time.
+// storage. It prints when its process may serve which keys, and makes calls fail or hang on request. A Journal reads
+// the output of all probes, and checks that each key has one leader at a time.
 package splitprobe
 
 import (
@@ -71,7 +71,7 @@ func (p *Probe) Run(ctx context.Context) {
 	var lister sync.WaitGroup
 	defer lister.Wait()
 	lister.Go(func() { p.listCopies(ctx) }) // Status may block on a disk, which must not delay the samples
-	for ; ctx.Err() == nil; time.Sleep(sampleInterval) {
+	for ; ctx.Err() == nil; sleep(ctx, sampleInterval) {
 		p.mu.Lock()
 		for _, l := range p.leases {
 			p.sample(l, l.copy.HasLease)
@@ -87,7 +87,7 @@ func (p *Probe) Run(ctx context.Context) {
 }
 
 func (p *Probe) listCopies(ctx context.Context) {
-	for printed := ""; ctx.Err() == nil; {
+	for printed := ""; ctx.Err() == nil; sleep(ctx, listInterval) {
 		all, err := p.Status(ctx)
 		var ids []shard.ID
 		for i := range all {
@@ -98,10 +98,6 @@ func (p *Probe) listCopies(ctx context.Context) {
 		if text := listText(ids); err == nil && text != printed {
 			printed = text
 			p.print(Record{Kind: Copies, Text: text})
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(listInterval):
 		}
 	}
 }
