@@ -192,7 +192,7 @@ func (p printer) reshard(partition metapb.ShardPartition, r *clusterpb.Reshard) 
 				"Check the copies with cairn shard show %s, and try again",
 			title, oneLine(p.nodes.withNames(r.Refusal)), source)})
 	}
-	verb, footer := "started", "show its progress with cairn shard show "+source
+	verb, footer := "started", "see its outcome with cairn events --follow --shard "+source
 	switch r.State {
 	case reshard.Planned:
 		verb, footer = "would start", p.nodes.withNames(r.Waiting)

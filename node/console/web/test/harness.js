@@ -40,7 +40,9 @@ export class Cluster {
   start(name, program, ...args) {
     const child = spawn(bin(program), args, { env, stdio: ['ignore', 'pipe', fs.openSync(path.join(this.dir, `${name}.log`), 'a')] })
     this.processes.set(name, child)
-    process.on('exit', () => child.kill('SIGKILL'))
+    const kill = () => child.kill('SIGKILL')
+    process.on('exit', kill)
+    child.on('exit', () => process.off('exit', kill))
     return child
   }
 
