@@ -143,6 +143,25 @@ func Decide(f *Facts) Step {
 	return Step{Drop, "the shard has moved"}
 }
 
+// DecideUnclaimed returns Drop or Keep for a copy without a claim that is in the way of another shard. Facts.Claim has
+// the shard and the span that the storage reports. Only an ancestor of the present shards is dropped. In a modulo
+// group, Follow would replace the same data.
+func DecideUnclaimed(f *Facts) Step {
+	for _, d := range f.Cover() {
+		recovered := leadership.Epoch(&metapb.RangeDescriptor{Recovery: d.Recovery}, 0 /* term */)
+		switch {
+		case d.Shard.Id <= f.Claim.Shard || len(d.Shard.Origin.GetFrom()) == 0:
+			return Step{Keep, fmt.Sprintf("shard %d is not its successor", d.Shard.Id)}
+		case f.Copies[f.Claim.Shard].Position.Epoch < recovered:
+			return Step{Keep, fmt.Sprintf("it may have writes that the recovery of shard %d has lost", d.Shard.Id)}
+		}
+	}
+	if need := f.need(true /* counted */); need != "" {
+		return Step{Keep, need}
+	}
+	return Step{Drop, "the storage had old data of this shard, and other nodes hold its successors"}
+}
+
 func (f *Facts) cut(origin *metapb.ShardCut) Step {
 	for _, source := range origin.From {
 		if f.Copies[source.Id].InUse { // a late Follow would create the source again

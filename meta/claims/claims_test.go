@@ -32,7 +32,7 @@ var history = []struct {
 //
 //	claim id= [age=]                        starts over, with a whole copy at its closing position
 //	copy id= [offset=] [partial] [missing] [in-use]
-//	shard id= [age=] [moved] [witness] [recovered]  a descriptor; it has a leader from age 1, and is settled from age 2
+//	shard id= [age=] [moved] [witness] [recovered]  a descriptor: led from age 1, settled from age 2
 //	elsewhere id= [offset=] [missing]       the copy on another node; after "shard", it is at the closing position
 //	overlap id=                             another claim
 //	cut-fails seconds=
@@ -43,6 +43,9 @@ func TestDecisions(t *testing.T) {
 		datadriven.RunTest(t, path, func(t *testing.T, c *datadriven.TestData) string {
 			change(t, &f, c)
 			step := Decide(&f)
+			if strings.HasSuffix(path, "unclaimed") {
+				step = DecideUnclaimed(&f)
+			}
 			action := []string{Wait: "wait", Keep: "keep", Cut: "cut", Drop: "drop", Release: "release"}[step.Action]
 			return strings.TrimSuffix(fmt.Sprintf("%s: %s", action, step.Reason), ": ")
 		})

@@ -311,7 +311,39 @@ func TestCopiesOfDroppedGroupEndBeforeItsSuccessor(t *testing.T) {
 	}
 }
 
-func TestCopiesWithoutClaimAreNeverOverwritten(t *testing.T) {
+// The database returns with a backup from before a split, while its node has the claims of the results.
+func TestCopiesFromBeforeSplitAreReplaced(t *testing.T) {
+	c := startLedByFirst(t, 3)
+	s := c.storages[2]
+	parent, _ := s.latest.Load(shard.ID(0))
+	c.must("shard split orders/0 --wait")
+	c.awaitCopies(2, 1, 2)
+	c.killNode(2)
+	ctx := t.Context()
+	mustDo(t, errors.Join(s.Drop(ctx, 1), s.Drop(ctx, 2), s.DB.Follow(ctx, parent.(shard.Copy))))
+	c.procs[2].start()
+	c.awaitCopies(2, 1, 2)
+	c.wantOutput("had old data of this shard", "events --shard orders/0")
+	c.wantThirdServes(2)
+}
+
+func TestCopiesOfUnknownShardsAreNeverOverwritten(t *testing.T) {
+	c := startLedByFirst(t, 4)
+	c.awaitCopies(3)
+	first, _ := c.storages[2].latest.Load(shard.ID(0))
+	unknown := first.(shard.Copy)
+	unknown.ID = 99
+	c.killNode(3)
+	mustDo(t, c.storages[3].DB.Follow(t.Context(), unknown))
+	c.procs[3].start()
+	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db2,db4")
+	c.awaitOutput("conflicting copy of orders/99 that this node never requested", "shard why orders/0")
+	if got := slices.Collect(maps.Keys(c.storages[3].copies())); !slices.Equal(got, []shard.ID{99}) {
+		t.Errorf("db4 has copies of the shards %v, want only 99", got)
+	}
+}
+
+func TestCopiesRecoverFromLossOfNodeStore(t *testing.T) {
 	c := startDatabase(t, "orders", "orders", "orders")
 	c.wantOutput("exit 0", "shard-group create orders --partition key --wait")
 	c.shardKV("put", "greeting", "hello")
@@ -324,15 +356,8 @@ func TestCopiesWithoutClaimAreNeverOverwritten(t *testing.T) {
 	p.args = append(p.args, "--replace-lost")
 	p.start()
 	c.awaitOutput("exit 0", "shard transfer orders/2 --to db3") // this shard has not changed
-	c.awaitOutput("conflicting copy of orders/1 that this node never requested", "shard why orders/3")
-	c.wantOutput(`^[^/]*$`, "events --kind copy-deleted")
-	p.term()
-	mustDo(t, os.RemoveAll(filepath.Join(p.store, "data")))
-	p.start()
-	c.eventually(15*time.Minute, func() error {
-		<-time.After(10 * time.Second) // the scheduler avoids a node for minutes after a refusal
-		return c.output("exit 0", "shard transfer orders/4 --to db3")
-	})
+	c.awaitOutput("exit 0", "shard transfer orders/4 --to db3")
+	c.wantOutput("orders/1.*had old data of this shard", "events --kind copy-deleted")
 	if got := c.shardKV("get", "greeting"); got != "hello" {
 		t.Errorf("got %q, want hello", got)
 	}

@@ -165,6 +165,7 @@ func (a *agent) serve(s *Shards, current *session) error {
 	current.ctx = ctx
 	a.supervises.Store(slices.Contains(current.features, agentwire.FeatureSupervise))
 	s.applyFailoverAfter()
+	s.forgetUnclaimed(a.group)
 	a.lender.OnAttached()
 	a.activateSession(s, current)
 	s.monitors[a.group].agentIsNew.Store(true)

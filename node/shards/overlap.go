@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/claims"
 	"github.com/cairndb/cairn/shard"
@@ -19,7 +21,7 @@ type spans struct {
 	claims.Table
 	changed chan struct{} // closed and replaced when a claim ends, or an outdated copy takes a step
 	// unclaimed has the copies that the storage held without a claim when it was last asked. It is nil if unknown.
-	unclaimed map[shard.ID]shard.Span
+	unclaimed []*shard.Status
 }
 
 // errNotCut marks an overlap with a copy that cannot be cut.
@@ -127,16 +129,15 @@ func overlapError(other *metapb.ShardCopy) error {
 	return fmt.Errorf("waiting until the local copy of %s/%d is cut or dropped", other.Group, other.Shard)
 }
 
-// checkUnclaimed returns an error if the first call for a shard could overwrite a copy that the node has not claimed,
-// for example because it has lost its store. Cairn knows nothing about such data, so it never deletes it.
-// c.recordLock is held.
+// checkUnclaimed must precede the creation of a copy. It returns an error if that could overwrite a copy that the node
+// has not claimed. Such copies appear if the node loses its store, or the database returns with old data.
 func (s *Shards) checkUnclaimed(ctx context.Context, c *localCopy) error {
-	if !c.isPartitioned() || c.record != nil || c.group.IsDataless() {
+	if !c.isPartitioned() || c.group.IsDataless() {
 		return nil
 	}
 	s.mu.Lock()
 	unclaimed := s.spansOf(c.groupName).unclaimed
-	isFree := unclaimed != nil && c.conflictWith(unclaimed) == nil
+	isFree := unclaimed != nil && !slices.ContainsFunc(unclaimed, c.conflictsWith)
 	s.mu.Unlock()
 	if isFree {
 		return nil
@@ -145,34 +146,66 @@ func (s *Shards) checkUnclaimed(ctx context.Context, c *localCopy) error {
 	if err != nil {
 		return err
 	}
-	unclaimed = map[shard.ID]shard.Span{}
+	unclaimed = []*shard.Status{}
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	for i := range all {
 		if st := &all[i]; !st.Held.Missing && s.owners[shardName{c.groupName, st.ID}] == nil {
-			unclaimed[st.ID] = st.Span
+			unclaimed = append(unclaimed, st)
 		}
 	}
 	s.spansOf(c.groupName).unclaimed = unclaimed
-	return c.conflictWith(unclaimed)
-}
-
-// conflictWith returns an error if an unclaimed copy has the ID or some keys of c, but is not the same shard.
-func (c *localCopy) conflictWith(unclaimed map[shard.ID]shard.Span) error {
-	for id, span := range unclaimed {
-		if id == c.shard && span != c.span || id != c.shard && span.Overlaps(c.span) {
-			return fmt.Errorf("the storage has a conflicting copy of %s that this node never requested: "+
-				"stop the database, and move that data away", shardName{c.groupName, id})
+	s.mu.Unlock()
+	for _, st := range unclaimed {
+		if !c.conflictsWith(st) {
+			continue
+		}
+		if err := s.dropAncestor(ctx, c, st); err != nil {
+			return fmt.Errorf("the storage has a conflicting copy of %s that this node never requested (%w): "+
+				"if this lasts, stop the database, and move that data away", shardName{c.groupName, st.ID}, err)
 		}
 	}
 	return nil
+}
+
+// conflictsWith reports whether an unclaimed copy has the ID or some keys of c, but is not the same shard.
+func (c *localCopy) conflictsWith(st *shard.Status) bool {
+	return st.ID == c.shard && st.Span != c.span || st.ID != c.shard && st.Span.Overlaps(c.span)
+}
+
+// dropAncestor deletes an unclaimed copy that conflicts with c, or returns why that copy has to be kept.
+func (s *Shards) dropAncestor(ctx context.Context, c *localCopy, st *shard.Status) error {
+	found := &metapb.ShardCopy{KeyspaceId: c.part.KeyspaceId, Shard: uint32(st.ID)}
+	found.Start, found.End = []byte(st.Span.Start), []byte(st.Span.End)
+	f := &claims.Facts{Node: s.cfg.Node, Claim: found}
+	f.Copies = map[uint32]claims.Copy{found.Shard: {Position: positionOf(st.Held.Position)}}
+	if err := s.readIndex(ctx, f); err != nil {
+		return err
+	}
+	f.Elsewhere = s.findHolders(ctx, f.Cover())
+	step := claims.DecideUnclaimed(f)
+	if step.Action != claims.Drop {
+		return errors.New(step.Reason)
+	}
+	if err := c.group.Storage.Drop(ctx, st.ID); err != nil {
+		return err
+	}
+	event := &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_DELETED, Message: step.Reason}
+	s.recordEvent(shardName{c.groupName, st.ID}, event)
+	return nil
+}
+
+// forgetUnclaimed makes checkUnclaimed ask the storage again, which may have restarted with other data.
+func (s *Shards) forgetUnclaimed(g *Group) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.spansOf(g.Name).unclaimed = nil
 }
 
 // markUnclaimed tells checkUnclaimed about a copy that is kept although its claim is about to end.
 func (s *Shards) markUnclaimed(c *localCopy) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if unclaimed := s.spansOf(c.groupName).unclaimed; unclaimed != nil {
-		unclaimed[c.shard] = c.span
+	if p := s.spansOf(c.groupName); p.unclaimed != nil {
+		p.unclaimed = append(p.unclaimed, &shard.Status{ID: c.shard, Span: c.span})
 	}
 }

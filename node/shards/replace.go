@@ -134,8 +134,10 @@ func (c *localCopy) interruptIfStopped(d *metapb.RangeDescriptor) {
 // enterEpoch makes sure that the storage has the data that an epoch belongs to. It must precede Fence and Follow, and a
 // copy leads only after Fence. c.recordLock is held.
 func (s *Shards) enterEpoch(ctx context.Context, c *localCopy, d *metapb.RangeDescriptor, epoch uint64) error {
-	if err := s.checkUnclaimed(ctx, c); err != nil {
-		return err
+	if c.record.GetReplicaId() == 0 {
+		if err := s.checkUnclaimed(ctx, c); err != nil {
+			return err
+		}
 	}
 	discardErr := s.discardIfEnded(ctx, c, d) // a failure matters only if the present data was stopped
 	if err := s.switchLineage(ctx, c, d, epoch); err != nil {

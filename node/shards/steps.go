@@ -114,6 +114,11 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 		}
 		goal.Lost = len(all) == 0 || all[0].Held.Missing
 	}
+	if goal.Lost {
+		if err := s.checkUnclaimed(ctx, c); err != nil {
+			return err
+		}
+	}
 	if err := c.group.Storage.Follow(ctx, goal); err != nil {
 		return err
 	}
