@@ -62,6 +62,9 @@
 //
 //	conn, err := grpc.NewClient("cairn:///orders", client.NewRouter(routes).DialOption(), credentials)
 //
+// The map and the router follow a key through splits and merges of shards, and [ScanShards] reads a span of keys from
+// several shards.
+//
 // # Handling errors
 //
 // The error of a failed write tells you which of three outcomes it had:

@@ -29,8 +29,8 @@ var ErrNoShard = errors.New("no such shard: it may have been split or merged, so
 // [Router] follows such redirects.
 //
 // In a partitioned group, each shard owns a span of routing keys, which are either the keys or their [Hash]. Such
-// shards end when they split or merge, so look routes up by key, and not by ID. For each key, the map has the route with
-// the highest epoch that it has seen.
+// shards end when they split or merge, so look routes up by key, and not by ID. For each key, the map has the route
+// with the highest epoch that it has seen.
 //
 // After the group is dropped, no route has a leader. If a group with the same name is created, the map switches to it.
 // A ShardMap is safe for concurrent use.
