@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/linearizability/elastic"
+	"github.com/cairndb/cairn/shard"
 )
 
 // createWithTriggers creates the partitioned group orders with a policy, and returns its map.
@@ -101,19 +102,34 @@ func (c *cluster) awaitGroupMetric(name string, want float64) {
 }
 
 // wantLastingShards waits for a number of shards, and fails if one of them splits or merges during the next 30 s.
-func (c *cluster) wantLastingShards(routes *client.ShardMap, want int) {
+func (c *cluster) wantLastingShards(group string, routes *client.ShardMap, want int) {
 	c.t.Helper()
+	ids := func() (all []shard.ID) {
+		for _, r := range routes.All() {
+			all = append(all, r.ID)
+		}
+		return all
+	}
+	var before []shard.ID
 	c.eventually(2*time.Minute, func() error {
-		if got := routes.All(); len(got) != want {
-			return fmt.Errorf("got the shards %+v, want %d", got, want)
+		before = ids()
+		if len(before) != want {
+			return fmt.Errorf("got the shards %v, want %d", before, want)
+		}
+		// The map keeps the source of a split until both results are published.
+		for _, id := range before {
+			if err := c.output("exit 0", fmt.Sprintf("shard show %s/%d", group, id)); err != nil {
+				return err
+			}
+		}
+		if now := ids(); !slices.Equal(now, before) {
+			return fmt.Errorf("the shards are changing from %v to %v", before, now)
 		}
 		return nil
 	})
-	before := routes.All()
 	<-time.After(30 * time.Second)
-	after := routes.All()
-	if !slices.EqualFunc(before, after, func(a, b client.ShardRoute) bool { return a.ID == b.ID }) {
-		c.t.Fatalf("got the shards %+v, want still %+v", after, before)
+	if after := ids(); !slices.Equal(before, after) {
+		c.t.Fatalf("got the shards %v, want still %v", after, before)
 	}
 }
 
@@ -127,7 +143,7 @@ func TestHotKeyIsIsolatedAndReported(t *testing.T) {
 		_, _, err := db.Get(ctx, cmp.Or(map[int]string{0: "a", 10: "z"}[n%20], "hot"))
 		return err
 	})
-	c.wantLastingShards(routes, 3)
+	c.wantLastingShards("orders", routes, 3)
 	const reason = `load 3\d/s is above split_load=20, but the shard has only the key "hot"`
 	name := fmt.Sprint("orders/", routes.Find("hot").ID)
 	c.awaitOutput(reason, "shard why "+name)
@@ -151,7 +167,7 @@ func TestAutomaticChangesRespectLagCapAndOperator(t *testing.T) {
 		mustDo(t, db.Put(t.Context(), fmt.Sprint(i), make([]byte, 1024)))
 	}
 	c.wantOutput("exit 0", "shard split orders/1 --wait")
-	c.wantLastingShards(routes, 3)
+	c.wantLastingShards("orders", routes, 3)
 	c.awaitOutput("right neighbor: an operator has created the boundary", "shard why orders/0")
 
 	// A majority would suffice for the protocol.
@@ -166,9 +182,9 @@ func TestAutomaticChangesRespectLagCapAndOperator(t *testing.T) {
 
 	c.wantOutput("exit 0", "policy set --keyspace orders split_size=default")
 	c.wantOutput(`(?s)split_size +512MiB +no.*merge +off +yes`, "policy show --keyspace orders")
-	c.wantLastingShards(routes, 4)
+	c.wantLastingShards("orders", routes, 4)
 	c.wantOutput("exit 0", "policy set --keyspace orders merge=on")
-	c.wantLastingShards(routes, 3)
+	c.wantLastingShards("orders", routes, 3)
 }
 
 func TestOwnersSplitAndMergeByLoad(t *testing.T) {
@@ -187,14 +203,14 @@ func TestOwnersSplitAndMergeByLoad(t *testing.T) {
 		fmt.Fprintln(&keys, i)
 	}
 	setLoad(keys.String()) // 1600 per second
-	s.wantLastingShards(routes, 4)
+	s.wantLastingShards("jobs", routes, 4)
 	s.awaitOutput(`(?s)(app\d +\S+ +4 +[12] .*){3}`, "shard-group show jobs")
 
 	// An owner can only halve its span, which it could repeat 64 times for one key.
 	setLoad(strings.Repeat("hot ", 400))
 	s.awaitOutput("the last 3 splits have not spread it", "events --kind hot-shard")
-	s.wantLastingShards(routes, 3)
+	s.wantLastingShards("jobs", routes, 3)
 	s.awaitGroupMetric("automatic_splits_total", 6)
 	setLoad("")
-	s.wantLastingShards(routes, 1)
+	s.wantLastingShards("jobs", routes, 1)
 }
