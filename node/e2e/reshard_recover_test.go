@@ -91,3 +91,25 @@ func TestPartitionedRecoveryCutsLaggingCopy(t *testing.T) {
 	c.awaitOutput(`(?s)orders/2003.*exit 0`, "shard split orders/1 --key k2 --wait") // the lost nodes may have used IDs
 	wantReplicated()
 }
+
+// The only nodes with data cannot cut it yet. Even if an operator accepts a loss, an empty copy must not replace it.
+func TestPartitionedShardRecoverWaitsForFailingCut(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition key")
+	c.killNode(2)
+	c.wantAllKeys()
+	for _, s := range c.storages[:2] {
+		s.fault.Store(&storageFault{method: "Cut", before: refuseCall})
+	}
+	c.awaitOutput("exit 0", "shard split orders/0 --key m")
+	c.awaitOutput(`(orders/[12] .*opening.*\n){2}`, "shard ls orders")
+	mustDo(t, c.storages[2].Drop(t.Context(), 0))
+	c.storages[2].fault.Store(&storageFault{method: "Follow", before: refuseCall}) // it must not copy orders/0 again
+	c.procs[2].start()
+	c.awaitOutput(`(?s)(active.*){3}`, "node ls")
+	c.must("shard recover orders/1 --accept-data-loss")
+	<-time.After(30 * time.Second) // the empty copy must not open an epoch meanwhile
+	for _, s := range c.storages {
+		s.fault.Store(nil)
+	}
+	c.wantAllKeys()
+}

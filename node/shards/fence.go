@@ -1,7 +1,6 @@
 package shards
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -139,12 +138,14 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	case errors.Is(overlap, errNotCut) && c.record == nil:
 		// The copy has acknowledged nothing, and the replica's term keeps it from following a former leader later.
 		return &nodepb.FenceResponse{}, nil
+	case overlap != nil: // even if a loss is accepted, because the cut may produce the last copy of the data
+		return nil, overlap
 	}
 	if view.Descriptor.Shard.Dataless && s.stopping.Load() {
 		return nil, errNodeStopping
 	}
 	var held shard.Held
-	err := cmp.Or(c.checkCapabilities(view.Descriptor), overlap)
+	err := c.checkCapabilities(view.Descriptor)
 	epoch := leadership.Epoch(view.Descriptor, req.Term)
 	if err == nil {
 		err = s.enterEpoch(ctx, c, view.Descriptor, epoch)

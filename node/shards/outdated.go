@@ -28,9 +28,10 @@ import (
 
 // outdated is the state of an outdated copy.
 type outdated struct {
-	step        claims.Step // the latest decision
-	cutFailedAt time.Time   // when the first failed Cut began
-	cutErr      error       // of the latest Cut
+	step        claims.Step               // the latest decision
+	basis       []*metapb.RangeDescriptor // from which step was decided
+	cutFailedAt time.Time                 // when the first failed Cut began
+	cutErr      error                     // of the latest Cut
 }
 
 // isOutdated reports whether a copy has to be cut or dropped instead of taking ordinary steps.
@@ -161,7 +162,7 @@ func (s *Shards) decide(ctx context.Context, c *localCopy, f *claims.Facts) (ste
 			return err
 		}
 		step = claims.Decide(f)
-		s.updateOutdated(c, func(o *outdated) { o.step = step })
+		s.updateOutdated(c, func(o *outdated) { o.step, o.basis = step, slices.Clone(f.Descriptors) })
 		switch step.Action {
 		case claims.Cut:
 			return s.cut(ctx, c, sources, f.Origin())

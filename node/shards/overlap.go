@@ -115,8 +115,11 @@ func (s *Shards) lastingOverlap(c *localCopy, claim *metapb.ShardCopy, wake bool
 		s.wake(other)
 	}
 	d := s.descriptorOf(c)
-	if d.GetShard().GetAcceptLoss() { // a copy that was kept so far may be cut now
-		return nil
+	acceptsLoss := func(known *metapb.RangeDescriptor) bool {
+		return known.GetShard().GetAcceptLoss() && c.isShardOf(known)
+	}
+	if acceptsLoss(d) && !slices.ContainsFunc(state.basis, acceptsLoss) {
+		return nil // the next decision may cut a copy that was kept so far
 	}
 	cannotCut := state.step.Action == claims.Keep || d != nil && !claims.IsSource(claim, d)
 	if cannotCut && state.step.Reason != "" && claim.Generation < c.part.Generation && s.owner(c.shardName) == nil {
