@@ -49,7 +49,7 @@ func (all CutTotals) add(other CutTotals) {
 }
 
 // manyRuns is the number of drawn scenarios of one kind among which each rare event occurs.
-const manyRuns = 50
+const manyRuns = 100
 
 // Check returns an error if a kind of group has not split or not merged, so that its runs prove nothing. If drawn is
 // set, many runs must also have had automatic cuts, and faults at the steps of cuts.
