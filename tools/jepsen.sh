@@ -50,7 +50,7 @@ define splits-async --for 120s "${splits[@]}" hash --nodes 3 --async --workload 
 	--nemesis cuts,isolate-leader,restart-agent
 define splits-witness --for 140s "${splits[@]}" key --nodes 3 --topology 2+1 --min-operations 300000 \
 	--nemesis cuts,crash-machine,cut-link,stale-copy,lose-database-disk
-define splits-owners --for 100s "${splits[@]}" hash --nodes 4 --automatic --owners --clients 6 \
+define splits-owners --for 100s "${splits[@]}" hash --nodes 4 --automatic --owners --clients 12 \
 	--nemesis cuts,pause-node-only
 
 define quick-keys --for 130s --workload register,set,append,bank,monotonic,liveness

@@ -42,10 +42,16 @@ func cutNemeses() []Nemesis {
 	}
 }
 
-// drawStep favors the steps next to the commit.
-func drawStep(r *base.Rand) splitprobe.Step {
-	return oneOf(r, splitprobe.AtPrepare, splitprobe.BeforeYield, splitprobe.AfterYield, splitprobe.AfterYield,
-		splitprobe.BeforeCut, splitprobe.BeforeCut, splitprobe.AfterCut, splitprobe.BeforeLead, splitprobe.AfterLead)
+// drawStep favors the steps next to the commit. A storage without data gets no Cut.
+func (s Splits) drawStep(r *base.Rand) splitprobe.Step {
+	steps := []splitprobe.Step{
+		splitprobe.AtPrepare, splitprobe.BeforeYield, splitprobe.AfterYield, splitprobe.AfterYield,
+		splitprobe.BeforeLead, splitprobe.AfterLead,
+	}
+	if !s.Owners {
+		steps = append(steps, splitprobe.BeforeCut, splitprobe.BeforeCut, splitprobe.AfterCut)
+	}
+	return oneOf(r, steps...)
 }
 
 func setStorageFault(nodes []*Node, f splitprobe.Fault) (err error) {
@@ -89,7 +95,7 @@ func (c *Cluster) storageNodes(r *base.Rand) []*Node {
 // it lets the cut continue for a moment, to reach the steps within Cairn. Its nemesis must be wrapped in thenRelease.
 func atCutStep(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	nodes := c.storageNodes(r)
-	hit, err := c.cutter.injectAndAwait(ctx, nodes, splitprobe.Fault{Step: drawStep(r), Hang: true})
+	hit, err := c.cutter.injectAndAwait(ctx, nodes, splitprobe.Fault{Step: c.cutter.drawStep(r), Hang: true})
 	if oneIn(r, 2) {
 		err = errors.Join(err, setStorageFault(nodes, splitprobe.Fault{}))
 		sleep(ctx, time.Duration(r.Int63n(int64(c.roundTrip+5*time.Millisecond<<r.Int63n(4)))))
@@ -115,7 +121,7 @@ func thenRelease(begin beginFunc) beginFunc {
 
 func disturbStorages(hang bool) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		nodes, fault := c.storageNodes(r), splitprobe.Fault{Step: drawStep(r), Hang: hang}
+		nodes, fault := c.storageNodes(r), splitprobe.Fault{Step: c.cutter.drawStep(r), Hang: hang}
 		if oneIn(r, 8) {
 			fault.Step = splitprobe.AtSplitKey
 		}

@@ -195,6 +195,7 @@ func (p *Probe) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte,
 // PrepareCut implements shard.Splitter.
 func (p *Probe) PrepareCut(ctx context.Context, c shard.Cut) error {
 	p.mark(p.prepared, c.From)
+	p.mark(p.fresh, c.To) // a storage without data gets no Cut
 	if err := p.pass(ctx, AtPrepare, c.From[0].ID); err != nil {
 		return err
 	}
