@@ -52,6 +52,8 @@ type call struct {
 	reportedAt   time.Time
 }
 
+const returnedLate = "the owner's function has returned too late for a hand-over"
+
 var (
 	errOverdue  = errors.New("the owner's function has not returned, although its context has ended")
 	errReturned = errors.New("the owner's function returned before its context ended")
@@ -119,6 +121,9 @@ func (o *owner) Lead(ctx context.Context, c Copy) error {
 	s.copy = c
 	switch running := o.calls[c.ID]; {
 	case running != nil && running.Epoch == c.Epoch: // Yield has failed: keep the shard until the function returns
+		if running.ctx.Err() != nil && running.failureOnReturn == "" { // Yield has not noticed its cancellation yet
+			running.failureOnReturn = returnedLate
+		}
 		return nil
 	case running != nil:
 		return errOverdue
@@ -291,7 +296,7 @@ func (o *owner) stop(ctx context.Context, id ID) error {
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	c.failureOnReturn = "the owner's function has returned too late for a hand-over"
+	c.failureOnReturn = returnedLate
 	return errOverdue
 }
 

@@ -149,3 +149,20 @@ func TestOwnerBacksOffAfterFailures(t *testing.T) {
 		})
 	}
 }
+
+// If one source of a merge cannot stop, Lead of the other may overtake the cancellation of its Yield.
+func TestOwnerReportsReturnAfterAbandonedYield(t *testing.T) {
+	slow := func(ctx context.Context) error {
+		<-ctx.Done()
+		<-time.After(time.Second)
+		return nil
+	}
+	testOwner(t, slow, func(o *ownerTest) {
+		o.want(o.lead(1), nil)
+		go o.yield(1)
+		synctest.Wait()
+		o.want(o.lead(1), nil)
+		elapse(time.Second)
+		o.want(o.status().Failure, "the owner's function has returned too late for a hand-over")
+	})
+}
