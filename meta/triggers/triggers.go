@@ -124,8 +124,16 @@ func (s *Shard) Observe(f Facts) Action {
 	return None
 }
 
-// Urgency orders the shards that are due for the same kind of change: the highest value goes first.
-func (s *Shard) Urgency() float64 {
+// Precedes reports whether a due action of this shard goes before that of another. First attempts come first, the most
+// urgent one ahead. Repeated attempts take turns, so shards that cannot change never keep the others waiting.
+func (s *Shard) Precedes(a Action, other *Shard, b Action) bool {
+	if own, others := s.triggers[a].retryAt, other.triggers[b].retryAt; own != others {
+		return own < others
+	}
+	return s.urgency() > other.urgency()
+}
+
+func (s *Shard) urgency() float64 {
 	return max(s.facts.Load/s.facts.Limits.Load, float64(s.facts.Bytes)/float64(s.facts.Limits.Bytes))
 }
 

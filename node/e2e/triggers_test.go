@@ -214,3 +214,23 @@ func TestOwnersSplitAndMergeByLoad(t *testing.T) {
 	setLoad("")
 	s.wantLastingShards("jobs", routes, 1)
 }
+
+// A node starts one split a second. Shards that cannot split must not use up all those turns.
+func TestBlockedShardsLetOthersSplit(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition key")
+	for _, key := range []string{"x", "y", "z"} {
+		c.must("shard split " + c.shardOf(key) + " --wait --key " + key)
+	}
+	for i, key := range []string{"a", "x", "y", "z"} {
+		for n := range 50 + 10*i {
+			mustDo(t, c.kv.Put(t.Context(), fmt.Sprint(key, "/", n), make([]byte, 1024)))
+		}
+		c.awaitOutput("exit 0", "shard transfer "+c.shardOf(key)+" --to db1")
+		if key != "a" {
+			c.must("shard pause " + c.shardOf(key))
+		}
+	}
+	<-time.After(10 * time.Second) // until the leader has measured all shards
+	c.must("policy set --keyspace orders split_size=40KiB")
+	c.awaitGroupMetric("automatic_splits_total", 1)
+}

@@ -101,7 +101,7 @@ func (z *resizer) onTick() (active []shard.ID) {
 		if action == triggers.Merge {
 			best = &merge
 		}
-		if action != triggers.None && (best.ledShard == nil || l.core.Urgency() > best.core.Urgency()) {
+		if action != triggers.None && (best.ledShard == nil || l.core.Precedes(action, &best.core, best.action)) {
 			*best = candidate{l, action}
 		}
 		if f.Load > 0 || time.Since(l.openedAt) < sweepTicks*monitorInterval {
