@@ -305,7 +305,14 @@ func (m *member) groupShards(ctx context.Context) map[string]uint32 {
 	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(m.router))
 	out := make(map[string]uint32)
 	for _, r := range records {
-		if r.ShardGroup != nil && r.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
+		switch {
+		case r.ShardGroup == nil || r.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING:
+		case desc.PartitionedGroup(r.ShardGroup): // the record has only the initial number
+			n, err := sysrecords.CountShards(ctx, sysrecords.Serializable(m.router), base.KeyspaceID(r.KeyspaceId))
+			if err == nil {
+				out[r.Name] = max(n, 1)
+			}
+		default:
 			out[r.Name] = r.ShardGroup.Shards
 		}
 	}

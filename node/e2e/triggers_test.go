@@ -234,3 +234,13 @@ func TestBlockedShardsLetOthersSplit(t *testing.T) {
 	c.must("policy set --keyspace orders split_size=40KiB")
 	c.awaitGroupMetric("automatic_splits_total", 1)
 }
+
+// The alert for shards without a leader compares these two metrics.
+func TestMetricsCountShardsAfterCuts(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition hash --shards 2")
+	for i, command := range []string{"split orders/1", "merge orders/0", "merge orders/4"} {
+		c.must("shard " + command + " --wait")
+		c.awaitGroupMetric("shards", float64(3-i))
+		c.awaitGroupMetric("leaders", float64(3-i))
+	}
+}

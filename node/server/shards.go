@@ -264,14 +264,13 @@ func (c *services) groupStatus(
 func (c *services) countShards(ctx context.Context, g *clusterpb.ShardGroupStatus) uint32 {
 	ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
 	defer cancel()
-	start, end := route.IndexSpan(base.KeyspaceID(g.Record.KeyspaceId), nil)
-	req := &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true, Serializable: true}
-	resp, _ := c.node().Router.Range(ctx, base.KeyspaceMeta, req)
+	index := sysrecords.Serializable(c.node().Router)
+	indexed, _ := sysrecords.CountShards(ctx, index, base.KeyspaceID(g.Record.KeyspaceId))
 	leaders := uint32(0)
 	for _, a := range g.Agents {
 		leaders += a.Leaders
 	}
-	return max(uint32(resp.GetCount()), leaders, 1)
+	return max(indexed, leaders, 1)
 }
 
 // checkUnused returns an error if name is a shard group that has recently served clients.

@@ -79,6 +79,13 @@ func IndexedShards(ctx context.Context, r Reader, ks base.KeyspaceID) ([]*metapb
 	}
 }
 
+// CountShards returns the number of a group's entries in the index.
+func CountShards(ctx context.Context, r Reader, ks base.KeyspaceID) (uint32, error) {
+	start, end := route.IndexSpan(ks, nil)
+	resp, err := r.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true})
+	return uint32(resp.GetCount()), err
+}
+
 // NoShard returns the *base.Refused for an id that no live shard has. It names the shard's successors if one of the
 // known descriptors lists them.
 func NoShard(group string, id uint32, known ...*metapb.RangeDescriptor) error {
