@@ -133,7 +133,9 @@ func (s *Shards) AwaitReshard(ctx context.Context, st *clusterpb.Reshard) (*clus
 	if reshard.Halves(st.GetCut()) == nil || !base.KeyspaceID(st.KeyspaceId).Managed() {
 		return nil, errMalformedCut
 	}
-	if st.State == reshard.Running {
+	// The caller may name any node, and the transport keeps state for each one that it was asked to reach.
+	isRunner := func(n *metapb.NodeRecord) bool { return n.NodeId == st.NodeId }
+	if st.State == reshard.Running && slices.ContainsFunc(s.nodes.Nodes(), isRunner) {
 		node := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.NodeId)))
 		resp, err := node.PollReshard(ctx, &nodepb.PollReshardRequest{Id: st.Id})
 		if err == nil && resp.Reshard != nil {
