@@ -236,8 +236,10 @@ type Status struct {
 
 // Follower is a copy as its leader sees it.
 type Follower struct {
-	Replica   uint64
-	CaughtUp  bool // it acknowledges new records as fast as they come
+	Replica uint64
+	// CaughtUp reports that the copy acknowledges new records as fast as they come. Do not require the end of the log,
+	// which a follower may never reach under load: the busiest shards could then neither move nor split.
+	CaughtUp  bool
 	BytesLeft int64
 	// BytesUnapplied is the data that the copy has synced, but has not applied yet. Optional.
 	BytesUnapplied int64

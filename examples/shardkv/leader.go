@@ -35,7 +35,7 @@ type follower struct {
 	stream   *stream
 	fetch    *kvpb.Fetch // the follower's latest fetch
 	sentAt   time.Time   // when the leader answered that fetch; zero until then
-	sentEnd  uint64      // end of the log at that time
+	goal     uint64      // offset that the follower must reach with that answer to count as caught up
 	synced   uint64      // offset up to which the follower has the log on disk
 	caughtUp bool
 }
@@ -104,7 +104,7 @@ func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
 	r.followers[id] = f
 	if r.isLeaderFor(fetch) && r.logContains(fetch.Last) {
 		f.synced = fetch.Last.Offset
-		keepsPace := old != nil && !old.sentAt.IsZero() && f.synced >= old.sentEnd && !r.isOverdue(old)
+		keepsPace := old != nil && !old.sentAt.IsZero() && f.synced >= old.goal && !r.isOverdue(old)
 		f.caughtUp = !fetch.Lost && (f.synced == r.meta.Last.Offset || keepsPace)
 		r.advanceCommit()
 	}
@@ -153,16 +153,19 @@ func (r *replica) answer(f *follower) *kvpb.Batch {
 		// leader's log must survive a crash up to there.
 		r.persist()
 	}
-	f.sentAt, f.sentEnd = time.Now(), r.meta.Last.Offset
+	f.sentAt, f.goal = time.Now(), r.meta.Last.Offset
 	b, followerEnd := &kvpb.Batch{Fetch: f.fetch, End: r.meta.Last, Committed: r.meta.Committed}, f.fetch.Last
 	switch {
 	case followerEnd.Offset < r.meta.Start.Offset, followerEnd.Offset == 0 && r.meta.Bytes > 0:
 		b.Snapshot = true
 	case r.logContains(followerEnd):
-		for at, size := followerEnd.Offset+1, 0; at <= r.meta.Last.Offset && size < batchBytes; at++ {
+		for at, size := followerEnd.Offset+1, 0; at <= r.meta.Last.Offset && size < logBatchBytes; at++ {
 			rec := r.record(at)
 			b.Records, size = append(b.Records, rec), size+proto.Size(rec)
 		}
+		// Writes that are still in flight need not fit into the batch. Otherwise a busy shard would have no follower
+		// that has caught up, and could neither split nor move.
+		f.goal = max(followerEnd.Offset+uint64(len(b.Records)), r.meta.Applied, r.leader.first)
 	default:
 		// The logs diverge. The follower must drop its last record, and every record at an offset where the leader's
 		// record has a later epoch than the follower's last one.

@@ -9,6 +9,9 @@ const (
 	logMax = 1_000_000
 	// batchBytes is the size at which a message is sent. It is small, so that copying a shard does not delay writes.
 	batchBytes = 256 << 10
+	// logBatchBytes is the same size for the records of one shard. It is larger, so that a follower that has fallen
+	// behind receives more in each round trip than the others.
+	logBatchBytes = 2 << 20
 	// maxTxnBytes limits a transaction, so that messages stay below gRPC's size limit.
 	maxTxnBytes = 1 << 20
 	// windowBytes is gRPC's flow control window. A fixed size saves the pings with which gRPC would estimate it.
