@@ -164,6 +164,27 @@ func TestHighestEpochWinsForEachKey(t *testing.T) {
 	})
 }
 
+// Whatever span a server names in a refusal, only the keys inside that span change their route.
+func FuzzRefusalChangesOnlyItsSpan(f *testing.F) {
+	f.Add("9", "7", "61", "6e", "b")
+	f.Add("9", "7", "6e", "61", "m")
+	f.Add("9", "1", "", "", "z")
+	f.Add("-1", "x", "6", "zz", "")
+	f.Fuzz(func(t *testing.T, epoch, id, start, end, key string) {
+		m := spanMap(spanRoute(1, "", "m", 5, 1), spanRoute(2, "m", "", 5, 2))
+		metadata := map[string]string{"epoch": epoch, "endpoint": "db", "shard": id, "start": start, "end": end}
+		e := parseNotLeader(metadata)
+		if e.Span == nil {
+			return
+		}
+		before := m.Find(key)
+		m.Heal(ShardRoute{ID: e.Shard, Span: *e.Span, Epoch: e.Epoch, Leader: shard.Member{Endpoint: e.Endpoint}})
+		if got := m.Find(key); !got.Span.Contains([]byte(key)) || got.ID != before.ID && !e.Span.Contains([]byte(key)) {
+			t.Errorf("route of %q after the refusal %+v: got %+v, want %+v", key, e, got, before)
+		}
+	})
+}
+
 func TestOnlyDropReloadsPartitionedMap(t *testing.T) {
 	m := spanMap(spanRoute(1, "", "m", 5, 1), spanRoute(2, "m", "", 5, 1))
 	deletion := func(end string) Update {
