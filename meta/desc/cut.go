@@ -126,6 +126,11 @@ func checkShardsMergeable(left, right *metapb.RangeDescriptor) error {
 			}
 		}
 	}
+	return CheckSameAcks(left, right)
+}
+
+// CheckSameAcks returns an error if two shards differ in their rule for acknowledgements, which prevents their merge.
+func CheckSameAcks(left, right *metapb.RangeDescriptor) error {
 	if left.Shard.Acks != right.Shard.Acks {
 		return errors.New("only one of the shards has been converted to an in-sync set")
 	}

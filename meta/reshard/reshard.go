@@ -62,13 +62,28 @@ func (r Request) Check() error {
 			return err
 		}
 	}
-	if r.IsMerge() && !desc.Adjacent(r.Sources[0], r.Sources[1]) {
-		return errors.New("the shards are not neighbors")
+	if r.IsMerge() {
+		return checkPair(r.Sources[0], r.Sources[1])
 	}
 	if len(r.Key) > 0 {
 		return desc.CheckSplitKey(r.Sources[0], r.Key)
 	}
 	return nil
+}
+
+// checkPair checks the sources of a merge. One of them will take on the replicas of the other. So a repair or a
+// conversion must have reached both, or the merge would undo it.
+func checkPair(left, right *metapb.RangeDescriptor) error {
+	if !desc.Adjacent(left, right) {
+		return errors.New("the shards are not neighbors")
+	}
+	for _, kind := range []metapb.ReplicaKind{desc.Copy, desc.Witness} {
+		if len(desc.NodesOfKind(left, kind)) != len(desc.NodesOfKind(right, kind)) {
+			return errors.New("the shards differ in their number of copies or witnesses: " +
+				"wait until both follow their policy")
+		}
+	}
+	return desc.CheckSameAcks(left, right)
 }
 
 // CheckSource returns the reason why a shard can neither split nor merge now, or nil.

@@ -152,3 +152,24 @@ func TestOutcome(t *testing.T) {
 		}
 	}
 }
+
+// The shard that moves takes on the replicas of the other one, so it would lose a copy.
+func TestMergeWaitsForRepairAndConversion(t *testing.T) {
+	newShard := func(id uint64, start, end string) *metapb.RangeDescriptor {
+		d := desctest.InSyncShard("in-sync in-sync in-sync", 7)
+		d.RangeId, d.Start, d.End = id, []byte(start), []byte(end)
+		d.Shard.Partition = metapb.ShardPartition_SHARD_PARTITION_KEY
+		return d
+	}
+	for want, change := range map[string]func(*metapb.RangeDescriptor){
+		"<nil>":     func(d *metapb.RangeDescriptor) { d.Replicas[2].NodeId = 4 },
+		"copies":    func(d *metapb.RangeDescriptor) { d.Replicas = d.Replicas[:2] },
+		"witnesses": func(d *metapb.RangeDescriptor) { d.Replicas[2].Kind = metapb.ReplicaKind_REPLICA_KIND_WITNESS },
+		"converted": func(d *metapb.RangeDescriptor) { d.Shard.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY },
+	} {
+		r := reshard.Request{Sources: []*metapb.RangeDescriptor{newShard(1, "", "m"), newShard(2, "m", "")}}
+		if change(r.Sources[0]); !strings.Contains(fmt.Sprint(r.Check()), want) {
+			t.Errorf("got %v, want %q", r.Check(), want)
+		}
+	}
+}

@@ -140,6 +140,9 @@ func (s *Shards) gather(ctx context.Context, a *attempt) error {
 			return err
 		}
 		other := sources[1-home]
+		if err := desc.CheckSameAcks(sources[home], other); err != nil { // a conversion has overtaken the merge
+			return err
+		}
 		waiting := cmp.Or(a.pendingMove(), reasonOf(desc.Mergeable(sources[0], sources[1])))
 		if waiting == "" && s.servingCopy(other) != nil {
 			return nil
