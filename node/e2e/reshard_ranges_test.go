@@ -101,7 +101,7 @@ func TestPartitionedShardsInheritPolicies(t *testing.T) {
 	c.must("shard split orders/2 --key p --wait")
 	c.must("policy set --shard orders/3 constraints=-zone=db4")
 	c.awaitOutput("orders/3"+withoutDB4, "shard ls orders")
-	<-time.After(time.Minute) // the siblings would have moved by now
+	<-time.After(time.Minute) // long enough for the siblings to move
 	for _, sibling := range []string{"orders/1", "orders/4"} {
 		c.wantOutput("-zone=db1", "policy show --shard "+sibling)
 		c.wantOutput(sibling+withoutDB1, "shard ls orders")
