@@ -124,7 +124,7 @@ func TestDisasterPage(t *testing.T) {
 	lost.transfer(p)
 	p.exec("insert into t values ('b')")
 	p.archiveAll()
-	for _, m := range lost.machines {
+	for _, m := range append(lost.others(p), p) { // the primary dies last, so that no standby begins another timeline
 		m.kill()
 		lost.must(os.RemoveAll(m.dir))
 	}
