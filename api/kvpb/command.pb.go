@@ -25,6 +25,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// PrepareMode selects what a TxnPrepare acquires (RFC 33). All modes but the first need cluster version 0.3.
+type PrepareMode int32
+
+const (
+	PrepareMode_PREPARE_MODE_UNSPECIFIED  PrepareMode = 0 // locks and a ceiling, as the only intent of the range
+	PrepareMode_PREPARE_MODE_SHARED       PrepareMode = 1 // locks and a ceiling, beside other intents
+	PrepareMode_PREPARE_MODE_LOCKS_ONLY   PrepareMode = 2 // locks, beside other intents; the ceiling is the highest int64
+	PrepareMode_PREPARE_MODE_CEILING_ONLY PrepareMode = 3 // a ceiling for the intent that LOCKS_ONLY has stored, if it is still there
+)
+
+// Enum value maps for PrepareMode.
+var (
+	PrepareMode_name = map[int32]string{
+		0: "PREPARE_MODE_UNSPECIFIED",
+		1: "PREPARE_MODE_SHARED",
+		2: "PREPARE_MODE_LOCKS_ONLY",
+		3: "PREPARE_MODE_CEILING_ONLY",
+	}
+	PrepareMode_value = map[string]int32{
+		"PREPARE_MODE_UNSPECIFIED":  0,
+		"PREPARE_MODE_SHARED":       1,
+		"PREPARE_MODE_LOCKS_ONLY":   2,
+		"PREPARE_MODE_CEILING_ONLY": 3,
+	}
+)
+
+func (x PrepareMode) Enum() *PrepareMode {
+	p := new(PrepareMode)
+	*p = x
+	return p
+}
+
+func (x PrepareMode) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PrepareMode) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_kvpb_command_proto_enumTypes[0].Descriptor()
+}
+
+func (PrepareMode) Type() protoreflect.EnumType {
+	return &file_api_kvpb_command_proto_enumTypes[0]
+}
+
+func (x PrepareMode) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PrepareMode.Descriptor instead.
+func (PrepareMode) EnumDescriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{0}
+}
+
 type CompareResult int32
 
 const (
@@ -58,11 +111,11 @@ func (x CompareResult) String() string {
 }
 
 func (CompareResult) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_kvpb_command_proto_enumTypes[0].Descriptor()
+	return file_api_kvpb_command_proto_enumTypes[1].Descriptor()
 }
 
 func (CompareResult) Type() protoreflect.EnumType {
-	return &file_api_kvpb_command_proto_enumTypes[0]
+	return &file_api_kvpb_command_proto_enumTypes[1]
 }
 
 func (x CompareResult) Number() protoreflect.EnumNumber {
@@ -71,7 +124,7 @@ func (x CompareResult) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CompareResult.Descriptor instead.
 func (CompareResult) EnumDescriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{0}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{1}
 }
 
 type Command struct {
@@ -3274,8 +3327,10 @@ type TxnPrepare struct {
 	Part   []byte       `protobuf:"bytes,5,opt,name=part,proto3" json:"part,omitempty"`
 	Detach *LeaseDetach `protobuf:"bytes,6,opt,name=detach,proto3" json:"detach,omitempty"` // set if the transaction deletes the keys of an ending lease
 	// The transaction has locks in earlier ranges only, so it can wait for any other without a deadlock.
-	InOrder        bool  `protobuf:"varint,7,opt,name=in_order,json=inOrder,proto3" json:"in_order,omitempty"`
-	PatienceMicros int64 `protobuf:"varint,8,opt,name=patience_micros,json=patienceMicros,proto3" json:"patience_micros,omitempty"` // age of the intent at which the range asks the anchor range for the outcome
+	InOrder        bool        `protobuf:"varint,7,opt,name=in_order,json=inOrder,proto3" json:"in_order,omitempty"`
+	PatienceMicros int64       `protobuf:"varint,8,opt,name=patience_micros,json=patienceMicros,proto3" json:"patience_micros,omitempty"` // age of the intent at which the range asks the anchor range for the outcome
+	Mode           PrepareMode `protobuf:"varint,9,opt,name=mode,proto3,enum=cairn.kv.v1.PrepareMode" json:"mode,omitempty"`
+	MinCeiling     int64       `protobuf:"varint,10,opt,name=min_ceiling,json=minCeiling,proto3" json:"min_ceiling,omitempty"` // no intent of the transaction has a lower ceiling
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -3362,6 +3417,20 @@ func (x *TxnPrepare) GetInOrder() bool {
 func (x *TxnPrepare) GetPatienceMicros() int64 {
 	if x != nil {
 		return x.PatienceMicros
+	}
+	return 0
+}
+
+func (x *TxnPrepare) GetMode() PrepareMode {
+	if x != nil {
+		return x.Mode
+	}
+	return PrepareMode_PREPARE_MODE_UNSPECIFIED
+}
+
+func (x *TxnPrepare) GetMinCeiling() int64 {
+	if x != nil {
+		return x.MinCeiling
 	}
 	return 0
 }
@@ -3494,13 +3563,20 @@ func (x *TxnRefusal) GetMessage() string {
 	return ""
 }
 
-// TxnIntent is a transaction that a range has prepared and not resolved. A range has at most one.
+// TxnIntent is a transaction that a range has prepared, and has neither executed nor discarded.
 type TxnIntent struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prepare       *TxnPrepare            `protobuf:"bytes,1,opt,name=prepare,proto3" json:"prepare,omitempty"`
-	Ceiling       int64                  `protobuf:"varint,2,opt,name=ceiling,proto3" json:"ceiling,omitempty"` // the range's revision stays below it, and the transaction's revision is not below it
-	Locks         []*TxnLock             `protobuf:"bytes,3,rep,name=locks,proto3" json:"locks,omitempty"`
-	Leases        []int64                `protobuf:"varint,4,rep,packed,name=leases,proto3" json:"leases,omitempty"` // to which the transaction may attach keys
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Prepare *TxnPrepare            `protobuf:"bytes,1,opt,name=prepare,proto3" json:"prepare,omitempty"`
+	Ceiling int64                  `protobuf:"varint,2,opt,name=ceiling,proto3" json:"ceiling,omitempty"` // the range's revision stays below it, and the transaction's revision is not below it
+	Locks   []*TxnLock             `protobuf:"bytes,3,rep,name=locks,proto3" json:"locks,omitempty"`
+	Leases  []int64                `protobuf:"varint,4,rep,packed,name=leases,proto3" json:"leases,omitempty"` // to which the transaction may attach keys
+	// Set if the transaction has committed, and waits for intents that may commit at the same or a lower revision.
+	Outcome *TxnOutcome `protobuf:"bytes,5,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	// The TxnResolve proposal to answer when the outcome is executed.
+	ProposalNode uint64 `protobuf:"varint,6,opt,name=proposal_node,json=proposalNode,proto3" json:"proposal_node,omitempty"`
+	ProposalSeq  uint64 `protobuf:"varint,7,opt,name=proposal_seq,json=proposalSeq,proto3" json:"proposal_seq,omitempty"`
+	// Only on disk, where a range's first intent contains the others. A single intent thus has the format of version 0.2.
+	Others        []*TxnIntent `protobuf:"bytes,8,rep,name=others,proto3" json:"others,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3559,6 +3635,34 @@ func (x *TxnIntent) GetLocks() []*TxnLock {
 func (x *TxnIntent) GetLeases() []int64 {
 	if x != nil {
 		return x.Leases
+	}
+	return nil
+}
+
+func (x *TxnIntent) GetOutcome() *TxnOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *TxnIntent) GetProposalNode() uint64 {
+	if x != nil {
+		return x.ProposalNode
+	}
+	return 0
+}
+
+func (x *TxnIntent) GetProposalSeq() uint64 {
+	if x != nil {
+		return x.ProposalSeq
+	}
+	return 0
+}
+
+func (x *TxnIntent) GetOthers() []*TxnIntent {
+	if x != nil {
+		return x.Others
 	}
 	return nil
 }
@@ -3746,10 +3850,12 @@ func (x *TxnResolve) GetOthers() [][]byte {
 }
 
 type TxnResolveResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Resolved      bool                   `protobuf:"varint,1,opt,name=resolved,proto3" json:"resolved,omitempty"`  // by this command
-	Responses     []byte                 `protobuf:"bytes,2,opt,name=responses,proto3" json:"responses,omitempty"` // etcdserverpb.TxnResponse, with a response for each of outcome.ops
-	Recorded      *TxnOutcome            `protobuf:"bytes,3,opt,name=recorded,proto3" json:"recorded,omitempty"`   // set if the range has the record of the transaction
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Resolved  bool                   `protobuf:"varint,1,opt,name=resolved,proto3" json:"resolved,omitempty"`  // by this command
+	Responses []byte                 `protobuf:"bytes,2,opt,name=responses,proto3" json:"responses,omitempty"` // etcdserverpb.TxnResponse, with a response for each of outcome.ops
+	Recorded  *TxnOutcome            `protobuf:"bytes,3,opt,name=recorded,proto3" json:"recorded,omitempty"`   // set if the range has the record of the transaction
+	// The anchor range has stored the record, but could not execute its part yet. It needs another TxnResolve.
+	Pending       bool `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3803,6 +3909,13 @@ func (x *TxnResolveResponse) GetRecorded() *TxnOutcome {
 		return x.Recorded
 	}
 	return nil
+}
+
+func (x *TxnResolveResponse) GetPending() bool {
+	if x != nil {
+		return x.Pending
+	}
+	return false
 }
 
 // TxnRecords are the committed transactions of an anchor range that other ranges may not have resolved. Each is stored as the command that committed it,
@@ -4273,7 +4386,7 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"descriptor\"-\n" +
 	"\x05TxnID\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x10\n" +
-	"\x03seq\x18\x02 \x01(\x04R\x03seq\"\xfa\x01\n" +
+	"\x03seq\x18\x02 \x01(\x04R\x03seq\"\xc9\x02\n" +
 	"\n" +
 	"TxnPrepare\x12\"\n" +
 	"\x02id\x18\x01 \x01(\v2\x12.cairn.kv.v1.TxnIDR\x02id\x12\x16\n" +
@@ -4283,7 +4396,11 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x04part\x18\x05 \x01(\fR\x04part\x120\n" +
 	"\x06detach\x18\x06 \x01(\v2\x18.cairn.kv.v1.LeaseDetachR\x06detach\x12\x19\n" +
 	"\bin_order\x18\a \x01(\bR\ainOrder\x12'\n" +
-	"\x0fpatience_micros\x18\b \x01(\x03R\x0epatienceMicros\"\xdf\x01\n" +
+	"\x0fpatience_micros\x18\b \x01(\x03R\x0epatienceMicros\x12,\n" +
+	"\x04mode\x18\t \x01(\x0e2\x18.cairn.kv.v1.PrepareModeR\x04mode\x12\x1f\n" +
+	"\vmin_ceiling\x18\n" +
+	" \x01(\x03R\n" +
+	"minCeiling\"\xdf\x01\n" +
 	"\x12TxnPrepareResponse\x12\x18\n" +
 	"\aceiling\x18\x01 \x01(\x03R\aceiling\x12\x12\n" +
 	"\x04busy\x18\x02 \x01(\bR\x04busy\x126\n" +
@@ -4293,12 +4410,16 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\n" +
 	"TxnRefusal\x12\x0e\n" +
 	"\x02op\x18\x01 \x01(\rR\x02op\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\x9c\x01\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\xc7\x02\n" +
 	"\tTxnIntent\x121\n" +
 	"\aprepare\x18\x01 \x01(\v2\x17.cairn.kv.v1.TxnPrepareR\aprepare\x12\x18\n" +
 	"\aceiling\x18\x02 \x01(\x03R\aceiling\x12*\n" +
 	"\x05locks\x18\x03 \x03(\v2\x14.cairn.kv.v1.TxnLockR\x05locks\x12\x16\n" +
-	"\x06leases\x18\x04 \x03(\x03R\x06leases\"G\n" +
+	"\x06leases\x18\x04 \x03(\x03R\x06leases\x121\n" +
+	"\aoutcome\x18\x05 \x01(\v2\x17.cairn.kv.v1.TxnOutcomeR\aoutcome\x12#\n" +
+	"\rproposal_node\x18\x06 \x01(\x04R\fproposalNode\x12!\n" +
+	"\fproposal_seq\x18\a \x01(\x04R\vproposalSeq\x12.\n" +
+	"\x06others\x18\b \x03(\v2\x16.cairn.kv.v1.TxnIntentR\x06others\"G\n" +
 	"\aTxnLock\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x14\n" +
@@ -4312,11 +4433,12 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\v2\x12.cairn.kv.v1.TxnIDR\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x121\n" +
 	"\aoutcome\x18\x03 \x01(\v2\x17.cairn.kv.v1.TxnOutcomeR\aoutcome\x12\x16\n" +
-	"\x06others\x18\x04 \x03(\fR\x06others\"\x83\x01\n" +
+	"\x06others\x18\x04 \x03(\fR\x06others\"\x9d\x01\n" +
 	"\x12TxnResolveResponse\x12\x1a\n" +
 	"\bresolved\x18\x01 \x01(\bR\bresolved\x12\x1c\n" +
 	"\tresponses\x18\x02 \x01(\fR\tresponses\x123\n" +
-	"\brecorded\x18\x03 \x01(\v2\x17.cairn.kv.v1.TxnOutcomeR\brecorded\"?\n" +
+	"\brecorded\x18\x03 \x01(\v2\x17.cairn.kv.v1.TxnOutcomeR\brecorded\x12\x18\n" +
+	"\apending\x18\x04 \x01(\bR\apending\"?\n" +
 	"\n" +
 	"TxnRecords\x121\n" +
 	"\arecords\x18\x01 \x03(\v2\x17.cairn.kv.v1.TxnResolveR\arecords\"A\n" +
@@ -4329,7 +4451,12 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x0fConvertResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
-	"descriptor*c\n" +
+	"descriptor*\x80\x01\n" +
+	"\vPrepareMode\x12\x1c\n" +
+	"\x18PREPARE_MODE_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13PREPARE_MODE_SHARED\x10\x01\x12\x1b\n" +
+	"\x17PREPARE_MODE_LOCKS_ONLY\x10\x02\x12\x1d\n" +
+	"\x19PREPARE_MODE_CEILING_ONLY\x10\x03*c\n" +
 	"\rCompareResult\x12\x1e\n" +
 	"\x1aCOMPARE_RESULT_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14COMPARE_RESULT_HOLDS\x10\x01\x12\x18\n" +
@@ -4347,162 +4474,166 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 	return file_api_kvpb_command_proto_rawDescData
 }
 
-var file_api_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_api_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_api_kvpb_command_proto_goTypes = []any{
-	(CompareResult)(0),                  // 0: cairn.kv.v1.CompareResult
-	(*Command)(nil),                     // 1: cairn.kv.v1.Command
-	(*BulkDelete)(nil),                  // 2: cairn.kv.v1.BulkDelete
-	(*BulkDeletes)(nil),                 // 3: cairn.kv.v1.BulkDeletes
-	(*ContinueDelete)(nil),              // 4: cairn.kv.v1.ContinueDelete
-	(*ChangeReplicas)(nil),              // 5: cairn.kv.v1.ChangeReplicas
-	(*Split)(nil),                       // 6: cairn.kv.v1.Split
-	(*ShardStop)(nil),                   // 7: cairn.kv.v1.ShardStop
-	(*SplitResponse)(nil),               // 8: cairn.kv.v1.SplitResponse
-	(*Freeze)(nil),                      // 9: cairn.kv.v1.Freeze
-	(*FreezeResponse)(nil),              // 10: cairn.kv.v1.FreezeResponse
-	(*FrozenRange)(nil),                 // 11: cairn.kv.v1.FrozenRange
-	(*Merge)(nil),                       // 12: cairn.kv.v1.Merge
-	(*MergeResponse)(nil),               // 13: cairn.kv.v1.MergeResponse
-	(*AbortMerge)(nil),                  // 14: cairn.kv.v1.AbortMerge
-	(*AbortMergeResponse)(nil),          // 15: cairn.kv.v1.AbortMergeResponse
-	(*Unfreeze)(nil),                    // 16: cairn.kv.v1.Unfreeze
-	(*UnfreezeResponse)(nil),            // 17: cairn.kv.v1.UnfreezeResponse
-	(*Subsumed)(nil),                    // 18: cairn.kv.v1.Subsumed
-	(*SubsumedResponse)(nil),            // 19: cairn.kv.v1.SubsumedResponse
-	(*BumpRevision)(nil),                // 20: cairn.kv.v1.BumpRevision
-	(*BumpRevisionResponse)(nil),        // 21: cairn.kv.v1.BumpRevisionResponse
-	(*PublishDescriptor)(nil),           // 22: cairn.kv.v1.PublishDescriptor
-	(*PublishDescriptorResponse)(nil),   // 23: cairn.kv.v1.PublishDescriptorResponse
-	(*PublishDescriptors)(nil),          // 24: cairn.kv.v1.PublishDescriptors
-	(*PublishDescriptorsResponse)(nil),  // 25: cairn.kv.v1.PublishDescriptorsResponse
-	(*UnpublishDescriptor)(nil),         // 26: cairn.kv.v1.UnpublishDescriptor
-	(*UnpublishDescriptorResponse)(nil), // 27: cairn.kv.v1.UnpublishDescriptorResponse
-	(*ChangeReplicasResponse)(nil),      // 28: cairn.kv.v1.ChangeReplicasResponse
-	(*LeaseGrant)(nil),                  // 29: cairn.kv.v1.LeaseGrant
-	(*LeaseGrantResponse)(nil),          // 30: cairn.kv.v1.LeaseGrantResponse
-	(*LeaseRecord)(nil),                 // 31: cairn.kv.v1.LeaseRecord
-	(*LeaseSpan)(nil),                   // 32: cairn.kv.v1.LeaseSpan
-	(*LeaseAttachment)(nil),             // 33: cairn.kv.v1.LeaseAttachment
-	(*LeaseRevoke)(nil),                 // 34: cairn.kv.v1.LeaseRevoke
-	(*LeaseRevokeResponse)(nil),         // 35: cairn.kv.v1.LeaseRevokeResponse
-	(*LeaseAddSpan)(nil),                // 36: cairn.kv.v1.LeaseAddSpan
-	(*LeaseAddSpanResponse)(nil),        // 37: cairn.kv.v1.LeaseAddSpanResponse
-	(*LeaseAttach)(nil),                 // 38: cairn.kv.v1.LeaseAttach
-	(*LeaseAttachResponse)(nil),         // 39: cairn.kv.v1.LeaseAttachResponse
-	(*LeaseDetach)(nil),                 // 40: cairn.kv.v1.LeaseDetach
-	(*LeaseDetachResponse)(nil),         // 41: cairn.kv.v1.LeaseDetachResponse
-	(*SetShardLeader)(nil),              // 42: cairn.kv.v1.SetShardLeader
-	(*SetShardLeaderResponse)(nil),      // 43: cairn.kv.v1.SetShardLeaderResponse
-	(*ChangeCopies)(nil),                // 44: cairn.kv.v1.ChangeCopies
-	(*ChangeShard)(nil),                 // 45: cairn.kv.v1.ChangeShard
-	(*MarkReplacement)(nil),             // 46: cairn.kv.v1.MarkReplacement
-	(*ChangeShardResponse)(nil),         // 47: cairn.kv.v1.ChangeShardResponse
-	(*TxnID)(nil),                       // 48: cairn.kv.v1.TxnID
-	(*TxnPrepare)(nil),                  // 49: cairn.kv.v1.TxnPrepare
-	(*TxnPrepareResponse)(nil),          // 50: cairn.kv.v1.TxnPrepareResponse
-	(*TxnRefusal)(nil),                  // 51: cairn.kv.v1.TxnRefusal
-	(*TxnIntent)(nil),                   // 52: cairn.kv.v1.TxnIntent
-	(*TxnLock)(nil),                     // 53: cairn.kv.v1.TxnLock
-	(*TxnOutcome)(nil),                  // 54: cairn.kv.v1.TxnOutcome
-	(*TxnResolve)(nil),                  // 55: cairn.kv.v1.TxnResolve
-	(*TxnResolveResponse)(nil),          // 56: cairn.kv.v1.TxnResolveResponse
-	(*TxnRecords)(nil),                  // 57: cairn.kv.v1.TxnRecords
-	(*TxnForget)(nil),                   // 58: cairn.kv.v1.TxnForget
-	(*TxnForgetResponse)(nil),           // 59: cairn.kv.v1.TxnForgetResponse
-	(*Convert)(nil),                     // 60: cairn.kv.v1.Convert
-	(*ConvertResponse)(nil),             // 61: cairn.kv.v1.ConvertResponse
-	(*metapb.RangeDescriptor)(nil),      // 62: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),        // 63: cairn.meta.v1.ShardPosition
-	(*metapb.ShardLeader)(nil),          // 64: cairn.meta.v1.ShardLeader
-	(*metapb.Replica)(nil),              // 65: cairn.meta.v1.Replica
-	(metapb.ShardAcks)(0),               // 66: cairn.meta.v1.ShardAcks
-	(*metapb.ReplacementMark)(nil),      // 67: cairn.meta.v1.ReplacementMark
-	(metapb.Conversion)(0),              // 68: cairn.meta.v1.Conversion
+	(PrepareMode)(0),                    // 0: cairn.kv.v1.PrepareMode
+	(CompareResult)(0),                  // 1: cairn.kv.v1.CompareResult
+	(*Command)(nil),                     // 2: cairn.kv.v1.Command
+	(*BulkDelete)(nil),                  // 3: cairn.kv.v1.BulkDelete
+	(*BulkDeletes)(nil),                 // 4: cairn.kv.v1.BulkDeletes
+	(*ContinueDelete)(nil),              // 5: cairn.kv.v1.ContinueDelete
+	(*ChangeReplicas)(nil),              // 6: cairn.kv.v1.ChangeReplicas
+	(*Split)(nil),                       // 7: cairn.kv.v1.Split
+	(*ShardStop)(nil),                   // 8: cairn.kv.v1.ShardStop
+	(*SplitResponse)(nil),               // 9: cairn.kv.v1.SplitResponse
+	(*Freeze)(nil),                      // 10: cairn.kv.v1.Freeze
+	(*FreezeResponse)(nil),              // 11: cairn.kv.v1.FreezeResponse
+	(*FrozenRange)(nil),                 // 12: cairn.kv.v1.FrozenRange
+	(*Merge)(nil),                       // 13: cairn.kv.v1.Merge
+	(*MergeResponse)(nil),               // 14: cairn.kv.v1.MergeResponse
+	(*AbortMerge)(nil),                  // 15: cairn.kv.v1.AbortMerge
+	(*AbortMergeResponse)(nil),          // 16: cairn.kv.v1.AbortMergeResponse
+	(*Unfreeze)(nil),                    // 17: cairn.kv.v1.Unfreeze
+	(*UnfreezeResponse)(nil),            // 18: cairn.kv.v1.UnfreezeResponse
+	(*Subsumed)(nil),                    // 19: cairn.kv.v1.Subsumed
+	(*SubsumedResponse)(nil),            // 20: cairn.kv.v1.SubsumedResponse
+	(*BumpRevision)(nil),                // 21: cairn.kv.v1.BumpRevision
+	(*BumpRevisionResponse)(nil),        // 22: cairn.kv.v1.BumpRevisionResponse
+	(*PublishDescriptor)(nil),           // 23: cairn.kv.v1.PublishDescriptor
+	(*PublishDescriptorResponse)(nil),   // 24: cairn.kv.v1.PublishDescriptorResponse
+	(*PublishDescriptors)(nil),          // 25: cairn.kv.v1.PublishDescriptors
+	(*PublishDescriptorsResponse)(nil),  // 26: cairn.kv.v1.PublishDescriptorsResponse
+	(*UnpublishDescriptor)(nil),         // 27: cairn.kv.v1.UnpublishDescriptor
+	(*UnpublishDescriptorResponse)(nil), // 28: cairn.kv.v1.UnpublishDescriptorResponse
+	(*ChangeReplicasResponse)(nil),      // 29: cairn.kv.v1.ChangeReplicasResponse
+	(*LeaseGrant)(nil),                  // 30: cairn.kv.v1.LeaseGrant
+	(*LeaseGrantResponse)(nil),          // 31: cairn.kv.v1.LeaseGrantResponse
+	(*LeaseRecord)(nil),                 // 32: cairn.kv.v1.LeaseRecord
+	(*LeaseSpan)(nil),                   // 33: cairn.kv.v1.LeaseSpan
+	(*LeaseAttachment)(nil),             // 34: cairn.kv.v1.LeaseAttachment
+	(*LeaseRevoke)(nil),                 // 35: cairn.kv.v1.LeaseRevoke
+	(*LeaseRevokeResponse)(nil),         // 36: cairn.kv.v1.LeaseRevokeResponse
+	(*LeaseAddSpan)(nil),                // 37: cairn.kv.v1.LeaseAddSpan
+	(*LeaseAddSpanResponse)(nil),        // 38: cairn.kv.v1.LeaseAddSpanResponse
+	(*LeaseAttach)(nil),                 // 39: cairn.kv.v1.LeaseAttach
+	(*LeaseAttachResponse)(nil),         // 40: cairn.kv.v1.LeaseAttachResponse
+	(*LeaseDetach)(nil),                 // 41: cairn.kv.v1.LeaseDetach
+	(*LeaseDetachResponse)(nil),         // 42: cairn.kv.v1.LeaseDetachResponse
+	(*SetShardLeader)(nil),              // 43: cairn.kv.v1.SetShardLeader
+	(*SetShardLeaderResponse)(nil),      // 44: cairn.kv.v1.SetShardLeaderResponse
+	(*ChangeCopies)(nil),                // 45: cairn.kv.v1.ChangeCopies
+	(*ChangeShard)(nil),                 // 46: cairn.kv.v1.ChangeShard
+	(*MarkReplacement)(nil),             // 47: cairn.kv.v1.MarkReplacement
+	(*ChangeShardResponse)(nil),         // 48: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 49: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 50: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 51: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 52: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 53: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 54: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 55: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 56: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 57: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 58: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 59: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 60: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 61: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 62: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 63: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),        // 64: cairn.meta.v1.ShardPosition
+	(*metapb.ShardLeader)(nil),          // 65: cairn.meta.v1.ShardLeader
+	(*metapb.Replica)(nil),              // 66: cairn.meta.v1.Replica
+	(metapb.ShardAcks)(0),               // 67: cairn.meta.v1.ShardAcks
+	(*metapb.ReplacementMark)(nil),      // 68: cairn.meta.v1.ReplacementMark
+	(metapb.Conversion)(0),              // 69: cairn.meta.v1.Conversion
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
-	29, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
-	34, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
-	36, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
-	38, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
-	40, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
-	5,  // 5: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
-	22, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
-	24, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
-	6,  // 8: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
-	20, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
-	9,  // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
-	12, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
-	14, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
-	16, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
-	18, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
-	26, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
-	4,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
-	42, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	45, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	49, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
-	55, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
-	58, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
-	60, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
-	44, // 23: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
-	2,  // 24: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	62, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	7,  // 26: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
-	63, // 27: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
-	62, // 28: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 29: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 30: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	7,  // 31: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
-	11, // 32: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	62, // 33: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	11, // 34: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	7,  // 35: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
-	62, // 36: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 37: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 38: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 39: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 40: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 41: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 42: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 43: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 44: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	31, // 45: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	32, // 46: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 47: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 48: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 49: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	32, // 50: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	31, // 51: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	32, // 52: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 53: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 54: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	64, // 55: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	62, // 56: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	65, // 57: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
-	66, // 58: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
-	63, // 59: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	46, // 60: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
-	67, // 61: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
-	62, // 62: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	48, // 63: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	40, // 64: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 65: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	51, // 66: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	31, // 67: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	49, // 68: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	53, // 69: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	48, // 70: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	54, // 71: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	54, // 72: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	55, // 73: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	48, // 74: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	68, // 75: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	62, // 76: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	77, // [77:77] is the sub-list for method output_type
-	77, // [77:77] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	30, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
+	35, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
+	37, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
+	39, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
+	41, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
+	6,  // 5: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
+	23, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
+	25, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
+	7,  // 8: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
+	21, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
+	10, // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
+	13, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
+	15, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
+	17, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
+	19, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
+	27, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
+	5,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
+	43, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
+	46, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	50, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	56, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	59, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	61, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	45, // 23: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
+	3,  // 24: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
+	63, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 26: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
+	64, // 27: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
+	63, // 28: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 29: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 30: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 31: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
+	12, // 32: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	63, // 33: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	12, // 34: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	8,  // 35: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
+	63, // 36: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 37: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 38: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 39: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 40: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 41: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 42: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 43: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 44: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	32, // 45: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	33, // 46: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	33, // 47: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	33, // 48: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 49: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	33, // 50: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 51: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	33, // 52: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	33, // 53: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
+	33, // 54: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	65, // 55: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	63, // 56: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	66, // 57: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
+	67, // 58: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
+	64, // 59: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	47, // 60: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
+	68, // 61: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
+	63, // 62: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	49, // 63: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	41, // 64: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 65: cairn.kv.v1.TxnPrepare.mode:type_name -> cairn.kv.v1.PrepareMode
+	1,  // 66: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	52, // 67: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	32, // 68: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	50, // 69: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	54, // 70: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	55, // 71: cairn.kv.v1.TxnIntent.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	53, // 72: cairn.kv.v1.TxnIntent.others:type_name -> cairn.kv.v1.TxnIntent
+	49, // 73: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	55, // 74: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	55, // 75: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	56, // 76: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	49, // 77: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	69, // 78: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	63, // 79: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	80, // [80:80] is the sub-list for method output_type
+	80, // [80:80] is the sub-list for method input_type
+	80, // [80:80] is the sub-list for extension type_name
+	80, // [80:80] is the sub-list for extension extendee
+	0,  // [0:80] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -4547,7 +4678,7 @@ func file_api_kvpb_command_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
-			NumEnums:      1,
+			NumEnums:      2,
 			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   0,
