@@ -99,6 +99,7 @@ type machine struct {
 	name, ip, dir string
 	config        map[string]any
 	parameters    map[string]any
+	program       string    // the path of cairn
 	flags         []string  // additional flags of cairn start
 	cairn         *exec.Cmd // nil while it is down
 	port          int       // of shard 0
@@ -189,6 +190,7 @@ func (c *cluster) add() *machine {
 		cluster:    c,
 		name:       "db" + n,
 		port:       6432,
+		program:    filepath.Join(tools, "cairn"),
 		ip:         c.subnet + n,
 		dir:        filepath.Join(c.dir, "db"+n),
 		parameters: map[string]any{"shared_buffers": "16MB"},
@@ -377,7 +379,7 @@ func (m *machine) start() {
 	for _, o := range m.cluster.machines[:m.cluster.founders] {
 		join = append(join, o.ip+":7400")
 	}
-	m.cairn = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name,
+	m.cairn = exec.Command(m.program, "start", "--name", m.name,
 		"--store", m.path("cairn"), "--listen", m.ip+":7400",
 		"--join", strings.Join(join, ","), "--support-interval", "200ms", "--support-duration", "1s")
 	if !m.withoutAgent {

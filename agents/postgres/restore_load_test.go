@@ -75,10 +75,14 @@ type timedLoad struct {
 
 type timedCommit struct{ sent, acknowledged time.Time } // acknowledged is zero if the outcome is unknown
 
-func (c *cluster) startTimedLoad() *timedLoad {
-	conninfo := fmt.Sprintf("host=%[1]s1,%[1]s2,%[1]s3 port=6432 user=%s dbname=postgres sslmode=disable "+
+// primaryConninfo returns a connection string with which a client finds the primary among three machines.
+func (c *cluster) primaryConninfo() string {
+	return fmt.Sprintf("host=%[1]s1,%[1]s2,%[1]s3 port=6432 user=%s dbname=postgres sslmode=disable "+
 		"target_session_attrs=read-write connect_timeout=2", c.subnet, superuser())
-	pgbench := filepath.Join(*binDir, "pgbench")
+}
+
+func (c *cluster) startTimedLoad() *timedLoad {
+	conninfo, pgbench := c.primaryConninfo(), filepath.Join(*binDir, "pgbench")
 	_, err := run(exec.Command(pgbench, "--initialize", conninfo))
 	c.must(err)
 	c.primary().exec("create table ledger (n int primary key)")

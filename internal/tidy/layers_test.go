@@ -17,6 +17,7 @@ var layers = []struct {
 }{
 	{layer: 0, packages: []string{"api"}},
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/invariants", "internal/tidy"}},
+	{layer: 0, packages: []string{"internal/previous"}},
 	{layer: 0, packages: []string{"internal/base"}},
 	{layer: 0, packages: []string{"internal/openfiles", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/caller"}},
@@ -142,6 +143,7 @@ func ruleLayers(t *tree) (found []finding) {
 			switch {
 			case toEntry == entry:
 			case s.test && dir == "internal/freeport": // any test may reserve ports
+			case s.test && dir == "internal/previous": // or run the previous version
 			case s.test && dir == "." && isExample: // an example needs a node to run against
 			case to == layer && !underAny(dir, sameLayer[entry]):
 				found = append(found,

@@ -33,6 +33,7 @@ type proc struct {
 	args  []string
 	env   []string // added to the environment
 	exe   string   // the binary that start runs
+	agent *proc    // the database, if startAgents has started it beside this node
 
 	mu   sync.Mutex
 	cmd  *exec.Cmd

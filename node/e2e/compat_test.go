@@ -25,10 +25,14 @@ import (
 // The tests of this file check the promises of docs/reference/compatibility.md.
 var released = flag.String("released", "", "`directory` with the source of the last release, and its binaries in bin")
 
-func releasedFile(t *testing.T, path string) string {
+func needRelease(t *testing.T) {
 	if *released == "" {
 		t.Skip("run it with make test-compat")
 	}
+}
+
+func releasedFile(t *testing.T, path string) string {
+	needRelease(t)
 	return filepath.Join(*released, path)
 }
 
@@ -152,7 +156,7 @@ func TestReleasedRoutesExist(t *testing.T) {
 	}
 }
 
-// releasedCluster is a secure cluster that the last release has created. Its database runs the release, and so do its
+// releasedCluster is a secure cluster that a release has created. Its database runs the release, and so do its
 // clients.
 type releasedCluster struct {
 	*cluster
@@ -164,11 +168,11 @@ type releasedCluster struct {
 	want           map[string]string
 }
 
-func startReleased(t *testing.T) *releasedCluster {
+func startReleased(t *testing.T, release programs) *releasedCluster {
 	c := &releasedCluster{
 		cluster: &cluster{t: t},
-		cairn:   releasedFile(t, "bin/cairn"),
-		shardKV: releasedFile(t, "bin/shardkv"),
+		cairn:   release.cairn,
+		shardKV: release.shardKV,
 		want:    map[string]string{},
 	}
 	token, err := execute(c.cairn, "token create --bootstrap")
@@ -324,7 +328,8 @@ func (c *releasedCluster) checkOutput() {
 // Nodes of the release are killed and replaced one at a time, and then go back. So each version opens the stores of the
 // other, and both work in one cluster.
 func TestReleasedClusterKeepsWorking(t *testing.T) {
-	c := startReleased(t)
+	t.Parallel()
+	c := startReleased(t, programsIn(releasedFile(t, "bin")))
 	c.write()
 	backup := filepath.Join(t.TempDir(), "backup")
 	c.await(c.cairn, "snapshot save "+backup, "")
@@ -395,11 +400,13 @@ func (c *releasedCluster) wantPartitionRefusesRelease() {
 
 // A witness waits for the cluster version, and then for the last agent. The clients need no upgrade. A partitioned
 // group also waits for the cluster version, but needs new clients.
+//
+// This tests the gates of version 0.3, so it starts from the previous minor version, whichever release is the last.
 func TestReleasedGroupGetsWitness(t *testing.T) {
-	c := startReleased(t)
-	if out, err := buildShardKV(); err != nil {
-		t.Fatalf("build shardkv: %v\n%s", err, out)
-	}
+	needRelease(t)
+	t.Parallel()
+	current := currentPrograms(t)
+	c := startReleased(t, previousPrograms(t))
 	const convert = "policy set --keyspace orders replicas=2 witnesses=1"
 	const partition = "shard-group create other --partition hash --shards 2"
 	c.wantClientAwaitsVersion()
@@ -418,7 +425,7 @@ func TestReleasedGroupGetsWitness(t *testing.T) {
 	for _, p := range c.agents {
 		c.await(binary, "shard show orders/0", `lacks the feature "in-sync"`)
 		c.write()
-		c.replace(p, shardKV())
+		c.replace(p, current.shardKV)
 	}
 	c.await(binary, "shard ls orders", `(?s)(\(witness\).*){4}`)
 	for _, p := range c.procs {

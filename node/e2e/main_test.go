@@ -49,6 +49,7 @@ var needReal = map[string]string{
 	"TestStoreOfPreviousVersionOpens":               "the previous version",
 	"TestUpgradeByRolloutUnderLoad":                 "the previous version",
 	"TestUpgradeFromPreviousVersionUnderLoad":       "the previous version",
+	"TestUpgradeOfEmbeddedNodesUnderLoad":           "the previous version",
 }
 
 var (

@@ -16,26 +16,16 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 
+	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/previous"
 )
 
-// previousCommit is release 0.2.1. Every change must keep the upgrade from it working, and the way back.
-const previousCommit = "a6389309"
-
-// buildPrevious builds the binary of previousCommit.
-func buildPrevious(t *testing.T) string {
+func previousPrograms(t *testing.T) programs {
 	t.Helper()
-	if exec.Command("git", "cat-file", "-e", previousCommit).Run() != nil {
-		t.Skipf("SKIPPED: this copy of the repository lacks commit %s: run git fetch --unshallow", previousCommit)
-	}
 	dir := t.TempDir()
-	script := fmt.Sprintf(
-		"git -C ../.. archive %s | tar -x -C %s && cd %[2]s && CGO_ENABLED=0 go build -trimpath -buildvcs=false ./cmd/cairn",
-		previousCommit, dir)
-	if out, err := exec.Command("bash", "-o", "pipefail", "-c", script).CombinedOutput(); err != nil {
-		t.Fatalf("build %s: %v\n%s", previousCommit, err, out)
-	}
-	return filepath.Join(dir, "cairn")
+	previous.Build(t, dir, "cairn", "shardkv")
+	return programsIn(dir)
 }
 
 func (c *cluster) etcdTraffic() *traffic {
@@ -53,9 +43,22 @@ func (c *cluster) etcdTraffic() *traffic {
 	})
 }
 
-// replaceBinary restarts a node with another binary as an operator does by hand: hold, drain, restart, uncordon. The
-// parameter at is the node that receives the request for the hold.
-func (c *cluster) replaceBinary(p, at *proc, exe string) {
+// clientTraffic writes through Cairn's Go client.
+func (c *cluster) clientTraffic() *traffic {
+	kv := c.cairnClient(client.Config{}).Keyspace("default")
+	put := func(ctx context.Context, key string) error {
+		_, err := kv.Put(ctx, "client/"+key, []byte(key))
+		return err
+	}
+	return startTraffic(c.t, 8, 100*time.Millisecond, put, func(ctx context.Context, key string) (string, error) {
+		item, _, err := kv.Get(ctx, "client/"+key)
+		return string(item.Value), err
+	})
+}
+
+// replacePrograms restarts a node and its database with another version, as "With your own tools" in
+// docs/how-to/upgrade.md describes. The parameter at is the node that receives the request for the hold.
+func (c *cluster) replacePrograms(p, at *proc, version programs) {
 	c.t.Helper()
 	var hold struct {
 		ID uint64 `json:"hold_op"`
@@ -64,17 +67,25 @@ func (c *cluster) replaceBinary(p, at *proc, exe string) {
 		out, err := run(time.Minute, "node", "safe-to-stop", p.name, "--hold", "10m", "-o", "json", "--host", at.addr)
 		return errors.Join(err, json.Unmarshal([]byte(out), &hold))
 	})
-	c.want(p, "node", "drain", p.name, "--wait")
-	if code := p.term(); code != 0 {
-		c.t.Errorf("%s: got exit code %d after SIGTERM", p.name, code)
+	stop := func(p *proc) {
+		if code := p.term(); code != 0 {
+			c.t.Errorf("%s: got exit code %d after SIGTERM", p.name, code)
+		}
 	}
-	p.exe = exe
+	c.t.Logf("%s: restarting %s", time.Now().Format("15:04:05.000"), p.name)
+	stop(p)
+	if p.agent == nil { // the database embeds the node
+		p.exe = version.shardKV
+	} else {
+		stop(p.agent)
+		p.exe, p.agent.exe = version.cairn, version.shardKV
+		p.agent.start()
+	}
 	p.start()
 	c.eventually(time.Minute, func() error {
-		_, err := run(time.Minute, "node", "uncordon", p.name, "--host", p.addr)
+		_, err := run(time.Minute, "op", "cancel", fmt.Sprint(hold.ID), "--host", p.addr)
 		return err
 	})
-	c.want(p, "op", "cancel", fmt.Sprint(hold.ID))
 }
 
 // useWholeAPI uses each service through each node, with a watch at the next one.
@@ -110,7 +121,7 @@ func (c *cluster) useWholeAPI(name string) {
 		"keyspace create %s --sharded",
 		"range split --keyspace %s --key m",
 		"range merge --keyspace %s --key a",
-		"policy set --keyspace %s replicas=5",
+		"policy set --keyspace %s replicas=" + fmt.Sprint(len(c.procs)),
 		"shard ls orders",
 		"events",
 		"debug check",
@@ -121,49 +132,63 @@ func (c *cluster) useWholeAPI(name string) {
 	}
 }
 
-// Five nodes with a database go from the previous version to this one and back, under load. After finalizing there is
-// no way back.
-func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
-	needQuietMachine(t)
-	previous := buildPrevious(t)
-	c := startAgents(t, 5, previous)
-	c.awaitOutput(`(?s)(active +0\.2\.1.*){5}`, "status")
+// upgradeUnderLoad takes a cluster from the previous version to this one, back, and forward again, and finalizes the
+// upgrade. No request of etcd's client, of Cairn's client or of the database's client may fail.
+func (c *cluster) upgradeUnderLoad(old, current programs) {
+	awaitAllRun := func(release string) {
+		c.awaitOutput(fmt.Sprintf(`(?s)(active +%s .*){%d}`, regexp.QuoteMeta(release), len(c.procs)), "status")
+	}
+	awaitAllRun(previous.Release)
 	c.wantOutput("exit 0", "shard-group create orders --shards 10 --wait")
-	loads := []*traffic{c.etcdTraffic(), c.databaseTraffic("orders", 4)}
+	loads := []*traffic{c.etcdTraffic(), c.clientTraffic(), c.databaseTraffic("orders", 4)}
 
 	for i, p := range c.procs {
-		if c.replaceBinary(p, p, binary); i == 1 {
+		if c.replacePrograms(p, p, current); i == 1 {
 			c.useWholeAPI("up")
-			c.wantOutput("exit 0", "debug bundle "+filepath.Join(t.TempDir(), "bundle.zip"))
+			c.wantOutput("exit 0", "debug bundle "+filepath.Join(c.t.TempDir(), "bundle.zip"))
 			c.wantOutput(`db\d last ran 0\.2\.1.*\nexit 1`, "upgrade finalize")
 		}
 	}
 	c.awaitOutput(`cluster version 0\.2; all nodes run .*going back is possible`, "upgrade status")
 	for i, p := range c.procs {
-		if c.replaceBinary(p, c.procs[0], previous); i == 1 {
+		if c.replacePrograms(p, c.procs[0], old); i == 1 {
 			c.useWholeAPI("down")
 		}
 	}
-	for _, l := range loads {
-		l.end()
-	}
-
+	awaitAllRun(previous.Release)
 	for _, p := range c.procs {
-		p.kill()
-		p.exe = binary
-		p.start()
+		c.replacePrograms(p, p, current)
 	}
 	c.awaitOutput(`cluster version 0\.3 finalized`, "upgrade finalize")
 	c.setConfig("orders", "commit_delay: 1ms")
 	// After this rollout, each node has also learned the version.
-	c.roll("5 of 5 nodes changed", "config rollout orders --stages 1 --settle 1ms --bake 3s")
+	c.roll(fmt.Sprintf("%d of %[1]d nodes changed", len(c.procs)), "config rollout orders --stages 1"+quick)
+	c.useWholeAPI("finalized")
+	for _, l := range loads {
+		l.end()
+	}
+}
+
+func TestUpgradeOfEmbeddedNodesUnderLoad(t *testing.T) {
+	needQuietMachine(t)
+	old, current := previousPrograms(t), currentPrograms(t)
+	old.startDatabase(t, "orders", "orders", "orders").upgradeUnderLoad(old, current)
+}
+
+// Five nodes are upgraded together with their agents. After finalizing there is no way back.
+func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
+	needQuietMachine(t)
+	old, current := previousPrograms(t), currentPrograms(t)
+	c := old.startAgents(t, 5)
+	c.upgradeUnderLoad(old, current)
+
 	newcomer := newProc(t, "db6", freeAddrs(t, 1)[0], "--join", c.procs[1].addr)
 	c.procs[0].kill()
 	for p, want := range map[*proc]string{
 		c.procs[0]: "written by a newer version",
 		newcomer:   "older than the cluster",
 	} {
-		p.exe = previous
+		p.exe = old.cairn
 		if p.start(); p.wait(time.Minute) != 10 || !strings.Contains(p.log.String(), want) {
 			t.Errorf("%s with the previous binary: want exit code 10 and %q", p.name, want)
 		}

@@ -32,14 +32,31 @@ func shardKV() string { return filepath.Join(filepath.Dir(binary), "shardkv") }
 // startDatabase starts the processes db1, db2, … of the sample database, each with storage for one group.
 func startDatabase(t *testing.T, groups ...string) *cluster {
 	t.Helper()
+	return currentPrograms(t).startDatabase(t, groups...)
+}
+
+// programs contains the paths of the binaries of one version.
+type programs struct{ cairn, shardKV string }
+
+func programsIn(dir string) programs {
+	return programs{cairn: filepath.Join(dir, "cairn"), shardKV: filepath.Join(dir, "shardkv")}
+}
+
+func currentPrograms(t *testing.T) programs {
+	t.Helper()
 	if out, err := buildShardKV(); err != nil {
 		t.Fatalf("build shardkv: %v\n%s", err, out)
 	}
+	return programsIn(filepath.Dir(binary))
+}
+
+func (v programs) startDatabase(t *testing.T, groups ...string) *cluster {
+	t.Helper()
 	c, n := &cluster{t: t}, len(groups)
 	addrs := freeAddrs(t, 2*n)
 	for i, group := range groups {
 		p := newProc(t, fmt.Sprint("db", i+1), addrs[i])
-		p.exe = shardKV()
+		p.exe = v.shardKV
 		p.args = []string{
 			"serve", "--name", p.name, "--dir", p.store, "--group", group, "--cairn", p.addr,
 			"--join", strings.Join(addrs[:n], ","), "--listen", addrs[n+i],
@@ -52,22 +69,20 @@ func startDatabase(t *testing.T, groups ...string) *cluster {
 	return c
 }
 
-// startAgents starts the nodes db1, db2, … from a binary, each with the sample database in a separate process, as the
-// agent of the group orders.
-func startAgents(t *testing.T, n int, exe string) *cluster {
+// startAgents starts the nodes db1, db2, …, each with the sample database in a separate process, as the agent of the
+// group orders.
+func (v programs) startAgents(t *testing.T, n int) *cluster {
 	t.Helper()
-	if out, err := buildShardKV(); err != nil {
-		t.Fatalf("build shardkv: %v\n%s", err, out)
-	}
 	c, addrs, sockets := &cluster{t: t}, freeAddrs(t, 2*n), shortDir(t)
 	for i, addr := range addrs[:n] {
 		name, endpoint := fmt.Sprint("db", i+1), addrs[n+i]
 		socket := filepath.Join(sockets, name)
-		c.background(shardKV(), fmt.Sprintf("serve --dir %s --listen %s --socket %s", dataDir(t), endpoint, socket))
+		agent := c.background(v.shardKV,
+			fmt.Sprintf("serve --dir %s --listen %s --socket %s", dataDir(t), endpoint, socket))
 		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:n], ","),
 			"--bootstrap-expect", fmt.Sprint(n),
 			"--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
-		p.exe = exe
+		p.exe, p.agent, agent.name = v.cairn, agent, name+"-agent"
 		p.start()
 		c.procs = append(c.procs, p)
 	}
@@ -79,7 +94,7 @@ func startAgents(t *testing.T, n int, exe string) *cluster {
 // shard would fail over.
 func TestHandOverWaitsForRestartedNode(t *testing.T) {
 	t.Parallel()
-	c := startAgents(t, 3, binary)
+	c := currentPrograms(t).startAgents(t, 3)
 	c.awaitOutput(`(?s)(active.*){3}`, "status")
 	c.wantOutput("exit 0", "policy set balance=off")
 	c.wantOutput("exit 0", "shard-group create orders --shards 1 --wait")

@@ -1,0 +1,233 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/internal/previous"
+)
+
+// These tests follow docs/how-to/upgrade.md, with the real nodes, agents and module of the previous version.
+
+// The restart command replaces each agent with its node. The new agents first run with the old module, and after the
+// way back, the old agents run with the new module.
+func TestPreviousVersionUpgradesAndGoesBack(t *testing.T) {
+	c := startPreviousVersion(t, true /* restartAgents */)
+	c.upgradeTo(c.release)
+	c.wantAgents(c.release)
+	c.installModule(c.release)
+	c.upgradeTo(previous.Release)
+	c.wantAgents(previous.Release)
+	c.upgradeTo(c.release)
+	c.wantAgents(c.release)
+	c.finalize()
+	c.verify()
+}
+
+// Without a restart command, the old agents serve a finalized cluster until the operator replaces them.
+func TestPreviousVersionOfAgentOutlastsUpgrade(t *testing.T) {
+	c := startPreviousVersion(t, false /* restartAgents */)
+	c.upgradeTo(c.release)
+	c.finalize()
+	c.wantAgents(previous.Release)
+	for _, m := range c.machines {
+		c.awaitOutput("node safe-to-stop " + m.name)
+		m.stopCairn(syscall.SIGTERM)
+		_, err := m.agent("stop")
+		c.must(err)
+		m.start()
+		c.awaitCommits()
+	}
+	c.wantAgents(c.release)
+	c.verify()
+}
+
+// upgradingCluster has both versions installed, and clients that insert distinct rows into the table t.
+type upgradingCluster struct {
+	*cluster
+	release       string // of this source tree
+	binaries      string // the directory for --binaries
+	firstTimeline int    // when the clients started
+	firstCounts   map[string]int
+	stopClients   func()
+	lastRow       atomic.Int64
+
+	mu           sync.Mutex
+	acknowledged []string
+	failures     []failedSession
+	lastCommit   time.Time
+	longestPause time.Duration
+}
+
+type failedSession struct {
+	client, timeline int
+	err              error
+}
+
+// Messages that the agents of both versions log.
+const logSwitchover, logClone, logRewind = "handing over", "cloning the leader", "rewinding"
+
+const sqlTimelineNumber = "select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
+
+func startPreviousVersion(t *testing.T, restartAgents bool) *upgradingCluster {
+	t.Parallel()
+	c := &upgradingCluster{cluster: newCluster(t, 3)}
+	banner, err := run(exec.Command(filepath.Join(tools, "cairn"), "version"))
+	c.must(err)
+	c.release = strings.TrimSuffix(strings.Fields(banner)[1], ",")
+	c.binaries = filepath.Join(c.dir, "binaries")
+	previous.Build(t, filepath.Join(c.binaries, previous.Release), "cairn", "cairn-postgres")
+	c.must(os.Symlink(tools, filepath.Join(c.binaries, c.release)))
+	module := c.installModule(previous.Release)
+	for _, m := range c.machines {
+		m.program = filepath.Join(c.binaries, previous.Release, "cairn")
+		m.config["module"] = module
+		m.flags = []string{"--binaries", c.binaries}
+		if restartAgents { // the package has already replaced the program in PATH
+			m.flags = append(m.flags, "--restart-command", tools+"/cairn-postgres stop "+m.path("postgres.yaml"))
+		}
+		m.start()
+	}
+	c.create()
+	c.healthy().exec("create table t (v text)")
+	c.wantAgents(previous.Release)
+	c.firstTimeline, c.firstCounts = c.timeline(), c.countMessages()
+
+	ctx, cancel := context.WithCancel(context.Background())
+	var clients sync.WaitGroup
+	c.stopClients, c.lastCommit = func() { cancel(); clients.Wait() }, time.Now()
+	t.Cleanup(c.stopClients)
+	for client := range 4 {
+		clients.Go(func() {
+			for retry := time.Tick(50 * time.Millisecond); ctx.Err() == nil; <-retry {
+				c.runSession(ctx, client)
+			}
+		})
+	}
+	c.awaitCommits()
+	return c
+}
+
+// installModule builds the module of a release, and returns its path. Each server loads it at its next start.
+func (c *upgradingCluster) installModule(release string) string {
+	path := filepath.Join(c.dir, "cairn.so")
+	_, err := run(exec.Command(filepath.Join(c.binaries, release, "cairn-postgres"),
+		"install-module", "--bin-dir", *binDir, "--output", path))
+	c.must(err)
+	return path
+}
+
+// runSession connects to the primary, if there is one, and inserts rows until a statement fails or ctx ends.
+func (c *upgradingCluster) runSession(ctx context.Context, client int) {
+	conn, err := pgx.Connect(ctx, c.primaryConninfo())
+	if err != nil {
+		return
+	}
+	defer conn.Close(context.Background())
+	var timeline int
+	if conn.QueryRow(ctx, sqlTimelineNumber).Scan(&timeline) != nil {
+		return // like the driver's search for the primary, this is a part of connecting
+	}
+	for tick := time.Tick(20 * time.Millisecond); err == nil && ctx.Err() == nil; <-tick {
+		row := fmt.Sprint(c.lastRow.Add(1))
+		_, err = query(conn, "insert into t values ("+row+")")
+		c.mu.Lock()
+		if err != nil {
+			c.failures = append(c.failures, failedSession{client, timeline, err})
+		} else {
+			c.acknowledged = append(c.acknowledged, row)
+			c.longestPause, c.lastCommit = max(c.longestPause, time.Since(c.lastCommit)), time.Now()
+		}
+		c.mu.Unlock()
+	}
+}
+
+// awaitCommits waits until all copies are healthy, and the clients have committed since then.
+func (c *upgradingCluster) awaitCommits() {
+	c.Helper()
+	c.healthy().awaitValue(fmt.Sprint("select count(*) >= 50 from t where v::int > ", c.lastRow.Load()), "t")
+}
+
+func (c *upgradingCluster) upgradeTo(release string) {
+	c.Helper()
+	const quick = " --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0"
+	c.must(contains(fmt.Sprint(c.try(strings.Fields("upgrade start "+release+quick)...)), "3 of 3 nodes changed"))
+	c.awaitCommits()
+}
+
+// finalize raises the cluster version, and then switches over, so that a new epoch begins under that version.
+func (c *upgradingCluster) finalize() {
+	c.Helper()
+	c.must(contains(c.cairn("upgrade", "finalize"), "finalized"))
+	c.awaitCommits()
+	c.transfer(c.others(c.primary())[0])
+	c.awaitCommits()
+}
+
+// wantAgents checks the version of the running agents. The command status warns if it differs from its own.
+func (c *upgradingCluster) wantAgents(release string) {
+	c.Helper()
+	for _, m := range c.machines {
+		out, err := exec.Command(filepath.Join(c.binaries, release, "cairn-postgres"),
+			"status", m.path("postgres.yaml")).CombinedOutput()
+		if err != nil || strings.Contains(string(out), "the agent runs") {
+			c.Fatalf("%s: got %s, error %v, want an agent of %s", m.name, out, err, release)
+		}
+	}
+}
+
+func (c *upgradingCluster) timeline() (number int) {
+	_, err := fmt.Sscan(c.primary().exec(sqlTimelineNumber), &number)
+	c.must(err)
+	return number
+}
+
+// countMessages returns how often the agents have logged each message since the clients started.
+func (c *upgradingCluster) countMessages() map[string]int {
+	counts := map[string]int{}
+	for _, message := range []string{logSwitchover, logClone, logRewind} {
+		counts[message] = -c.firstCounts[message]
+		for _, m := range c.machines {
+			counts[message] += strings.Count(m.read("pg/agent.log"), message)
+		}
+	}
+	return counts
+}
+
+// verify stops the clients. Each new timeline must come from a switchover, which may end one session of each client.
+// No other statement may have failed, and every copy must have all acknowledged rows.
+func (c *upgradingCluster) verify() {
+	c.stopClients()
+	last, counts := c.timeline(), c.countMessages()
+	if counts[logSwitchover] != last-c.firstTimeline || counts[logClone]+counts[logRewind] > 0 {
+		c.Errorf("got %d new timelines and the messages %v, want one switchover for each, and no clone or rewind\n%s",
+			last-c.firstTimeline, counts, c.cairn("events", "--shard", "pg/0"))
+	}
+	endedOn := map[int]int{} // by client: the timeline of its last failed session
+	for _, f := range c.failures {
+		if f.timeline == last || f.timeline == endedOn[f.client] {
+			c.Errorf("client %d failed on timeline %d without a switchover: %v", f.client, f.timeline, f.err)
+		}
+		endedOn[f.client] = f.timeline
+	}
+	rows := strings.Join(c.acknowledged, ",")
+	c.primary().exec("create table acknowledged as select unnest('{" + rows + "}'::text[])")
+	for _, m := range c.machines {
+		m.awaitValue("select count(*) from (table acknowledged except table t) lost", "0")
+	}
+	c.Logf("%d commits; %d switchovers ended %d sessions; the longest time without a commit was %s",
+		len(c.acknowledged), counts[logSwitchover], len(c.failures), c.longestPause.Round(time.Millisecond))
+}
