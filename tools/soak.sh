@@ -2,6 +2,7 @@
 # Runs the checks that are too long or too random for .ci/run, for about the given time, such as 90m or 3h.
 #
 # The long checks get up to two thirds of the time, in a random order, and a search with fresh seeds gets the rest.
+# All of them take about three hours on two cores, so further arguments can name the checks that come first.
 # A failure does not end the run. The last lines list what has passed, what has failed, and what did not fit.
 set -uo pipefail
 cd "$(dirname "$0")/.."
@@ -15,8 +16,34 @@ length=$((BASH_REMATCH[1] * 60))
 
 seed=$(date +%s) logs=out/soak summary='' status=0
 export GOFLAGS="${GOFLAGS:-} -count=1"
-unset FOR MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
+unset FOR CHECKS MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
+
+# Each line has the name of a check, and its arguments for make.
+checks="test test
+e2e-real e2e E2E_FLAGS=-real
+e2e-virtual e2e E2E_FLAGS=-seed=$seed
+invariants test SUITE=invariants
+mutants mutants MUTANT_FLAGS=--tests
+race test SUITE=race
+fuzz fuzz FUZZTIME=5s
+sim sim N=3000 FIRST=$seed
+rollouts e2e SUITE=rollouts
+previous-postgres test-servers RUN=TestPreviousVersion
+servers test-servers
+newest-postgres test-servers POSTGRES=newest
+failover bench SUITE=postgres BENCH_FLAGS=--quick
+jepsen jepsen SUITE=quick
+jepsen-splits jepsen SUITE=splits
+search-splits search N=300 FIRST=$seed SEARCH_FLAGS=--splits"
+
+first=
+for name in "${@:2}"; do
+	if ! first+=$(grep -- "^$name " <<<"$checks")$'\n'; then
+		echo "unknown check \"$name\" (valid checks: $(cut -d ' ' -f 1 <<<"$checks" | xargs))" >&2
+		exit 2
+	fi
+done
 
 # check NAME ARGUMENT... runs make with the arguments, and keeps its output.
 check() {
@@ -34,24 +61,7 @@ while read -r name arguments; do
 	else
 		summary+="$name: NOT RUN, for lack of time"$'\n'
 	fi
-done < <(shuf <<END
-test test
-e2e-real e2e E2E_FLAGS=-real
-e2e-virtual e2e E2E_FLAGS=-seed=$seed
-invariants test SUITE=invariants
-mutants mutants MUTANT_FLAGS=--tests
-race test SUITE=race
-fuzz fuzz FUZZTIME=5s
-sim sim N=3000 FIRST=$seed
-rollouts e2e SUITE=rollouts
-servers test-servers
-newest-postgres test-servers POSTGRES=newest
-failover bench SUITE=postgres BENCH_FLAGS=--quick
-jepsen jepsen SUITE=quick
-jepsen-splits jepsen SUITE=splits
-search-splits search N=300 FIRST=$seed SEARCH_FLAGS=--splits
-END
-)
+done < <({ printf %s "$first"; shuf <<<"$checks"; } | awk '!seen[$1]++')
 check search search FIRST="$seed" N=0 SEARCH_FLAGS="--keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"
 printf '\n%s' "$summary"
 exit $status

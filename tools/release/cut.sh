@@ -16,6 +16,8 @@ grep -q '^- ' <<<"$notes" || fail "describe the changes under Unreleased in CHAN
 type {x86_64,aarch64}-linux-gnu-gcc >/dev/null || fail "install the cross compiler"
 tools/install-postgres.sh 15 16 17 18
 
+# The sample output in the documentation shows the version too. Spaces keep the columns of its tables aligned.
+git ls-files -z 'docs/*.md' | xargs -0 sed -i -e "s/$version-dev  /$version      /g" -e "s/$version-dev/$version/g"
 sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
 sed -i -E "s/(cairn:|cairn-postgres:)[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" \
 	deploy/kubernetes/{cairn,postgres/postgres}.yaml
