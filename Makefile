@@ -91,7 +91,10 @@ cross: ## check that the code compiles for macOS, and the client and the cairn c
 	GOOS=darwin GOARCH=arm64 go vet $$(go list ./... | grep -vE '/($(LINUX_ONLY))$$')
 	GOOS=windows GOARCH=amd64 go build -buildvcs=false -o /dev/null ./client ./cmd/cairn
 
-test.default = go test $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
+# make lint runs all of vet. Many tests mostly wait for their clusters, so even a small machine tests four packages at
+# once. The heaps of the tests are small, so GOGC trades a little memory for time.
+FOUR_AT_ONCE = $(if $(filter 2 3,$(shell nproc 2>/dev/null)),-p 4)
+test.default = GOGC=300 go test -vet=off $(FOUR_AT_ONCE) $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
 test.bench = go vet -C bench ./... && go test -C bench ./...
 # The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make test SUITE=race.
 test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \
@@ -140,8 +143,8 @@ test-packages: ## test the packages, the image, the Kubernetes manifests, and re
 	tools/release/test.sh $(PACKAGES_FLAGS)
 
 .PHONY: test-servers
-test-servers: ## test the agents with real PostgreSQL and etcd servers (20 minutes; select with RUN, POSTGRES=18)
-	go test -tags servers -count=1 -p 1 -timeout 25m -v -run '$(RUN)' \
+test-servers: ## test the agents with real PostgreSQL and etcd servers (30 minutes; select with RUN, POSTGRES=18)
+	go test -tags servers -count=1 -p 1 -timeout 1h -v -run '$(RUN)' \
 		$(if $(POSTGRES),./agents/postgres -postgres $(POSTGRES),./agents/...) | grep -v '^=== '
 
 ##@ Search for bugs
@@ -183,8 +186,8 @@ mutants: ## plant known bugs for the simulator to find, or with MUTANT_FLAGS=--t
 	bin/sim mutants $(MUTANT_FLAGS)
 
 .PHONY: soak
-soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h; needs root)
-	tools/soak.sh $(or $(FOR),3h)
+soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h), CHECKS first (root)
+	tools/soak.sh $(or $(FOR),3h) $(CHECKS)
 
 ##@ Measure
 

@@ -242,6 +242,7 @@ func TestRolloutsOfDatabaseUnderLoad(t *testing.T) {
 // Documents reach files and HTTP clients with their overlays and secrets. Checks, drift, a time to live and the loss of
 // the driver work as documented.
 func TestConfigFiles(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	addrs := freeAddrs(t, 3)
 	c := &cluster{t: t}
@@ -334,6 +335,7 @@ func httpGet(t *testing.T, url string) string {
 // A single node restarts only when forced to. Its command runs while it is stopped, and the supervisor gets the exit
 // code for a restart.
 func TestForcedRestartOfSupervisedNode(t *testing.T) {
+	t.Parallel()
 	mark := filepath.Join(t.TempDir(), "mark")
 	c := startCluster(t, 1, "--supervised", "--restart-command", "touch "+mark)
 	c.wantOutput("add --force to accept the downtime\nexit 1", "restart --all")

@@ -20,6 +20,7 @@ import (
 
 // TestSecureCluster follows "Start with one node" in docs/how-to/start-cluster.md, on loopback.
 func TestSecureCluster(t *testing.T) {
+	t.Parallel()
 	addrs := freeAddrs(t, 2)
 	db1 := newProc(t, "db1", addrs[0], "--secure", "--bootstrap-expect", "1")
 	db1.start()

@@ -10,6 +10,7 @@ import (
 )
 
 func TestNodesStartFromSettingsFiles(t *testing.T) {
+	t.Parallel()
 	startSecureNodes(t, func(p *proc, join, token string) {
 		const text = "store: %s\nname: %s\nadvertise: %s\njoin: [%s]\nbootstrap-expect: 3\ntoken: %s\n"
 		file := filepath.Join(t.TempDir(), "node.yaml")
@@ -19,6 +20,7 @@ func TestNodesStartFromSettingsFiles(t *testing.T) {
 }
 
 func TestNodesStartFromVariables(t *testing.T) {
+	t.Parallel()
 	startSecureNodes(t, func(p *proc, join, token string) {
 		p.args = []string{"start"}
 		p.env = []string{
@@ -87,6 +89,7 @@ func TestBadSettingsLeaveStoreUntouched(t *testing.T) {
 }
 
 func TestRestartReadsSettingsAgain(t *testing.T) {
+	t.Parallel()
 	for name, flags := range map[string][]string{"exec": nil, "launcher": {"--binaries", t.TempDir()}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -62,6 +62,7 @@ func unpack(t *testing.T, file, dir string) {
 // keyspaces, one of them sharded and split; then deletions, a compaction, leases and a policy. Release 0.2.1 then
 // opened it, and finalized the upgrade.
 func TestStoreOfPreviousVersionOpens(t *testing.T) {
+	t.Parallel()
 	addrs := freeAddrs(t, 2)
 	p := newProc(t, addrs[0], addrs[0], "--listen-keyspace", "shards="+addrs[1])
 	unpack(t, "testdata/store-0.2.1.tar.gz", p.store)
