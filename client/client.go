@@ -51,6 +51,7 @@ type Stats struct {
 	Direct    uint64 // of these, successful ones sent directly to the range's leader
 	Retried   uint64 // tries after the first
 	Ambiguous uint64 // writes with unknown outcome
+	Batched   uint64 // tries that were put into batches
 }
 
 // Stats returns the current counters.
@@ -60,5 +61,6 @@ func (c *Client) Stats() Stats {
 		Direct:    c.stats.direct.Load(),
 		Retried:   c.stats.retried.Load(),
 		Ambiguous: c.stats.ambiguous.Load(),
+		Batched:   c.conns.batched.Load(),
 	}
 }

@@ -28,10 +28,27 @@ type Config struct {
 	// cluster.
 	Credentials credentials.TransportCredentials
 	// DialOptions are added to the client's own options, for example interceptors. The client's own take precedence.
+	// With any such option, requests are sent in batches only if Batching is BatchingOn.
 	DialOptions []grpc.DialOption
 	// CachedRanges limits the cached descriptors, a few hundred bytes each. Default: 100,000.
 	CachedRanges int
+	// Batching selects whether concurrent requests to a node are sent in batches. Default: BatchingAuto.
+	Batching Batching
 }
+
+// Batching is a value of Config.Batching.
+type Batching int
+
+const (
+	// BatchingAuto is BatchingOn if Config.DialOptions is empty, and otherwise BatchingOff. The client cannot tell
+	// whether an option needs a gRPC call for each request.
+	BatchingAuto Batching = iota
+	// BatchingOn sends concurrent requests in batches. Unary interceptors still see each request. Stats handlers and
+	// per-RPC credentials see only the stream that carries the batches, and not the contexts of its requests.
+	BatchingOn
+	// BatchingOff sends each request as a separate gRPC call.
+	BatchingOff
+)
 
 // EnsureDefaults sets fields that are zero.
 func (c *Config) EnsureDefaults() {
@@ -61,6 +78,9 @@ func (c *Config) Validate() error {
 	}
 	if c.CachedRanges < 0 {
 		errs = append(errs, fmt.Errorf("negative CachedRanges %d", c.CachedRanges))
+	}
+	if c.Batching < BatchingAuto || c.Batching > BatchingOff {
+		errs = append(errs, fmt.Errorf("unknown Batching %d", c.Batching))
 	}
 	return errors.Join(errs...)
 }

@@ -12,12 +12,14 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/batch"
 )
 
 // conns holds one connection per node address, opened on first use. gRPC idles unused connections. If there are too
 // many, the least recently used one without pending requests is closed.
 type conns struct {
-	cfg *Config
+	cfg     *Config
+	batched atomic.Uint64 // see Stats.Batched
 
 	mu     sync.Mutex
 	byAddr map[string]*conn
@@ -82,10 +84,15 @@ func (c *conns) evict() {
 	}
 }
 
-// options returns the dial options of all connections. They disable gRPC's retries, except the transparent ones for
+// options returns the dial options of a new connection. They disable gRPC's retries, except the transparent ones for
 // requests that never reached a node: outcome.go alone decides what may be resent.
 func (c *conns) options() []grpc.DialOption {
-	return append(slices.Clone(c.cfg.DialOptions),
+	options := slices.Clone(c.cfg.DialOptions)
+	if c.cfg.Batching == BatchingOn || c.cfg.Batching == BatchingAuto && len(options) == 0 {
+		sender := batch.NewSender(minBatchedRequests, &c.batched)
+		options = append(options, grpc.WithChainUnaryInterceptor(sender.Intercept))
+	}
+	return append(options,
 		grpc.WithTransportCredentials(c.cfg.Credentials),
 		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),

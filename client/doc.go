@@ -93,6 +93,12 @@
 // key's range. Correctness never depends on that cache. After a split, a move or a change of leader, a node forwards
 // the first request, and its response updates the cache.
 //
+// # Batches
+//
+// The client sends concurrent gets, puts, deletes and transactions to a node in batches, which needs much less CPU. No
+// request waits for a batch to fill, and each keeps its own deadline, permissions and result. If a node or a proxy does
+// not accept batches, the client sends each request separately. See [Config.Batching] if you use dial options.
+//
 // # Limits
 //
 // A write is limited to 1.5 MiB (1536 KiB), and a transaction to 128 operations in up to 1024 ranges. A call whose

@@ -42,6 +42,9 @@ const (
 	// redialPause is the pause after a failed connection to a copy. It is short, because a restarted copy may soon
 	// lead.
 	redialPause = 50 * time.Millisecond
+	// minBatchedRequests is the number of pending requests to a node from which they are sent in batches. A lone
+	// request stays a unary call.
+	minBatchedRequests = 2
 	// maxResponseBytes limits a response. Use Scan for larger results.
 	maxResponseBytes = 256 << 20
 )

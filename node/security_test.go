@@ -64,7 +64,13 @@ func retry[Req, Resp any](
 
 func (c *testCluster) dial(i int, creds credentials.TransportCredentials) *grpc.ClientConn {
 	c.t.Helper()
-	conn, err := membership.DialerWith(creds)(c.cfgs[i].Listen)
+	dial := membership.DialerWith(creds)
+	if options := c.batchOptions(); options != nil {
+		dial = func(address string) (*grpc.ClientConn, error) {
+			return membership.DialWith(address, append(options, grpc.WithTransportCredentials(creds))...)
+		}
+	}
+	conn, err := dial(c.cfgs[i].Listen)
 	check(c.t, err)
 	c.t.Cleanup(func() { _ = conn.Close() })
 	return conn

@@ -139,6 +139,7 @@ func (c *testCluster) dialAs(i int, admin *grpc.ClientConn, user string) *grpc.C
 func (c *testCluster) etcd(cfg clientv3.Config) (cl *clientv3.Client) {
 	c.t.Helper()
 	cfg.Endpoints, cfg.Logger, cfg.DialTimeout = c.cfgs[0].Join, zap.NewNop(), time.Minute
+	cfg.DialOptions = append(cfg.DialOptions, c.batchOptions()...)
 	check(c.t, c.settled(func() (err error) { cl, err = clientv3.New(cfg); return err }))
 	c.t.Cleanup(func() { _ = cl.Close() })
 	return cl

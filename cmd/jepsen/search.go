@@ -152,6 +152,9 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	sum, err := search.Run(ctx, scenarios)
 	fmt.Fprintf(out, "%d of %d seeds failed %v; %.1f virtual hours in %.1f CPU minutes\n",
 		len(sum.Failed), sum.Played, sum.Failed, sum.Virtual.Hours(), sum.CPU.Minutes())
+	if sum.Batched > 0 {
+		fmt.Fprintf(out, "%d operations of the workloads were sent on streams of batches\n", sum.Batched)
+	}
 	if sum.Roles.Grows > 0 {
 		fmt.Fprintln(out, &sum.Roles)
 	}

@@ -36,6 +36,8 @@ var clockAllowed = map[string]string{
 	"kv/engine/diskfaults.go":   "injects delays of a slow disk in tests of real processes",
 	"client/clock.go":           "a session renews its lease, and tracks how long it is valid",
 	"client/pause.go":           "backoff between retries, with jitter against synchronized clients",
+	"internal/batch/sender.go":  "a client renews its streams, and pauses after one has broken",
+	"internal/batch/stream.go":  "a call carries the time until its deadline",
 	"shard/owner.go":            "runs the functions of a service, with a watchdog and backoff",
 	"shard/ownership.go":        "an owner waits for its lease",
 	"transport/peer.go":         "backoff before a reconnect, with jitter against synchronized nodes",

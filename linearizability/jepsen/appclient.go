@@ -55,6 +55,7 @@ func (c *Cluster) newClient(ctx context.Context, keyspace string, dialTimeout ti
 	return goclient.New(goclient.Config{
 		Endpoints:      addresses,
 		DialOptions:    options,
+		Batching:       goclient.BatchingOn,
 		Keyspace:       keyspace,
 		DialTimeout:    dialTimeout,
 		RequestTimeout: c.scaleTimeout(changeTimeout),
@@ -200,7 +201,7 @@ func (c *Cluster) stopAppClient(app *appClient, nemesis string) {
 	}
 	c.logger.Info("application client stopped",
 		"nemesis", nemesis, "calls", app.calls.Load(), "failed", app.failed,
-		"longest", app.longest.Round(time.Millisecond))
+		"batched", app.client.Stats().Batched, "longest", app.longest.Round(time.Millisecond))
 }
 
 // withoutClientErrors wraps a nemesis that applications must not notice. An application client runs from before the

@@ -7,11 +7,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/linearizability"
 )
 
@@ -49,7 +51,8 @@ type clientPool struct {
 	pause     time.Duration // how long each client waits after a request
 	lastID    *atomic.Int64 // last client number; numbers are unique in the run
 	workloads []*stageWorkload
-	streams   streams // watch streams shared by several clients
+	streams   streams       // watch streams shared by several clients
+	batched   atomic.Uint64 // counts the requests that were sent in batches
 
 	mu      sync.Mutex
 	since   time.Time        // only operations that started later prove the recovery of a client
@@ -193,7 +196,12 @@ func (c *caller) connect(ctx context.Context) (err error) {
 		return nil
 	}
 	all := c.pool.endpoints()
-	c.conn, err = c.pool.dial(ctx, all[c.node%len(all)], c.keyspace)
+	var options []grpc.DialOption
+	if c.workloadIndex%2 == 1 { // each history mixes unary calls with requests on streams of batches
+		sender := batch.NewSender(1 /* minCalls */, &c.pool.batched)
+		options = append(options, grpc.WithUnaryInterceptor(sender.Intercept))
+	}
+	c.conn, err = c.pool.dial(ctx, all[c.node%len(all)], c.keyspace, options...)
 	return err
 }
 

@@ -66,15 +66,15 @@ type nodeConn struct {
 
 // dial opens a connection and waits until it is ready. A stopped node is thus detected before a request is sent, which
 // avoids an unknown outcome.
-func (d dialer) dial(ctx context.Context, address string, ks keyspace) (*nodeConn, error) {
-	conn, err := grpc.NewClient("passthrough:///"+address,
+func (d dialer) dial(ctx context.Context, address string, ks keyspace, options ...grpc.DialOption) (*nodeConn, error) {
+	conn, err := grpc.NewClient("passthrough:///"+address, append(options,
 		grpc.WithTransportCredentials(d.transport()),
 		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: dialTimeout}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
-	)
+	)...)
 	if err != nil {
 		return nil, fmt.Errorf("%w to %s: %w", errNoConnection, address, err)
 	}

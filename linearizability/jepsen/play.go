@@ -36,6 +36,7 @@ type Outcome struct {
 	Reached  []string      `json:"reached"` // the messages that processes have logged
 	Roles    *Roles        `json:"roles,omitempty"`
 	Cuts     CutTotals     `json:"cuts,omitempty"`
+	Batched  uint64        `json:"batched,omitempty"` // see StageReport
 }
 
 // Play runs the scenario file of the working directory in this process. The binary must have been built by Build.
@@ -63,6 +64,9 @@ func Play() error {
 		if report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
 			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
 			out.Roles, out.Cuts = report.Roles, report.Cuts
+			for _, stage := range report.Stages {
+				out.Batched += stage.Batched
+			}
 		}
 	})
 	if err = errors.Join(err, failure); err != nil {

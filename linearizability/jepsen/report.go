@@ -70,6 +70,7 @@ type StageReport struct {
 	From       float64       `json:"from"` // seconds since the start of the run
 	To         float64       `json:"to"`
 	Operations Counts        `json:"operations"`
+	Batched    uint64        `json:"batched"` // the operations that were sent on streams of batches
 	Checked    int           `json:"checked"`
 	Check      float64       `json:"check_seconds"`
 	Events     int64         `json:"watch_events"`

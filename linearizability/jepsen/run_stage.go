@@ -61,7 +61,7 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 	if e := record.close(); e != nil {
 		r.report.fail(s.Number, "harness", "%v", e)
 	}
-	rep.To = r.now()
+	rep.To, rep.Batched = r.now(), pool.batched.Load()
 	carried := len(r.unknownWrites)
 	r.unknownWrites = record.carriedOver()
 	if r.cluster != nil && r.cluster.cutter != nil {
@@ -73,7 +73,7 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 		"number", s.Number, "name", s.Name, "ok", rep.Operations.OK, "failed", rep.Operations.Failed,
 		"unknown", rep.Operations.Unknown, "quiet", int(rep.QuietRate), "fault", int(rep.FaultRate),
 		"recovery", fmt.Sprintf("%.1fs", rep.Recovery), "checked", rep.Checked, "in", fmt.Sprintf("%.1fs", rep.Check),
-		"failures", len(r.report.Failures))
+		"batched", rep.Batched, "failures", len(r.report.Failures))
 	return err == nil && ctx.Err() == nil
 }
 

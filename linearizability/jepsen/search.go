@@ -36,6 +36,7 @@ type Summary struct {
 	Virtual, CPU time.Duration
 	Roles        Roles           // of the scenarios with a witness
 	Cuts         CutTotals       // of the scenarios with splits
+	Batched      uint64          // see StageReport
 	reached      map[string]bool // log messages
 }
 
@@ -96,6 +97,7 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	if len(out.Failures) > 0 {
 		sum.Failed = append(sum.Failed, s.Seed)
 	}
+	sum.Batched += out.Batched
 	sum.Cuts.add(out.Cuts)
 	if out.Roles != nil {
 		sum.Roles.add(out.Roles)

@@ -52,6 +52,8 @@ var etcdMethods = map[string]Permissions{
 	"/etcdserverpb.KV/Compact":     Root,
 	"/etcdserverpb.Watch/Watch":    Keys,
 
+	"/cairn.batch.v1.Batch/Calls": Keys, // carries calls of etcd's API, and so has a keyspace and a token like them
+
 	"/etcdserverpb.Lease/LeaseGrant":      Keys,
 	"/etcdserverpb.Lease/LeaseRevoke":     Keys,
 	"/etcdserverpb.Lease/LeaseKeepAlive":  Keys,

@@ -25,6 +25,7 @@ var (
 var needReal = map[string]string{
 	"TestAlertsHaveRunbooksAndTests":                "the files of this repository",
 	"TestBadSettingsLeaveStoreUntouched":            "the permissions of files",
+	"TestBatchesBehindHAProxy":                      "HAProxy",
 	"TestConfigFiles":                               "a shell",
 	"TestForcedRestartOfSupervisedNode":             "a shell",
 	"TestFullDisk":                                  "a file system of Linux",
@@ -42,6 +43,7 @@ var needReal = map[string]string{
 	"TestReleasedClusterKeepsWorking":               "the last release",
 	"TestReleasedCommandsExist":                     "the last release",
 	"TestReleasedGroupGetsWitness":                  "the last release",
+	"TestReleasedNodeGetsNoBatches":                 "the last release",
 	"TestReleasedRoutesExist":                       "the last release",
 	"TestRestartReadsSettingsAgain":                 "exec",
 	"TestRolesWaitForClusterVersion":                "a store of the previous version",

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
@@ -269,6 +270,12 @@ func (s *Server) answerStream(
 	pass, err := s.authorize(ss.Context(), info.FullMethod, nil)
 	if err != nil {
 		return admissionStatus(ss.Context(), info.FullMethod, err)
+	}
+	if info.FullMethod == batchpb.Batch_Calls_FullMethodName {
+		// Each request gets its own pass. The stream keeps none, so that it does not count against the caller's limits,
+		// and a change of permissions does not break it while writes are pending.
+		pass.End(nil)
+		return handler(srv, ss)
 	}
 	defer func() { pass.End(err) }()
 	if pass.Method.Needs == auth.Node {

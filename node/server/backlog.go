@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/batch"
 )
 
 // This file limits the memory of responses that clients have not read yet. gRPC queues a response of any size for each
@@ -27,7 +28,7 @@ type backlog struct {
 	reserve  *semaphore.Weighted // extra room that is taken only without waiting; see reserveBacklogBytes
 	retained *semaphore.Weighted // for responses that wait for room, and cannot be computed again
 	logger   *slog.Logger
-	stopping context.Context // ends all waits
+	stopping context.Context // ends all waits, and closes the streams of batches
 	stop     context.CancelFunc
 
 	mu       sync.Mutex
@@ -41,6 +42,7 @@ type connBudget struct {
 	backlog *backlog
 	socket  net.Conn
 	room    *semaphore.Weighted
+	batches *semaphore.Weighted // a separate budget for batched requests; see batch.ConnectionBytes
 	isHTTP  bool
 
 	// Guarded by backlog.mu.
@@ -65,7 +67,13 @@ func newBacklog(logger *slog.Logger) *backlog {
 }
 
 func (b *backlog) newConnBudget(socket net.Conn, http bool) *connBudget {
-	return &connBudget{backlog: b, socket: socket, room: semaphore.NewWeighted(connBacklogBytes), isHTTP: http}
+	return &connBudget{
+		backlog: b,
+		socket:  socket,
+		room:    semaphore.NewWeighted(connBacklogBytes),
+		batches: semaphore.NewWeighted(batch.ConnectionBytes),
+		isHTTP:  http,
+	}
 }
 
 // weight returns the room that a message of the given size needs.

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
@@ -26,10 +27,11 @@ type traffic struct{ received, sent atomic.Uint64 }
 func newCodec(clients *traffic) codec { return codec{encoding.GetCodecV2("proto"), clients} }
 
 // isTransportMessage reports whether a message belongs to the transport between nodes, which uses the same gRPC server
-// as clients.
+// as clients, or only carries a batch, whose requests and responses are counted one by one.
 func isTransportMessage(v any) bool {
 	switch v.(type) {
-	case *transportpb.Frame, *transportpb.FramesDone, *transportpb.StreamMessage:
+	case *transportpb.Frame, *transportpb.FramesDone, *transportpb.StreamMessage,
+		*batchpb.CallsRequest, *batchpb.CallsResponse:
 		return true
 	}
 	return false

@@ -54,7 +54,7 @@ func (k *keepAliveStream) run(ctx context.Context) error {
 				}
 				return nil
 			}
-			k.renew(ctx, batch(id, requests))
+			k.renew(ctx, keepAliveBatch(id, requests))
 		case <-ctx.Done():
 			return status.FromContextError(ctx.Err()).Err()
 		}
@@ -78,8 +78,8 @@ func receiveLeases(stream pb.Lease_LeaseKeepAliveServer, requests chan<- int64, 
 	}
 }
 
-// batch returns first and the ids queued behind it.
-func batch(first int64, requests <-chan int64) []int64 {
+// keepAliveBatch returns first and the ids queued behind it.
+func keepAliveBatch(first int64, requests <-chan int64) []int64 {
 	ids := []int64{first}
 	for len(ids) < leaseStreamQueue {
 		select {

@@ -28,11 +28,13 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
@@ -180,7 +182,9 @@ func NewServer(cfg Config) (*Server, error) {
 }
 
 func (s *Server) register() {
-	pb.RegisterKVServer(s, &kvService{services: s.services})
+	kv := &kvService{services: s.services}
+	pb.RegisterKVServer(s, kv)
+	batchpb.RegisterBatchServer(s, &batchService{server: batch.NewServer(kv, s.interceptUnary, newCodec(&s.traffic))})
 	pb.RegisterClusterServer(s, &memberService{services: s.services})
 	pb.RegisterMaintenanceServer(s, &maintenanceService{services: s.services, streams: &s.streams})
 	pb.RegisterWatchServer(s, &watchService{server: s})

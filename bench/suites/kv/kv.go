@@ -44,6 +44,9 @@ func Throughput() suite.Suite {
 Two new clusters start for each peer and number of keys. Keys have 16 bytes and are chosen uniformly, values
 have 256 bytes, and gets are linearizable.
 
+With --cairn-client, all requests to Cairn come from one instance of its Go client, which sends them to the
+leader, and in batches if they are concurrent. etcd is still measured with its own client.
+
 A server is cairn, etcd-3.6, etcd-3.7 or the path of a Cairn binary, optionally followed by flags. To check
 the method, compare etcd-3.7 with itself: every ratio must be near 1.`,
 		Rounds:     5,
