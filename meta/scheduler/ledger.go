@@ -474,12 +474,21 @@ func (s *Scheduler) OnAssigned(
 		e.lastStep, e.waitingFor, e.leaderDone = m.Doing, m.Waiting, m.Done
 		e.bytesSent, e.bytesTotal = m.BytesSent, m.BytesTotal
 	case achieved(s.ranges[id].desc, &e.decision) && (e.decision.Leader == 0 || e.decision.Leader == responder):
-		e.leaderDone = true // refused, but a former leader has already done the work
+		s.onAlreadyDone(e)
 	case m.GetDescriptor_().GetGeneration() > uint64(e.decision.Generation):
 		// The range has changed, so no leader will accept the assignment. The next pass decides again.
 		s.end(e, Abandoned, fmt.Sprintf("%s: %s", responder, m.Refused))
 	default:
 		e.accepted, e.waitingFor = false, fmt.Sprintf("%s: %s", responder, m.Refused)
+	}
+}
+
+// onAlreadyDone handles an assignment that was refused because a former leader has done the work. The entry stays while
+// the reports still name that leader. Otherwise the planner would decide again, and might move the leadership twice.
+func (s *Scheduler) onAlreadyDone(e *entry) {
+	reported, n := s.ranges[e.id].leader, s.nodes[e.decision.Leader]
+	if e.leaderDone = n == nil || reported == unknownLeader || reported == e.decision.Leader; !e.leaderDone {
+		n.nextReport = min(n.nextReport, s.now)
 	}
 }
 
