@@ -65,6 +65,9 @@ const (
 	// delay clients, because a shard's copies redirect them to the new leader.
 	publishPause    = 10 * time.Millisecond
 	maxPublishPause = 100 * time.Millisecond
+	// closedPublishDelay is how long a descriptor with a closed epoch may wait for another write to the index. The
+	// successor has usually published the next epoch by then.
+	closedPublishDelay = time.Second
 	// createBatch is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each
 	// call far below base.RequestTimeout, and limits the concurrent elections.
 	createBatch = 1000

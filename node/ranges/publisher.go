@@ -25,6 +25,7 @@ type publisher struct {
 	hasReplica func(base.RangeID) bool // reports whether this node has a replica
 	logger     *slog.Logger
 	added      chan struct{} // wakes run; capacity 1
+	deferred   chan struct{} // like added, but run waits for closedPublishDelay
 
 	mu      sync.Mutex
 	pending map[uint64]*metapb.RangeDescriptor // the newest descriptor of each range, by range ID
@@ -36,6 +37,7 @@ func newPublisher(index sysrecords.KV, hasReplica func(base.RangeID) bool, logge
 		hasReplica: hasReplica,
 		logger:     logger,
 		added:      make(chan struct{}, 1),
+		deferred:   make(chan struct{}, 1),
 		pending:    make(map[uint64]*metapb.RangeDescriptor),
 	}
 }
@@ -49,16 +51,34 @@ func (p *publisher) add(ds ...*metapb.RangeDescriptor) {
 			p.pending[d.RangeId] = d
 		}
 	}
+	wakeUp := p.deferred
+	if slices.ContainsFunc(ds, changesRoute) {
+		wakeUp = p.added
+	}
 	select {
-	case p.added <- struct{}{}:
+	case wakeUp <- struct{}{}:
 	default:
 	}
+}
+
+// changesRoute reports whether clients may be waiting for a descriptor. One that closes an epoch still names the former
+// leader, and writing it at once would compete with the hand-over for the disks. The results of a split or merge are
+// closed too, but have new spans.
+func changesRoute(d *metapb.RangeDescriptor) bool {
+	return !d.ShardLeader.GetClosed() || d.ShardLeader.Position == nil || d.Shard.GetUnsettled()
 }
 
 func (p *publisher) run(ctx context.Context) {
 	for {
 		select {
 		case <-p.added:
+		case <-p.deferred:
+			select {
+			case <-p.added:
+			case <-time.After(closedPublishDelay):
+			case <-ctx.Done():
+				return
+			}
 		case <-ctx.Done():
 			return
 		}

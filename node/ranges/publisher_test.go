@@ -5,6 +5,8 @@ import (
 	"errors"
 	"log/slog"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -60,5 +62,42 @@ func TestPublisherWritesOncePerIndexRange(t *testing.T) {
 	if err != nil || resp.Count != 999 || index.writes != 3 {
 		t.Errorf("got %d entries after %d writes, error %v; want 999 after one failed and two successful writes",
 			resp.GetCount(), index.writes, err)
+	}
+}
+
+// timedIndex reports the time of each write of one descriptor.
+type timedIndex struct {
+	sysrecords.KV
+	written chan time.Time
+}
+
+func (x timedIndex) Write(context.Context, base.KeyspaceID, []byte, *kvpb.Command) (proto.Message, error) {
+	x.written <- time.Now()
+	return &kvpb.PublishDescriptorsResponse{Handled: 1}, nil
+}
+
+func TestPublisherDelaysOnlyClosedEpochs(t *testing.T) {
+	closed := &metapb.ShardLeader{Closed: true, Position: &metapb.ShardPosition{}}
+	for name, next := range map[string]struct {
+		leader    *metapb.ShardLeader
+		unsettled bool
+		want      time.Duration
+	}{
+		"opened":       {leader: &metapb.ShardLeader{}},
+		"split":        {leader: closed, unsettled: true},
+		"still closed": {leader: closed, want: closedPublishDelay},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			index, start := timedIndex{written: make(chan time.Time, 2)}, time.Now()
+			p := newPublisher(index, func(base.RangeID) bool { return true }, slog.New(slog.DiscardHandler))
+			go p.run(t.Context())
+			p.add(&metapb.RangeDescriptor{Generation: 1, ShardLeader: closed})
+			synctest.Wait()
+			settings := &metapb.ShardSettings{Unsettled: next.unsettled}
+			p.add(&metapb.RangeDescriptor{Generation: 2, ShardLeader: next.leader, Shard: settings})
+			if got := (<-index.written).Sub(start); got != next.want {
+				t.Errorf("%s: got the first write after %s, want %s", name, got, next.want)
+			}
+		})
 	}
 }
