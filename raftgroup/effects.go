@@ -285,6 +285,9 @@ type StateChange struct {
 	Reason     string // for the event log
 	// Failover is set once, if this replica has given up on the previous leader, and has voted for Leader.
 	Failover Failover
+	// CampaignIndex is the last index of the log with which the replica has asked for votes in Term. It is 0 on a
+	// follower and during a pre-vote, and may be 0 on a leader that has hibernated.
+	CampaignIndex uint64
 }
 
 // Role is the Raft role of a replica.

@@ -411,6 +411,11 @@ func (l *Loop) reportChange(g *group) {
 	if g.destroyed || unchanged {
 		return
 	}
+	if g.role == raft.StateCandidate {
+		change.CampaignIndex = g.log.last
+	} else if g.role == raft.StateLeader && g.term == g.reported.Term {
+		change.CampaignIndex = g.reported.CampaignIndex
+	}
 	g.reported = change
 	change.Woken, g.woken = g.woken, false
 	if g.lead != 0 && g.term > g.fortification.term {

@@ -223,6 +223,9 @@ func (l *Loop) stepCommands(g *group, ps []Proposal) {
 		entries, rest = append(entries, &raftpb.Entry{Data: data}), rest[n:]
 	}
 	l.stepEntries(g, entries, ps)
+	if ps[0].Term != 0 && g.isShardRange() && !g.ownTermApplied() {
+		g.repeatProbes() // the successor in a hand-over opens its epoch, and clients wait for that
+	}
 }
 
 // rejectOtherTerms fails the proposals that require a term other than the current one, and returns the rest.

@@ -169,3 +169,15 @@ func membershipProbe(from, to base.ReplicaID, term uint64) *raftpb.Message {
 		Type: raftpb.MsgHeartbeatResp.Enum(), From: new(uint64(from)), To: new(uint64(to)), Term: new(max(1, term)),
 	}
 }
+
+// repeatProbes makes a new leader send its latest entries now. Raft would wait until each follower has acknowledged the
+// first entry of the term, which takes a round trip and a sync.
+//
+// Assumption: a heartbeat response makes a leader repeat its probe with all entries, and acknowledges none of them.
+func (g *group) repeatProbes() {
+	for _, r := range g.log.desc.GetReplicas() {
+		if id := base.ReplicaID(r.ReplicaId); id != g.replica {
+			_ = g.rawNode.Step(membershipProbe(id, g.replica, g.term))
+		}
+	}
+}

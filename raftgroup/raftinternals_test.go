@@ -377,3 +377,15 @@ func TestRaftFollowerWithoutTicksWithholdsVotes(t *testing.T) {
 	assume(t, len(out) == 1 && out[0].GetType() == raftpb.MsgPreVoteResp &&
 		!out[0].GetReject(), "it votes after ForgetLeader", "%v", out)
 }
+
+func TestHeartbeatResponseRepeatsProbe(t *testing.T) {
+	const assumption = "a heartbeat response makes a leader repeat its probe with all entries, and acknowledges none"
+	r := newRawLeader(t, false /* committed */, 1, 2, 3)
+	if err := r.Propose([]byte("open")); err != nil {
+		t.Fatal(err)
+	}
+	r.step(membershipProbe(2, 1, 6))
+	sent := r.run()
+	assume(t, len(sent) == 1 && len(sent[0].GetEntries()) == 2, assumption, "the messages %v", sent)
+	assume(t, r.Status().Progress[2].Match == 0, assumption, "the progress %v", r.Status().Progress)
+}

@@ -19,7 +19,7 @@ func (w *world) mayLead(i int) bool {
 func (w *world) propose(i int, change func(*descriptor)) bool {
 	l := &w.r[i]
 	d := l.log.last().descriptor
-	if l.log != l.applied && (!without("generation") || l.log.last().previous != l.applied) ||
+	if l.log != l.applied && !l.inherited() && (!without("generation") || l.log.last().previous != l.applied) ||
 		d.generation >= w.generations {
 		return false
 	}
@@ -29,10 +29,15 @@ func (w *world) propose(i int, change func(*descriptor)) bool {
 	return true
 }
 
-// open fences only the local copy.
+// inherited reports whether a new leader has applied its whole log, except for the empty entry of its term.
+func (r *replica) inherited() bool {
+	return r.leads && !r.ready() && r.log.last().previous == r.applied
+}
+
+// open fences only the local copy. It need not wait until the empty entry of the term has committed.
 func (w *world) open(i, _ int) bool {
 	l := &w.r[i]
-	if !l.ready() || l.log.last().epoch == l.term || l.view().majority || !w.mayLead(i) {
+	if !l.ready() && !l.inherited() || l.log.last().epoch == l.term || l.view().majority || !w.mayLead(i) {
 		return false
 	}
 	if !w.propose(i, func(d *descriptor) { d.epoch, d.leader, d.inSync = l.term, uint8(i), d.inSync|only(i) }) {

@@ -137,8 +137,8 @@ func (s *shardServer) facts() (f leadership.Facts, ok bool) {
 		Descriptor: view.Descriptor,
 		Replica:    st.Replica,
 		Term:       st.Term,
-		Leads:      st.Role == raftgroup.Leader && view.AppliedTerm == st.Term,
 	}
+	f.Leads, f.Campaigns = leadership.Standing(&st, view.Descriptor, view.AppliedIndex, view.AppliedTerm)
 	if s.process.store.Now() < s.handOverDeadline {
 		f.Successor = s.successor
 	}

@@ -16,7 +16,7 @@
 //
 // For a planned hand-over the leader stops, waits until its successor holds everything, and closes its epoch. The
 // descriptor then records the position at which the epoch ended. A successor whose copy is at exactly that position
-// need not ask the other copies.
+// need not ask the other copies, and starts during its election (standing.go).
 //
 // In a shard with witnesses, a majority of the voters says nothing about the data. Its descriptor lists the copies that
 // are in sync instead (insync.go), and that list replaces the comparison of positions (takeover.go).
@@ -95,7 +95,8 @@ type Facts struct {
 	Descriptor *metapb.RangeDescriptor // as the local replica has applied it
 	Replica    base.ReplicaID          // the local replica
 	Term       uint64                  // its Raft term
-	Leads      bool                    // the replica leads in Term, and has applied an entry of that term
+	Leads      bool                    // the replica leads in Term, and has applied all earlier terms; see Standing
+	Campaigns  bool                    // the replica is a candidate in Term after a hand-over; see Standing
 	Successor  base.ReplicaID          // the replica that should take over; 0: none
 	Down       []base.ReplicaID        // replicas whose node does not support this one
 	Elected    Elected                 // only if the database elects its leaders
@@ -153,7 +154,7 @@ type Step struct {
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
 type Copy struct {
-	// epoch is the epoch in which the replica leads the range, or 0 if it does not lead. The fields from answers to
+	// epoch is the epoch in which the replica leads the range or campaigns, or else 0. The fields from answers to
 	// chosen are reset when it changes.
 	epoch               uint64
 	answers             map[base.ReplicaID]Held // the answers to Fence
@@ -187,7 +188,7 @@ type duty struct{ observes, inSet bool }
 // Next returns the next step.
 func (c *Copy) Next(f Facts) Step {
 	epoch := uint64(0)
-	if f.Leads && !desc.IsStopped(f.Descriptor) { // answers to Fence do not outlast a stop
+	if (f.Leads || f.Campaigns) && !desc.IsStopped(f.Descriptor) { // answers to Fence do not outlast a stop
 		epoch = Epoch(f.Descriptor, f.Term)
 	}
 	if c.epoch != epoch {
@@ -222,6 +223,8 @@ func (c *Copy) Next(f Facts) Step {
 		return c.nextIfDatabaseElects(f, last)
 	case FollowsUpstream(f.Descriptor):
 		return c.followUpstream(f)
+	case f.Campaigns:
+		return c.fenceAsCandidate(f)
 	case !f.Leads:
 		return c.follow(f, last)
 	case last == nil && f.Descriptor.GetShard().GetPromotedAt() != nil:

@@ -38,6 +38,7 @@ func TestModel(t *testing.T) {
 	for _, what := range []string{
 		"served after take-over", "served after hand-over", "leadership moved to a copy that holds more",
 		"voters changed", "copy lost", "yield failed", "leader's storage restarted",
+		"candidate fenced", "candidate forgot its term", "opened before the term's first commit",
 	} {
 		if seen[what] < *runs/300 {
 			t.Errorf("%s: got %d in %d runs, want more", what, seen[what], *runs)
@@ -72,6 +73,7 @@ type modelNode struct {
 	applied   *metapb.RangeDescriptor
 	term      uint64
 	leads     bool // applied an entry of its term
+	campaign  modelCampaign
 	core      Copy
 	busy      bool // a step is under way
 	successor base.ReplicaID
@@ -157,6 +159,8 @@ func (w *model) step() {
 		if n.leads && n.applied != nil {
 			n.successor = base.ReplicaID(n.applied.Replicas[w.rand.IntN(len(n.applied.Replicas))].ReplicaId)
 		}
+	case at < 13:
+		w.campaign(n)
 	case at < 100:
 		w.learn(n)
 	case at < 200:
@@ -198,11 +202,16 @@ func (w *model) elect(to base.NodeID) {
 			w.nodes[id].term, w.nodes[id].leads = w.term, false
 		}
 	}
+	w.nodes[to].campaign = modelCampaign{w.term, w.committed.Generation, raftgroup.Leader}
 	w.note("n%d wins term %d", to, w.term)
 }
 
 // learn lets a replica apply what is committed. The leader then leads.
 func (w *model) learn(n *modelNode) {
+	if n.term > w.term { // a candidate hears from no leader
+		w.endCampaign(n)
+		return
+	}
 	if desc.ReplicaOn(w.committed, n.id) == nil {
 		if n.applied != nil { // its range has removed it
 			delete(n.copies, base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()))
@@ -216,13 +225,14 @@ func (w *model) learn(n *modelNode) {
 		n.core, n.busy = Copy{}, false
 	}
 	n.applied = w.committed
-	n.term = w.term
+	n.term, n.campaign = w.term, modelCampaign{}
 	n.leads = w.leader == n.id
 }
 
 // restart restarts a node with its storage. A leader loses its term, because it lost its lease.
 func (w *model) restart(n *modelNode) {
 	n.core, n.busy, n.leads, n.successor = Copy{}, false, false, 0
+	n.term, n.campaign = min(n.term, w.term), modelCampaign{}
 	n.restarts++
 	for _, c := range n.copies {
 		c.follows, c.leads, c.open = 0, false, false
@@ -275,9 +285,10 @@ func (w *model) lose(n *modelNode) {
 }
 
 func (n *modelNode) facts() Facts {
+	leads, campaigns := n.standing()
 	return Facts{
 		Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()),
-		Term: n.term, Leads: n.leads, Successor: n.successor, UseLeadDelay: true,
+		Term: n.term, Leads: leads, Campaigns: campaigns, Successor: n.successor, UseLeadDelay: true,
 	}
 }
 
@@ -315,6 +326,7 @@ func (w *model) take(n *modelNode) {
 		return
 	}
 	w.note("n%d gen %d: %s", n.id, f.Descriptor.Generation, describe(next))
+	w.checkEarlyStep(n, f, next)
 	n.busy = true
 	life := n.restarts
 	done := func(change func()) { // the answer reaches the node, unless it has restarted
@@ -359,7 +371,7 @@ func (w *model) take(n *modelNode) {
 		n.core.OnTransfer(next.Epoch)
 		w.later(func() {
 			if w.term == f.Term && !w.lost() {
-				w.elect(base.NodeID(desc.Replica(w.committed, next.To).GetNodeId()))
+				w.transfer(base.NodeID(desc.Replica(w.committed, next.To).GetNodeId()))
 			}
 		})
 	case Follow:

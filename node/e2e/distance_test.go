@@ -69,6 +69,27 @@ func TestDistantFailoverTime(t *testing.T) {
 	wantWithin(t, "shard", shards.longest, 3*time.Second)
 }
 
+// Closing the epoch, the election, and opening the next epoch take a round trip each, and the transfer takes half of
+// one. The sample database needs two to start leading, and one for the write itself.
+func TestRoundTripsOfHandOver(t *testing.T) {
+	needMachines(t)
+	const roundTrip = 200 * time.Millisecond
+	c := startSites(t, 3, 1, false)
+	leader, others := c.stopBalancing()
+	for _, p := range []*proc{others[0], leader} { // the databases connect to each other
+		c.awaitOutput("exit 0", "shard transfer orders/0 --to "+p.name)
+	}
+	for _, p := range c.procs {
+		c.machines.setRoundTrip(p, roundTrip)
+	}
+	<-time.After(time.Minute)
+	_, shards := c.whileWriting(others[0], 5*time.Second, func() {
+		c.wantOutput("exit 0", "shard transfer orders/0 --to "+others[0].name)
+	})
+	mustDo(t, shards.err)
+	wantWithin(t, "shard", shards.longest, 15*roundTrip/2) // less than one more round trip
+}
+
 func TestLeadersPreferNearMajority(t *testing.T) {
 	needMachines(t)
 	c := startSites(t, 3, 12, false)

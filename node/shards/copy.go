@@ -201,7 +201,9 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		return true, nil
 	}
 	c.role, c.cancel, c.obsolete = roleOf(&st), cancel, false
-	f := s.facts(c, view.Descriptor, st.Replica, role{st.Term, c.role.leads && view.AppliedTerm == st.Term})
+	leads, campaigns := leadership.Standing(&st, view.Descriptor, view.AppliedIndex, view.AppliedTerm)
+	f := s.facts(c, view.Descriptor, st.Replica, role{st.Term, leads})
+	f.Campaigns = campaigns
 	next := c.core.Next(f)
 	c.action = next.Action
 	c.cacheSet(f)
@@ -313,6 +315,9 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 		c.failover = ch.Failover
 	} else if !c.role.leads && ch.Descriptor.GetShardLeader().GetEpoch() == leadership.Epoch(ch.Descriptor, ch.Term) {
 		c.failover = raftgroup.Failover{} // another copy has opened the next epoch
+	}
+	if c.action == leadership.Fence && roleOf(ch) == (role{term: c.role.term, leads: true}) {
+		c.role.leads = true // a candidate has won, and still needs the answer
 	}
 	c.interruptIfOutdated(ch.Descriptor)
 	c.interruptIfStopped(ch.Descriptor)

@@ -276,7 +276,7 @@ func (s *Shards) OnReplicaChanged(ch raftgroup.StateChange) {
 	}
 }
 
-// OnApplied implements store.ApplyObserver. A new leader may take over when it has applied an entry of its term.
+// OnApplied implements store.ApplyObserver. A new leader may be waiting for an entry (leadership.Standing).
 func (s *Shards) OnApplied(a store.Applied) {
 	if c := s.findCopy(a.Range); c != nil {
 		s.wake(c)
