@@ -101,6 +101,15 @@ const (
 	maxMemtables  = 2 + SnapshotsInFlight
 )
 
+// With random keys, each compaction out of level 0 rewrites the whole next level, the base level. Pebble's defaults do
+// that after every second flush, with a base level of up to 64 MiB. These values write about 40 % less, and a read
+// checks about two more bloom filters (docs/rfc/0034-background-costs.md). Each flush adds at most one sublevel.
+const (
+	compactAtSublevels    = 4
+	stopWritesAtSublevels = 16
+	baseLevelBytes        = 2 * memtableBytes
+)
+
 // Data blocks are small, because most reads are of a single key and decompress a whole block. Index blocks are large,
 // so that the index of a table has a single level up to about 125 MB.
 const (
@@ -239,6 +248,9 @@ func (p *Pebble) options() *pebble.Options {
 		EventListener:           p.listener(),
 
 		MemTableStopWritesThreshold: maxMemtables,
+		L0CompactionThreshold:       2 * compactAtSublevels, // Pebble counts each sublevel twice here
+		L0StopWritesThreshold:       stopWritesAtSublevels,
+		LBaseMaxBytes:               baseLevelBytes,
 		// The WAL is rarely synced. Without this option, the sync that closes a WAL file would write a memtable's worth
 		// of data, and block commits meanwhile.
 		WALBytesPerSync: WriteBackBytes,
