@@ -9,6 +9,8 @@ import (
 	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
@@ -24,7 +26,7 @@ func Active() suite.Suite {
 		Summary: "Puts and gets over 1 to 1,000 ranges (6 minutes)",
 		Method: `
 One cluster has a keyspace for each number of ranges. All keyspaces have the same keys, split evenly. The
-baseline is the keyspace with 10 ranges, or else the first one.`,
+baseline is the keyspace with 10 ranges, or else the first one. The rounds start when all ranges are quiescent.`,
 		Rounds:     5,
 		Length:     5 * time.Second,
 		Quick:      "--ranges=1,10,100 --keys=5000 --rounds=1 --length=1s",
@@ -68,6 +70,14 @@ func compareActive(ctx context.Context, env *suite.Env, operation string, data l
 		return err
 	}
 	defer c.Stop()
+	all := idleCluster{Cluster: c, ranges: cluster.BuiltinRanges}
+	for _, n := range counts {
+		all.ranges += n
+	}
+	// A node that has fallen behind during the splits is still receiving snapshots.
+	if err := all.awaitAll(ctx, "quiescent", (*clusterpb.StoreMetrics).GetLeadersResting); err != nil {
+		return err
+	}
 	return suite.Comparison[string, rangeCount]{
 		Title:     fmt.Sprint(clientCount, " clients"),
 		Cases:     []string{operation},
