@@ -23,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/logqueue"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/lending"
@@ -286,7 +287,7 @@ func (n *Node) awaitReady() {
 func (n *Node) checkFiles() {
 	for {
 		select {
-		case <-time.After(checkFilesInterval):
+		case <-periodic.After(n.disk.Node(), checkFilesInterval):
 			if n.engine.CheckFiles() {
 				n.creds.RestoreFile()
 			}

@@ -20,7 +20,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"internal/previous"}},
 	{layer: 0, packages: []string{"internal/base"}},
 	{layer: 0, packages: []string{"internal/openfiles", "internal/platform"}},
-	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
+	{layer: 1, packages: []string{"internal/batch", "internal/caller", "internal/periodic"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
 	{layer: 1, packages: []string{"shard"}, sees: []string{"api"}},
 	{layer: 2, packages: []string{"meta"}, sees: []string{"kv", "raftgroup", "allocator", "internal", "api"}},

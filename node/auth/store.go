@@ -24,6 +24,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -93,7 +94,7 @@ func (s *Store) repeat(interval time.Duration, step func(context.Context) error,
 				s.cfg.Logger.Debug(failureMessage, "error", err)
 			}
 			cancel()
-			if pause(s.ctx, interval) != nil {
+			if pause(s.ctx, periodic.Delay(s.cfg.Node, interval)) != nil {
 				return
 			}
 		}

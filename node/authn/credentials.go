@@ -14,13 +14,13 @@ import (
 	"path/filepath"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/pki"
 )
@@ -287,14 +287,14 @@ func (c *Credentials) OnNodesChanged() {
 
 // Run reloads the operator's files, and closes connections whose callers are no longer valid, until ctx ends.
 func (c *Credentials) Run(ctx context.Context) {
-	tick := time.NewTicker(recheckInterval)
-	defer tick.Stop()
+	tick := periodic.After(c.self(), recheckInterval)
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-c.changed:
-		case <-tick.C:
+		case <-tick:
+			tick = periodic.After(c.self(), recheckInterval)
 			c.reloadFiles()
 		}
 		c.closeInvalid()

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -16,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -233,12 +233,10 @@ func (a *Alarms) clear(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMe
 
 // run checks the quota periodically.
 func (a *Alarms) run() {
-	tick := time.NewTicker(quotaInterval)
-	defer tick.Stop()
 	lastError := ""
 	for {
 		select {
-		case <-tick.C:
+		case <-periodic.After(a.cfg.Node, quotaInterval):
 		case <-a.ctx.Done():
 			return
 		}

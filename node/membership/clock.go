@@ -14,6 +14,7 @@ import (
 
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
@@ -78,7 +79,7 @@ func (m *Members) watchClocks() {
 		}
 		pause, changed := retry, m.nodesChanged
 		if _, agreed := m.cfg.Clock.clusterTime.Load().Agreed(); agreed {
-			pause, changed = clockInterval, nil
+			pause, changed = periodic.Delay(m.disk.Node(), clockInterval), nil
 		}
 		select {
 		case <-time.After(pause):

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/transport"
 )
@@ -248,7 +249,7 @@ func (g *Gossip) round() time.Duration {
 	if g.state.urgentFrames > 0 {
 		return g.cfg.UrgentInterval
 	}
-	return g.cfg.Interval*3/4 + time.Duration(g.rand.Int63n(int64(g.cfg.Interval/2)+1))
+	return periodic.Delay(g.cfg.Node, g.cfg.Interval)
 }
 
 // others returns the other nodes, ascending: those that should be running, and all that may return.

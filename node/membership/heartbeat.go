@@ -6,13 +6,13 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// heartbeatLoop sends a heartbeat about every interval, each with a timeout. Jitter keeps many nodes from sending
-// theirs at the same time.
+// heartbeatLoop sends a heartbeat about every interval, each with a timeout. Each node has a different phase, so
+// that the heartbeats of many nodes do not arrive at the same time.
 func (m *Monitor) heartbeatLoop() {
-	rand := base.NewRand(uint64(m.cfg.Incarnation)<<32 ^ uint64(m.cfg.Node))
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	due := m.cfg.Now()
@@ -49,7 +49,7 @@ func (m *Monitor) heartbeatLoop() {
 			lastError = err.Error()
 			m.cfg.Logger.Info("heartbeat failed", "error", err)
 		}
-		pause := m.cfg.Interval - m.cfg.Interval/10 + time.Duration(rand.Int63n(int64(m.cfg.Interval/5)+1))
+		pause := periodic.Delay(m.cfg.Node, m.cfg.Interval)
 		due = m.cfg.Now().Add(pause)
 		timer.Reset(pause)
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/lineage"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/events"
@@ -224,8 +225,6 @@ func (m *Members) OnGossip(from base.NodeID, g *rangepb.Gossip) error {
 // watchRecords reads the node records when the local replica of `sys` has changed, and periodically, for nodes without
 // a replica.
 func (m *Members) watchRecords() {
-	tick := time.NewTicker(base.NodesInterval)
-	defer tick.Stop()
 	for known := int64(0); ; {
 		if err := m.readRecords(&known); err != nil && m.ctx.Err() == nil {
 			m.cfg.Logger.Debug("cannot read the node records", "error", err)
@@ -234,7 +233,7 @@ func (m *Members) watchRecords() {
 		case <-m.ctx.Done():
 			return
 		case <-m.sysChanged:
-		case <-tick.C:
+		case <-periodic.After(m.disk.Node(), base.NodesInterval):
 		}
 	}
 }

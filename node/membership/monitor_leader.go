@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -138,7 +139,7 @@ func (m *Monitor) run() {
 			m.cfg.Logger.Warn("cannot read the node records; trying again", "error", err)
 		}
 		if leads {
-			timer.Reset(m.cfg.Step)
+			timer.Reset(periodic.Delay(m.cfg.Node, m.cfg.Step))
 		}
 	}
 }

@@ -4,13 +4,13 @@ import (
 	"context"
 	"slices"
 	"sync"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -42,7 +42,7 @@ func (p *Placement) watchSys() {
 		case <-p.ctx.Done():
 			return
 		case <-p.sysWake:
-		case <-time.After(interval):
+		case <-periodic.After(p.cfg.Node, interval):
 		}
 	}
 }

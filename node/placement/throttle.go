@@ -1,22 +1,19 @@
 package placement
 
 import (
-	"time"
-
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
 // throttle adapts the rate of this node's snapshots to the latency of its writes. The rules are in meta/scheduler.
 func (p *Placement) throttle() {
-	tick := time.NewTicker(scheduler.ThrottleInterval)
-	defer tick.Stop()
 	var t scheduler.Throttle
 	writes := histogram.NewWindow(p.store.WriteLatency())
 	before := p.store.SnapshotStats()
 	for {
 		select {
-		case <-tick.C:
+		case <-periodic.After(p.cfg.Node, scheduler.ThrottleInterval):
 		case <-p.ctx.Done():
 			return
 		}

@@ -3,10 +3,10 @@ package ranges
 import (
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -95,11 +95,9 @@ func (c *Controller) setLagging(id base.RangeID, lagging bool) {
 // watchLagging polls some of the ranges with a lagging replica, because no event reports that a replica has caught up.
 // It picks them at random, so it eventually polls all of them.
 func (c *Controller) watchLagging() {
-	tick := time.NewTicker(laggingInterval)
-	defer tick.Stop()
 	for {
 		select {
-		case <-tick.C:
+		case <-periodic.After(c.cfg.Node, laggingInterval):
 		case <-c.ctx.Done():
 			return
 		}

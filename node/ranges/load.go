@@ -3,22 +3,20 @@ package ranges
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/node/store"
 )
 
 // watchLoads schedules visits of the ranges that serve too many requests. The store measures the load and finds the
 // best split key (meta/load).
 func (c *Controller) watchLoads() {
-	tick := time.NewTicker(store.LoadInterval)
-	defer tick.Stop()
 	for {
 		select {
 		case <-c.ctx.Done():
 			return
-		case <-tick.C:
+		case <-periodic.After(c.cfg.Node, store.LoadInterval):
 		}
 		for _, hot := range c.store.MeasureLoads(c.cfg.SplitQPS) {
 			c.addWork(base.RangeID(hot.Descriptor.RangeId), func(w *work) { w.hot = &hot })

@@ -6,23 +6,21 @@ import (
 	"maps"
 	"slices"
 	"strconv"
-	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
 // watchSizes schedules size checks of the ranges that were written, and merges of those that have been quiet for long
 // enough.
 func (c *Controller) watchSizes() {
-	tick := time.NewTicker(sizeInterval)
-	defer tick.Stop()
 	for {
 		select {
 		case <-c.ctx.Done():
 			return
-		case <-tick.C:
+		case <-periodic.After(c.cfg.Node, sizeInterval):
 		}
 		written, quiet := c.writtenAndQuiet()
 		for _, id := range written {

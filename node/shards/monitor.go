@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/raftgroup"
@@ -76,12 +77,12 @@ func (m *monitor) markStale(ids ...shard.ID) {
 }
 
 func (m *monitor) run() {
-	tick := time.NewTicker(monitorInterval)
-	defer tick.Stop()
+	tick := periodic.After(m.shards.cfg.Node, monitorInterval)
 	for ticks := 0; ; {
 		select {
 		case <-m.notified:
-		case <-tick.C:
+		case <-tick:
+			tick = periodic.After(m.shards.cfg.Node, monitorInterval)
 			m.onTick(ticks%sweepTicks == 0)
 			ticks++
 		case <-m.shards.ctx.Done():

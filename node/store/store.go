@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/segments"
 	"github.com/cairndb/cairn/kv/versioncache"
@@ -309,11 +310,11 @@ func (s *Store) startReplicas(ids []base.RangeID) {
 
 // runHousekeeping is the goroutine that does the periodic work.
 func (s *Store) runHousekeeping() {
-	tick := time.NewTicker(ExpireInterval)
-	defer tick.Stop()
+	tick := periodic.After(s.node, ExpireInterval)
 	for {
 		select {
-		case <-tick.C:
+		case <-tick:
+			tick = periodic.After(s.node, ExpireInterval)
 			s.expireAll()
 			s.releaseMemory()
 		case <-s.bulk.wake:

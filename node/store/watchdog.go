@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"sync/atomic"
 	"time"
+
+	"github.com/cairndb/cairn/internal/periodic"
 )
 
 // progress lets the watchdog see whether a loop is still in the same pass. It is a counter, so that the loop need not
@@ -62,7 +64,7 @@ func (s *Store) Stuck() error {
 func (d *watchdog) run(s *Store) {
 	for {
 		select {
-		case <-time.After(watchdogInterval):
+		case <-periodic.After(s.node, watchdogInterval):
 		case <-s.stopped:
 			return
 		}
