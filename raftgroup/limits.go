@@ -32,7 +32,7 @@ const (
 	// entries are truncated before they would have to be moved to the storage engine.
 	logKeepEntries = 5_000
 	logKeepBytes   = 8 << 20
-	// recentEntriesBytes limits the applied entries that a range caches for followers that are slightly behind: some
+	// recentEntriesBytes limits the applied entries that a leader caches for followers that are slightly behind: some
 	// hundred entries, or a few batches at full load.
 	recentEntriesBytes = 128 << 10
 	// candidatesPerLoop limits the concurrent elections of one loop's replicas: enough to fill a disk batch and a

@@ -168,7 +168,7 @@ func (l *Loop) collectReadies() {
 func (l *Loop) markReady(g *group) {
 	g.lastUsed = l.now
 	if g.quiescent() {
-		g.nextTick, g.lastActivity = l.now.Add(l.cfg.TickInterval), l.now
+		g.nextTick, g.lastActivity = l.nextTickTime(), l.now
 		l.updateDeadline(g)
 	}
 	if !g.ready {
@@ -215,7 +215,11 @@ func (l *Loop) onApplied(a *Applied) {
 		l.applyConfChanges(g, a)
 	}
 	g.applied, g.log.applied = a.Index, a.Index
-	g.log.recent.shrink(a.Index)
+	if g.leading {
+		g.log.recent.shrink(a.Index, recentEntriesBytes)
+	} else {
+		g.log.recent.shrink(a.Index, 0 /* keepBytes */)
+	}
 	g.emitted = max(g.emitted, a.Index)
 	n := 0
 	for ; n < len(g.applying) && g.applying[n].index <= a.Index; n++ {

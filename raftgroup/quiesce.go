@@ -32,7 +32,8 @@ func (g *group) quiescent() bool { return g.leading && g.nextTick == base.Never 
 // each, heartbeats were half of all messages.
 func (l *Loop) tick(g *group) {
 	if l.canSkipHeartbeat(g) { // implies a valid lease, fortified by all reachable followers
-		g.nextTick = l.now.Add(l.cfg.TickInterval)
+		g.log.recent.reset() // all entries are applied, and no reachable follower needs them
+		g.nextTick = l.nextTickTime()
 		return
 	}
 	if steppedDown := l.maybeStepDown(g); steppedDown {
@@ -41,13 +42,21 @@ func (l *Loop) tick(g *group) {
 	}
 	l.fortifyFollowers(g)
 	if l.canQuiesce(g) {
+		g.log.recent.reset()
 		g.nextTick = base.Never
 		l.scheduleHibernation(g)
 		return
 	}
 	l.tickRaft(g)
-	g.nextTick, g.lastTick = l.now.Add(l.cfg.TickInterval), l.now
+	g.nextTick, g.lastTick = l.nextTickTime(), l.now
 	l.markReady(g)
+}
+
+// nextTickTime returns the time of a leader's next tick, rounded down to a multiple of a quarter of TickInterval. So
+// the ticks of many leaders share a step, and their heartbeats share a frame.
+func (l *Loop) nextTickTime() base.Instant {
+	at := l.now.Add(l.cfg.TickInterval)
+	return at - at%base.Instant(max(1, l.cfg.TickInterval/4))
 }
 
 // canQuiesce reports whether the range is idle, and every reachable follower answered a heartbeat since the last

@@ -5,9 +5,10 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// recentEntries caches the tail of a log: all unapplied entries, and some applied ones for followers that are slightly
-// behind. Entries go from append to apply through this cache. Only older entries are read from the LogStore: after a
-// restart, or for a follower that was down. The cached entries are consecutive and end at the last index of the log.
+// recentEntries caches the tail of a log: all unapplied entries, and on a leader some applied ones for followers that
+// are slightly behind. Entries go from append to apply through this cache. Only older entries are read from the
+// LogStore: after a restart, or for a follower that was down or lags behind a new leader. The cached entries are
+// consecutive and end at the last index of the log.
 type recentEntries struct {
 	entries []*raftpb.Entry
 	bytes   int // total size of the entries' data
@@ -41,10 +42,10 @@ func (r *recentEntries) cut(n int) {
 
 func (r *recentEntries) reset() { *r = recentEntries{} }
 
-// shrink drops the oldest applied entries while the cache exceeds its size limit.
-func (r *recentEntries) shrink(applied uint64) {
+// shrink drops the oldest applied entries while the cache exceeds keepBytes.
+func (r *recentEntries) shrink(applied uint64, keepBytes int) {
 	n := 0
-	for ; n < len(r.entries) && r.bytes > recentEntriesBytes && r.entries[n].GetIndex() <= applied; n++ {
+	for ; n < len(r.entries) && r.bytes > keepBytes && r.entries[n].GetIndex() <= applied; n++ {
 		r.bytes -= len(r.entries[n].GetData())
 		r.entries[n] = nil
 	}

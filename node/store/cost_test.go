@@ -10,13 +10,14 @@ import (
 )
 
 // putCost is what a put costs on three nodes together.
-type putCost struct{ messages, syncs, diskBytes, allocations, heapBytes float64 }
+type putCost struct{ messages, passes, syncs, diskBytes, allocations, heapBytes float64 }
 
 func (c *steppedCluster) cost() putCost {
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	total := putCost{messages: float64(c.messages), allocations: float64(m.Mallocs), heapBytes: float64(m.TotalAlloc)}
 	for _, s := range c.stores {
+		total.passes += float64(s.workers[0].passes.Load())
 		total.syncs += float64(s.eng.Metrics().Syncs)
 		total.diskBytes += float64(s.eng.Metrics().BytesWritten)
 	}
@@ -29,8 +30,8 @@ func (c *steppedCluster) cost() putCost {
 func TestCostOfAPut(t *testing.T) {
 	const puts = 6400
 	for ranges, limit := range map[int]putCost{
-		1:   {messages: 0.098, syncs: 0.049, diskBytes: 2010, allocations: 46, heapBytes: 6800},
-		200: {messages: 5.39, syncs: 0.097, diskBytes: 2360, allocations: 320, heapBytes: 21_600},
+		1:   {messages: 0.098, passes: 0.195, syncs: 0.049, diskBytes: 2010, allocations: 46, heapBytes: 6800},
+		200: {messages: 5.39, passes: 0.311, syncs: 0.097, diskBytes: 2360, allocations: 320, heapBytes: 18_600},
 	} {
 		c := newSteppedCluster(t, ranges)
 		c.puts(puts/4, ranges)
@@ -46,6 +47,7 @@ func TestCostOfAPut(t *testing.T) {
 			}
 		}
 		check("Raft messages", after.messages-before.messages, limit.messages)
+		check("passes of the loops", after.passes-before.passes, limit.passes)
 		check("syncs", after.syncs-before.syncs, limit.syncs)
 		check("bytes on disk", after.diskBytes-before.diskBytes, limit.diskBytes)
 		if build, _ := debug.ReadBuildInfo(); !invariants.Enabled &&

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -473,7 +474,13 @@ func (s *Store) HandleRaft(from base.NodeID, frame []byte) error {
 	if len(ms) == 0 {
 		return nil
 	}
-	// A frame comes from one loop of the sender. Here, its ranges may belong to several loops.
+	// A frame comes from one loop of the sender. If the nodes have different numbers of loops, its ranges may belong to
+	// several loops here.
+	first := s.worker(ms[0].Range)
+	if !slices.ContainsFunc(ms, func(m raftgroup.Message) bool { return s.worker(m.Range) != first }) {
+		first.mailbox.receive(ms, len(frame))
+		return nil
+	}
 	for i, w := range s.workers {
 		var batch []raftgroup.Message
 		for j := range ms {

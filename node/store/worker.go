@@ -245,6 +245,7 @@ func (f *frameBuilder) send(s *Store, ms []raftgroup.Message) {
 		frame, ok := f.frames[m.ToNode]
 		if !ok {
 			f.order = append(f.order, m.ToNode)
+			frame = make([]byte, 0, estimateFrame(ms[i:], m.ToNode))
 		}
 		earlier := len(frame)
 		frame, err := appendRaftMessage(frame, m)
@@ -264,4 +265,18 @@ func (f *frameBuilder) send(s *Store, ms []raftgroup.Message) {
 	}
 	f.order = f.order[:0]
 	clear(f.frames)
+}
+
+// estimateFrame returns about the size of the first frame to a node, so that its buffer rarely has to grow.
+func estimateFrame(ms []raftgroup.Message, to base.NodeID) (size int) {
+	const messageOverhead, entryOverhead = 40, 16
+	for i := range ms {
+		if ms[i].ToNode == to {
+			size += messageOverhead
+			for _, e := range ms[i].Raft.GetEntries() {
+				size += entryOverhead + len(e.GetData())
+			}
+		}
+	}
+	return min(size, base.MaxFrameBytes/2)
 }
