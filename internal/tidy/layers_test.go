@@ -20,7 +20,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"internal/previous"}},
 	{layer: 0, packages: []string{"internal/base"}},
 	{layer: 0, packages: []string{"internal/openfiles", "internal/platform"}},
-	{layer: 1, packages: []string{"internal/batch", "internal/caller", "internal/periodic"}},
+	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
 	{layer: 1, packages: []string{"shard"}, sees: []string{"api"}},
 	{layer: 2, packages: []string{"meta"}, sees: []string{"kv", "raftgroup", "allocator", "internal", "api"}},
@@ -33,6 +33,7 @@ var layers = []struct {
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
 	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard", "internal/platform"}},
 	{layer: 4, packages: []string{"agents/etcd"}, sees: []string{"api", "client", "shard", "internal/platform"}},
+	{layer: 4, packages: []string{"internal/periodic"}, sees: []string{"internal/base"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/sysrecords"}},
 	{layer: 4, packages: []string{"node/events"}},
@@ -72,6 +73,7 @@ var sameLayer = map[string][]string{
 	"internal/base":      {"api", "internal/invariants"},
 	"internal/openfiles": {"internal/platform"},
 	"internal/tidy":      {"internal/base"},
+	"node/store":         {"internal/periodic"},
 }
 
 // raftValues are the packages of Raft that contain only values and pure functions.
