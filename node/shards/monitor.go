@@ -13,7 +13,6 @@ import (
 
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/raftgroup"
@@ -77,12 +76,12 @@ func (m *monitor) markStale(ids ...shard.ID) {
 }
 
 func (m *monitor) run() {
-	tick := periodic.After(m.shards.cfg.Node, monitorInterval)
+	tick := time.NewTicker(monitorInterval)
+	defer tick.Stop()
 	for ticks := 0; ; {
 		select {
 		case <-m.notified:
-		case <-tick:
-			tick = periodic.After(m.shards.cfg.Node, monitorInterval)
+		case <-tick.C:
 			m.onTick(ticks%sweepTicks == 0)
 			ticks++
 		case <-m.shards.ctx.Done():
