@@ -216,6 +216,9 @@ func (n *Node) open() (err error) {
 		&trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
 	faultpb.RegisterFaultsServer(n.server, n.faults)
 	n.http, err = n.server.EnableHTTP(n.checkLiveness, server.MetricsHandler(n.readMetrics, n.cfg.Logger))
+	if err != nil {
+		n.server.Stop()
+	}
 	return err
 }
 

@@ -401,6 +401,7 @@ func newServer(t testing.TB, n *fakeNode, cfg Config) *Server {
 	if err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(s.Stop)
 	if n.notMember == nil {
 		s.Provide(n.parts())
 	}

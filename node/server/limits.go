@@ -16,6 +16,10 @@ const (
 	serverBufferBytes = 64 << 10
 	// serverStreams limits the concurrent streams of a connection. etcd has no limit.
 	serverStreams = 1 << 14
+	// streamWorkers is the number of goroutines that gRPC reuses for calls. A new goroutine must grow its stack, which
+	// takes a fifth of the CPU of a get. A call that finds no free worker gets a new goroutine, and does not wait. Each
+	// open stream may occupy a worker. With 512 clients on three nodes, 64 workers gave only part of the gain.
+	streamWorkers = 256
 	// clientKeepAliveMin is the minimum interval of a client's pings. etcd's default (--grpc-keepalive-min-time).
 	clientKeepAliveMin = 5 * time.Second
 	// clientKeepAliveEvery and clientKeepAliveWait detect dead client connections. etcd's defaults.

@@ -136,7 +136,7 @@ type Server struct {
 	lastEvents   lastEvents   // the watch events encoded last, shared by all streams
 }
 
-// NewServer returns a server. It serves nothing before Serve.
+// NewServer returns a server. It serves nothing before Serve, but must be stopped even if it never serves.
 func NewServer(cfg Config) (*Server, error) {
 	cfg.EnsureDefaults()
 	if err := cfg.Validate(); err != nil {
@@ -162,6 +162,7 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.MaxRecvMsgSize(maxRecv),
 		grpc.WaitForHandlers(true), // no handler uses the node after a stop
 		grpc.MaxConcurrentStreams(serverStreams),
+		grpc.NumStreamWorkers(streamWorkers),
 		grpc.WriteBufferSize(serverBufferBytes),
 		grpc.InitialWindowSize(base.ServerWindowBytes),
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),
