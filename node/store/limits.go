@@ -45,6 +45,13 @@ const (
 	// rate from a single request decays to this value in four half-lives, at about the time when the replica
 	// hibernates.
 	LoadIdle = 0.01
+	// A worker's yield is slow if it takes slowYield, which is Go's time slice, plus yieldPerRequest for each request
+	// that it gathers. The backoff limits slow yields to about a twentieth of the time. maxYieldBackoff applies if the
+	// whole process was paused.
+	slowYield          = 10 * time.Millisecond
+	yieldPerRequest    = 250 * time.Microsecond
+	yieldBackoffFactor = 20
+	maxYieldBackoff    = 10 * time.Second
 	// mailboxBytes limits the queued messages and proposals of a loop. Above that, messages are dropped and proposals
 	// rejected. It is eight times what a loop handles in one pass at full load.
 	mailboxBytes = 64 << 20

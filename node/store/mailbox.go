@@ -1,7 +1,9 @@
 package store
 
 import (
+	"runtime"
 	"sync"
+	"time"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup"
@@ -18,6 +20,8 @@ type mailbox struct {
 	closed bool
 
 	signal chan struct{} // capacity 1; signals queued events
+
+	nextYield time.Time // the earliest time at which gatherRequests yields; used only by the worker
 }
 
 func newMailbox() *mailbox {
@@ -88,6 +92,37 @@ func (m *mailbox) wake() {
 	case m.signal <- struct{}{}:
 	default:
 	}
+}
+
+// gatherRequests yields the processor once if requests are queued, so that the handlers that are ready to run can add
+// theirs. Go runs a goroutine that was just woken before all others. Without the yield, the first request of a burst
+// would get a pass and Raft messages to itself, then the second, and so on. The worker must call take afterwards.
+func (m *mailbox) gatherRequests() {
+	queued, start := m.countRequests(), time.Now()
+	if queued == 0 || start.Before(m.nextYield) {
+		return
+	}
+	runtime.Gosched()
+	m.nextYield = start.Add(yieldBackoff(time.Since(start), m.countRequests()-queued))
+	select {
+	case <-m.signal: // the coming pass takes these events too
+	default:
+	}
+}
+
+func (m *mailbox) countRequests() int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return len(m.events.Proposals) + len(m.events.Reads)
+}
+
+// yieldBackoff returns for how long the worker does not yield again. If a yield took long and gathered few requests,
+// other work has used the time, such as that of a database that embeds the node.
+func yieldBackoff(took time.Duration, gathered int) time.Duration {
+	if took < slowYield+time.Duration(gathered)*yieldPerRequest {
+		return 0
+	}
+	return min(yieldBackoffFactor*took, maxYieldBackoff)
 }
 
 // take returns everything queued since the previous call. The events are valid until the next call.

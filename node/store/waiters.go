@@ -45,6 +45,12 @@ func (w *waiters) add(id uint64, x waiter) bool {
 	return true
 }
 
+func (w *waiters) len() int {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return len(w.waiting)
+}
+
 // resolve ends one waiter, if it is still pending.
 func (w *waiters) resolve(id uint64, m proto.Message, err error) {
 	if x, ok := w.take(id); ok {

@@ -45,6 +45,9 @@ func (w *worker) run() {
 		case <-w.mailbox.signal:
 		case <-timer.C:
 		}
+		if w.store.waiters.len() > 1 { // a lone request has nothing to wait for
+			w.mailbox.gatherRequests()
+		}
 		if w.mailbox.isClosed() {
 			return
 		}
