@@ -1,6 +1,7 @@
 package platform
 
 import (
+	"os"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -16,3 +17,6 @@ func DependentChild() *syscall.SysProcAttr { return OwnGroup() }
 // CommandLine returns the arguments of a process, each followed by a zero byte. They are preceded by their count and
 // the path of the program, and followed by the environment.
 func CommandLine(pid int) ([]byte, error) { return unix.SysctlRaw("kern.procargs2", pid) }
+
+// KnownSameFile returns false, so that the caller uses os.Stat. Only Linux has a cheaper way.
+func KnownSameFile(string, os.FileInfo) bool { return false }

@@ -17,3 +17,18 @@ func DependentChild() *syscall.SysProcAttr {
 
 // CommandLine returns the arguments of a process, each followed by a zero byte.
 func CommandLine(pid int) ([]byte, error) { return os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) }
+
+// KnownSameFile reports whether path leads to the file that info describes. info is a result of os.Stat, or nil. A
+// result of false proves nothing, because the system call may be unavailable.
+//
+// Unlike os.Stat, it does not ask for the file's times. Since Linux 6.13, that question makes the next write update the
+// inode, which some file systems then write to the disk in the next sync.
+func KnownSameFile(path string, info os.FileInfo) bool {
+	var found unix.Statx_t
+	if info == nil || unix.Statx(unix.AT_FDCWD, path, 0 /* flags */, unix.STATX_INO, &found) != nil {
+		return false
+	}
+	want := info.Sys().(*syscall.Stat_t)
+	return found.Mask&unix.STATX_INO != 0 && found.Ino == want.Ino &&
+		unix.Mkdev(found.Dev_major, found.Dev_minor) == uint64(want.Dev)
+}

@@ -7,6 +7,7 @@ import (
 	"runtime"
 	"syscall"
 	"testing"
+	"time"
 )
 
 func TestFileOfAnotherUserKeepsGroup(t *testing.T) {
@@ -40,4 +41,50 @@ func TestFileOfAnotherUserKeepsGroup(t *testing.T) {
 	if got := int(info.Sys().(*syscall.Stat_t).Gid); got != os.Getgid() {
 		t.Errorf("got group %d, want %d", got, os.Getgid())
 	}
+}
+
+func createFile(t *testing.T) (*os.File, os.FileInfo) {
+	t.Helper()
+	file, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = file.Close() })
+	info, err := os.Stat(file.Name())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return file, info
+}
+
+func TestKnownSameFile(t *testing.T) {
+	file, info := createFile(t)
+	other, _ := createFile(t)
+	for path, want := range map[string]bool{file.Name(): true, other.Name(): false, file.Name() + ".missing": false} {
+		if got := KnownSameFile(path, info); got != want {
+			t.Errorf("%s: got %t, want %t", path, got, want)
+		}
+	}
+	if KnownSameFile(file.Name(), nil) {
+		t.Error("got true for an unknown file, want false")
+	}
+}
+
+// Writes within one tick of the kernel share a modification time, unless someone has asked for that time in between.
+func TestKnownSameFileCausesNoInodeUpdate(t *testing.T) {
+	file, info := createFile(t)
+	for range 100 {
+		_, firstErr := file.WriteAt([]byte{1}, 0)
+		KnownSameFile(file.Name(), info)
+		between := time.Now()
+		_, secondErr := file.WriteAt([]byte{2}, 0)
+		after, err := file.Stat()
+		if err := errors.Join(firstErr, secondErr, err); err != nil {
+			t.Fatal(err)
+		}
+		if after.ModTime().Before(between) {
+			return
+		}
+	}
+	t.Error("each write after a check has set a new modification time, want most to keep the old one")
 }

@@ -9,6 +9,8 @@ import (
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // Writes and syncs of an open file still succeed after the file was deleted, or its directory was renamed or unmounted.
@@ -73,7 +75,7 @@ func (l *openLog) check() error {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.path == "" {
+	if l.path == "" || platform.KnownSameFile(l.path, l.info) {
 		return nil
 	}
 	if now, err := os.Stat(l.path); isAbsent(err) || err == nil && !os.SameFile(now, l.info) {

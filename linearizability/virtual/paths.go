@@ -58,6 +58,7 @@ func pathCalls() map[uintptr]systemCall {
 		unix.SYS_READLINKAT: {pointersAt(2, 3), sysReadlinkat},
 		unix.SYS_GETCWD:     {pointersAt(1), sysGetcwd},
 		unix.SYS_STATFS:     {pointersAt(1, 2), sysStatfs},
+		unix.SYS_STATX:      {do: returns(unix.ENOSYS)},
 		unix.SYS_FCHOWNAT:   {do: returns(success)},
 	}
 }
