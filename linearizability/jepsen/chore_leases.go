@@ -34,7 +34,7 @@ func churnLeases(ctx context.Context, c *Cluster, r *base.Rand) error {
 		if err := m.split(ctx); err != nil {
 			return err
 		}
-		// A range admits only one cross-range transaction at a time, and each takes several round trips. So slow links
+		// The transaction that ends a lease has its ranges to itself, and takes several round trips. So slow links
 		// get fewer clients.
 		clients := max(1, 24/(1+int(c.roundTrip/(4*time.Millisecond))))
 		return concurrently(r, clients, func(r *base.Rand) (err error) {

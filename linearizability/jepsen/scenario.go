@@ -35,6 +35,7 @@ type Scenario struct {
 	Formation       Round    `json:"formation,omitzero"`          // faults injected while the nodes start
 	FirstChores     []string `json:"first_chores,omitempty"`      // each runs once, as soon as some node serves
 	Workloads       []string `json:"workloads"`
+	Clients         int      `json:"clients,omitempty"` // 0: two for each workload
 	Chores          []string `json:"chores,omitempty"`
 	Rounds          []Round  `json:"rounds"`
 	Finale          []string `json:"finale,omitempty"` // chores that run only after the last fault
@@ -306,7 +307,8 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		}
 		only.Rounds = append(only.Rounds, next)
 	}
-	o.Name, o.Seed, o.Clients, o.Pause = fmt.Sprint("seed ", s.Seed), s.Seed, 2*len(o.Workloads), 200*time.Millisecond
+	o.Name, o.Seed, o.Pause = fmt.Sprint("seed ", s.Seed), s.Seed, 200*time.Millisecond
+	o.Clients = cmp.Or(s.Clients, 2*len(o.Workloads))
 	o.skipIdle = s.SkipIdle
 	return o, only, nil
 }

@@ -18,15 +18,23 @@ import (
 // span, pages, and again at a revision from an earlier response.
 type snapshots struct {
 	noSetup
-	prefix string
-	keys   int
-	txns   bool // some requests are transactions over several keys
+	prefix   string
+	keys     int
+	txns     bool // some requests are transactions over several keys
+	requests int
 	values
 	lastRead map[int]*linearizability.Op // last read of each client, for a follow-up
 }
 
 // pageKeys is the number of keys in a page.
 const pageKeys = 3
+
+// inDisjointPhase reports whether the n-th request of a workload belongs to a phase of transactions that do not
+// conflict, and so share ranges. Every third phase is of that kind.
+func inDisjointPhase(n int) bool {
+	const phaseRequests = 40
+	return n/phaseRequests%3 == 2
+}
 
 func newSnapshot(prefix string, size int) linearizability.Workload {
 	if size == 0 {
@@ -47,6 +55,9 @@ func (w *snapshots) key(i int64) string { return fmt.Sprintf("%s%03d", w.prefix,
 func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
 	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
+	if w.requests++; w.txns && inDisjointPhase(w.requests) && r.Int63n(8) > 0 {
+		return w.disjointTxn(client, r)
+	}
 	if w.txns && r.Int63n(3) == 0 {
 		return w.txn(client, lastRead, r)
 	}
@@ -88,6 +99,16 @@ func (w *snapshots) txn(client int, lastRead *linearizability.Op, r *base.Rand) 
 			kv := kvs[r.Int63n(int64(len(kvs)))]
 			t.Compare, t.Failure = []*pb.Compare{modRevisionIs(string(kv.Key), kv.ModRevision)}, reads
 		}
+	}
+	return t
+}
+
+// disjointTxn returns a transaction whose keys lie between the common keys. Few other clients write them, so several
+// such transactions are prepared in a range at the same time.
+func (w *snapshots) disjointTxn(client int, r *base.Rand) *pb.TxnRequest {
+	t := &pb.TxnRequest{}
+	for i := r.Int63n(2); i < int64(w.keys); i += 1 + r.Int63n(3) {
+		t.Success = append(t.Success, put(fmt.Sprintf("%s.%d", w.key(i), client%8), w.nextValue(client)))
 	}
 	return t
 }

@@ -25,6 +25,7 @@ type watchWorkload struct {
 	compacted      int64 // highest revision of a compaction request
 	compactEvery   int64 // one write in compactEvery is a compaction
 	resume         map[int]*followpb.FollowRequest
+	writes         int
 	manyRanges     bool // the keyspace has many ranges, whose revisions are independent
 	splitGroups    bool // the keys of a group may lie in several ranges
 }
@@ -59,7 +60,19 @@ func (w *watchWorkload) Next(client int, r *base.Rand) proto.Message {
 	if client%2 == 1 {
 		return w.watch(client, r)
 	}
+	if w.writes++; w.splitGroups && inDisjointPhase(w.writes) {
+		return w.disjointTxn(client, r)
+	}
 	return w.write(client, r)
+}
+
+// disjointTxn returns a transaction over several groups, which puts a key of the client in each.
+func (w *watchWorkload) disjointTxn(client int, r *base.Rand) *pb.TxnRequest {
+	t := &pb.TxnRequest{}
+	for i := r.Int63n(3); i < watchGroups; i += 1 + r.Int63n(2) {
+		t.Success = append(t.Success, put(fmt.Sprint(w.group(i), client/2%watchKeys), w.nextValue(client)))
+	}
+	return t
 }
 
 func (w *watchWorkload) group(i int64) string { return fmt.Sprintf("%s%d/", w.prefix, i) }
