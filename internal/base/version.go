@@ -33,6 +33,9 @@ var (
 	// VersionCopysets places the initial copies of a group's shards on a limited number of node combinations
 	// (copysets). An older node would derive different descriptors from the same keyspace record.
 	VersionCopysets = Version{0, 3}
+	// VersionSharedIntents lets a range prepare several transactions at a time. An older replica would refuse all but
+	// the first, and diverge.
+	VersionSharedIntents = Version{0, 3}
 	// VersionRoles enables witnesses, observers, groups without data, and groups that follow a foreign primary. An
 	// older node would treat each of their replicas as an ordinary copy, and could let a stale copy lead.
 	VersionRoles = Version{0, 3}

@@ -106,7 +106,7 @@ func (p *Applier) applyPut(env *Env, req *pb.PutRequest) (*pb.PutResponse, error
 	if !env.contains(req.GetKey(), nil) {
 		return nil, ErrOutOfSpan
 	}
-	if env.Intent != nil && (env.AtCeiling() || env.putLocked(req)) {
+	if env.Intents != nil && (env.AtCeiling() || env.putLocked(req)) {
 		return nil, ErrLocked
 	}
 	if err := p.checkLease(env, req.GetLease(), req.GetKey()); err != nil {
@@ -122,7 +122,7 @@ func (p *Applier) applyDeleteRange(env *Env, req *pb.DeleteRangeRequest) (*pb.De
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
 	}
-	if env.Intent != nil && (env.AtCeiling() || env.locked(req.GetKey(), req.GetRangeEnd(), forWrite)) {
+	if env.Intents != nil && (env.AtCeiling() || env.locked(req.GetKey(), req.GetRangeEnd(), forWrite)) {
 		return nil, ErrLocked
 	}
 	w := p.begin(env)
@@ -138,7 +138,7 @@ func (p *Applier) applyTxn(env *Env, req *pb.TxnRequest) (*pb.TxnResponse, error
 	if !env.containsTxn(req) {
 		return nil, ErrOutOfSpan
 	}
-	if env.Intent != nil && (env.AtCeiling() || env.txnLocked(req)) {
+	if env.Intents != nil && (env.AtCeiling() || env.txnLocked(req)) {
 		return nil, ErrLocked
 	}
 	return p.execute(env, func(x *execution) (*pb.TxnResponse, error) { return x.txn(req, env.WantResponse) })
@@ -170,7 +170,7 @@ func applyCompaction(env *Env, req *pb.CompactionRequest) (*pb.CompactionRespons
 		return nil, rpctypes.ErrGRPCCompacted
 	case rev > env.Counters.Revision:
 		return nil, rpctypes.ErrGRPCFutureRev
-	case env.Intent != nil: // the prepared transaction may read at an older revision
+	case env.HasIntent(): // a prepared transaction may read at an older revision
 		return nil, ErrLocked
 	}
 	env.Counters.Compacted = rev

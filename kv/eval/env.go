@@ -97,8 +97,10 @@ type Env struct {
 	// DeleteBytes limits how much a command deletes at once (deleteCost); 0 means no limit.
 	DeleteBytes int
 
-	// Intent is the transaction over several ranges that the range has prepared, or nil.
-	Intent *kvpb.TxnIntent
+	// Intents are the transactions over several ranges that the range has prepared.
+	Intents Intents
+	// Blocker is the intent for which a command or read must wait, after ErrLocked.
+	Blocker *kvpb.TxnIntent
 
 	// WantResponse is false if no client waits for the response. Data that only the response needs is then not read.
 	WantResponse bool
@@ -121,10 +123,10 @@ type Event struct {
 }
 
 // NextRevision returns the revision for the command's writes. In a sharded keyspace, that is at least the command's
-// time. The time is ignored while the range has an intent, because revisions must then stay below Intent.Ceiling.
+// time. The time is ignored while the range has a ceiling, because revisions must then stay below it.
 func (e *Env) NextRevision() base.Revision {
 	next := e.Counters.Revision + 1
-	if (!e.Keyspace.Single() || e.Converted) && e.Intent == nil {
+	if (!e.Keyspace.Single() || e.Converted) && e.Intents.Ceiling() == NoCeiling {
 		next = max(next, base.Revision(e.NowMicros))
 	}
 	return next

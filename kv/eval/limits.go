@@ -15,7 +15,7 @@ const (
 	// maxCachedLeases limits the number of leaseScopes that a range caches. They take about a megabyte.
 	maxCachedLeases = 16 << 10
 	// CeilingAhead is how far the ceiling of an intent lies ahead of the clock. Revisions count microseconds, so this
-	// leaves room for a thousand other writes, and the clock has usually caught up when the client gets its response.
+	// leaves room for hundreds of other writes, and the clock has usually caught up when the client gets its response.
 	//
 	// minHeadroom is the room below the ceiling in a range whose revision is already ahead of the clock. A transaction
 	// takes more microseconds than this, so a series of transactions cannot push revisions ever further ahead.
@@ -23,6 +23,16 @@ const (
 	// All replicas of a range must use the same values.
 	CeilingAhead = 1000
 	minHeadroom  = 100
+	// MaxIntents and maxSharedBytes limit the number of intents in a range, and the total size of their operations. A
+	// larger intent has the range to itself. Every write is checked against all intents, and they are stored as one
+	// value. All replicas of a range must use the same limits.
+	MaxIntents     = 64
+	maxSharedBytes = 128 << 10
+	// revisionSlots is the number of residue classes from which transactions that share ranges take their revisions.
+	// With slotsPerNode, eight nodes can each coordinate 32 consecutive transactions without a collision. More slots
+	// would put revisions further ahead of the clock. All nodes must use the same values.
+	revisionSlots = 256
+	slotsPerNode  = 32
 	// maxLeaseLocks limits how many keys a range locks individually when their lease is revoked. If the lease has more
 	// keys, one more lock covers the rest of the range.
 	maxLeaseLocks = MaxTxnOps

@@ -15,14 +15,31 @@ import (
 // An intent is a range's part of a prepared transaction over several ranges (RFC 18). It holds read locks and write
 // locks. A write must wait for any lock on its keys. A read of the latest state must wait only for write locks.
 
-// ErrLocked means that a command or read must wait until the range's intent is resolved. The command had no effect.
+// ErrLocked means that a command or read must wait until an intent is resolved. The command had no effect.
 var ErrLocked = errors.New("a transaction over several ranges has locked the keys")
 
-// AtCeiling reports whether no revision is left for another write. While a range has an intent, its revision must stay
-// below the intent's ceiling, so that the transaction can commit at a higher revision.
-func (e *Env) AtCeiling() bool {
-	return e.Intent != nil && int64(e.NextRevision()) >= e.Intent.Ceiling
+// blockedBy reports whether an intent matches, and then sets e.Blocker. It prefers the newest intent, which is likely
+// to be resolved last.
+func (e *Env) blockedBy(matches func(*kvpb.TxnIntent) bool) bool {
+	for _, in := range slices.Backward(e.Intents) {
+		if matches(in) {
+			e.Blocker = in
+			return true
+		}
+	}
+	return false
 }
+
+// HasIntent reports whether the range has any intent. Like the other checks in this file, it then sets e.Blocker.
+func (e *Env) HasIntent() bool { return e.ReachesCeiling(NoCeiling) }
+
+// ReachesCeiling reports whether the range must not reach a revision yet, because an intent may commit at or below it.
+func (e *Env) ReachesCeiling(revision int64) bool {
+	return e.blockedBy(func(in *kvpb.TxnIntent) bool { return revision >= in.Ceiling })
+}
+
+// AtCeiling reports whether no revision is left for another write.
+func (e *Env) AtCeiling() bool { return e.ReachesCeiling(int64(e.NextRevision())) }
 
 // The two kinds of access to a key.
 const (
@@ -33,9 +50,10 @@ const (
 // locked reports whether an access to the keys of a request conflicts with a lock.
 func (e *Env) locked(key, rangeEnd []byte, write bool) bool {
 	start, end := Bounds(key, rangeEnd)
-	return slices.ContainsFunc(e.Intent.Locks, func(l *kvpb.TxnLock) bool {
+	conflicts := func(l *kvpb.TxnLock) bool {
 		return (write || l.Write) && before(start, l.End) && before(l.Start, end)
-	})
+	}
+	return e.blockedBy(func(in *kvpb.TxnIntent) bool { return slices.ContainsFunc(in.Locks, conflicts) })
 }
 
 // before reports whether key lies before the end of a span.
@@ -44,17 +62,18 @@ func before(key, end []byte) bool { return len(end) == 0 || bytes.Compare(key, e
 // readLocked reports whether a read must wait. A read at an explicit revision need not wait, because the transaction
 // will commit above every revision that the range has reached.
 func (e *Env) readLocked(req *pb.RangeRequest) bool {
-	return e.Intent != nil && req.GetRevision() <= 0 && e.locked(req.GetKey(), req.GetRangeEnd(), forRead)
+	return e.Intents != nil && req.GetRevision() <= 0 && e.locked(req.GetKey(), req.GetRangeEnd(), forRead)
 }
 
 func (e *Env) putLocked(req *pb.PutRequest) bool {
 	return e.locked(req.GetKey(), nil, forWrite) || e.IntentRevokes(req.GetLease())
 }
 
-// IntentRevokes reports whether the range's intent revokes the lease, and so will delete the lease's keys.
+// IntentRevokes reports whether an intent revokes the lease, and so will delete the lease's keys.
 func (e *Env) IntentRevokes(lease int64) bool {
-	d := e.Intent.GetPrepare().GetDetach()
-	return d != nil && d.Id == lease
+	return e.blockedBy(func(in *kvpb.TxnIntent) bool {
+		return in.Prepare.Detach != nil && in.Prepare.Detach.Id == lease
+	})
 }
 
 // txnLocked reports whether any branch of a transaction must wait.
@@ -73,13 +92,19 @@ func (e *Env) txnLocked(t *pb.TxnRequest) bool {
 	})
 }
 
-// LeaseLocked reports whether the revocation of a lease must wait for the range's intent.
+// LeaseLocked reports whether the revocation of a lease must wait for an intent.
 func LeaseLocked(r engine.Reader, env *Env, lease int64) (locked bool, err error) {
-	if env.Intent == nil {
-		return false, nil
-	}
-	locked = env.AtCeiling() || env.IntentRevokes(lease) || slices.Contains(env.Intent.Leases, lease)
-	for _, l := range env.Intent.Locks {
+	locked = env.AtCeiling() || env.IntentRevokes(lease) || env.blockedBy(func(in *kvpb.TxnIntent) (uses bool) {
+		uses, err = usesLease(r, env, in, lease)
+		return uses || err != nil
+	})
+	return locked, err
+}
+
+// usesLease reports whether an intent may attach a key to a lease, or has locked one of the lease's keys.
+func usesLease(r engine.Reader, env *Env, in *kvpb.TxnIntent, lease int64) (locked bool, err error) {
+	locked = slices.Contains(in.Leases, lease)
+	for _, l := range in.Locks {
 		if locked || err != nil {
 			break
 		}

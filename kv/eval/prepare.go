@@ -3,6 +3,7 @@ package eval
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -18,28 +19,23 @@ import (
 // A part is a flattened TxnRequest: its Success lists the operations of all branches of the transaction. The
 // coordinator chooses the branches, and its outcome names the operations to execute by their positions in that list.
 
-// Prepare sets env.Intent, and raises the range's revision to the command's time. The response is nil unless
-// env.WantResponse is set.
+// Prepare adds the intent of a claim that has no Blocker to env.Intents. The response is nil unless env.WantResponse is
+// set.
 //
 // If the part reads at a higher revision, Prepare raises the range's revision that far, up to CeilingAhead ahead of the
 // clock. The client may have got that revision from another range, so this range must not refuse it as a future
 // revision.
-func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareResponse, error) {
-	part := &pb.TxnRequest{}
-	if err := decode(c.Part, part); err != nil {
-		return nil, err
+func (p *Applier) Prepare(env *Env, claim *Claim) (*kvpb.TxnPrepareResponse, error) {
+	intent, c := claim.Intent, claim.Intent.Prepare
+	// The revision follows the clock, but leaves room for other writes below the existing ceilings.
+	now := min(env.NowMicros, env.Intents.Ceiling()-CeilingAhead)
+	env.Counters.Revision = max(env.Counters.Revision, base.Revision(max(now, claim.readsAt)))
+	if c.Mode != kvpb.PrepareMode_PREPARE_MODE_LOCKS_ONLY {
+		intent.Ceiling = env.NextCeiling(c)
 	}
-	revision := max(int64(env.Counters.Revision), env.NowMicros)
-	for _, op := range part.Success {
-		if at := op.GetRequestRange().GetRevision(); at <= env.NowMicros+CeilingAhead {
-			revision = max(revision, at)
-		}
-	}
-	env.Counters.Revision = base.Revision(revision)
-	env.Intent = &kvpb.TxnIntent{Prepare: c, Ceiling: max(revision+minHeadroom, env.NowMicros+CeilingAhead)}
-	addLocks(env.Intent, part)
+	env.Intents = append(slices.Clip(env.Intents), intent)
 	if c.Detach != nil {
-		if err := lockLease(p.batch, env, env.Intent, c.Detach.Id); err != nil {
+		if err := lockLease(p.batch, env, intent, c.Detach.Id); err != nil {
 			return nil, err
 		}
 	}
@@ -47,15 +43,28 @@ func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareRespons
 		return nil, nil
 	}
 	w := p.begin(env)
-	return (&execution{view: &w.view, env: env, write: w}).prepare(part)
+	return (&execution{view: &w.view, env: env, write: w}).prepare(claim.part, intent.Ceiling)
+}
+
+// NextCeiling returns the ceiling for another intent. It lies above all other ceilings, so that a stream of new
+// transactions cannot delay a transaction that has committed.
+func (e *Env) NextCeiling(c *kvpb.TxnPrepare) int64 {
+	ahead := int64(CeilingAhead)
+	if Shares(c) {
+		ahead -= revisionSlots // CommitRevision may add that much
+	}
+	ceiling := max(int64(e.Counters.Revision)+minHeadroom, e.NowMicros+ahead, c.MinCeiling)
+	for _, in := range e.Intents {
+		if in.Ceiling != NoCeiling {
+			ceiling = max(ceiling, in.Ceiling+1)
+		}
+	}
+	return ceiling
 }
 
 // prepare evaluates all comparisons of a part, and checks each operation on its own.
-func (x *execution) prepare(part *pb.TxnRequest) (resp *kvpb.TxnPrepareResponse, err error) {
-	resp = &kvpb.TxnPrepareResponse{
-		Ceiling:  x.env.Intent.Ceiling,
-		Compares: make([]kvpb.CompareResult, len(part.Compare)),
-	}
+func (x *execution) prepare(part *pb.TxnRequest, ceiling int64) (resp *kvpb.TxnPrepareResponse, err error) {
+	resp = &kvpb.TxnPrepareResponse{Ceiling: ceiling, Compares: make([]kvpb.CompareResult, len(part.Compare))}
 	for i, c := range part.Compare {
 		if len(c.Key) == 0 {
 			continue
@@ -85,10 +94,10 @@ func RefusalError(r *kvpb.TxnRefusal) error {
 	return errors.New(r.Message)
 }
 
-// Commit executes those operations of env.Intent that the outcome selects, and removes the intent. The range then has
+// Commit executes those operations of an intent that its outcome selects, and removes the intent. The range then has
 // the outcome's revision, even if nothing was written. The response is nil unless env.WantResponse is set.
-func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnResponse, err error) {
-	c, part, chosen := env.Intent.Prepare, &pb.TxnRequest{}, &branch{}
+func (p *Applier) Commit(env *Env, intent *kvpb.TxnIntent) (resp *pb.TxnResponse, err error) {
+	c, outcome, part, chosen := intent.Prepare, intent.Outcome, &pb.TxnRequest{}, &branch{}
 	if err := decode(c.Part, part); err != nil {
 		return nil, err
 	}
@@ -101,8 +110,9 @@ func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnRespon
 		}
 		chosen.ops = append(chosen.ops, part.Success[i])
 	}
+	others := env.Intents.Without(intent)
 	// Set up env so that NextRevision returns the outcome's revision.
-	env.Intent, env.NowMicros, env.Counters.Revision = nil, 0, base.Revision(outcome.Revision-1)
+	env.Intents, env.NowMicros, env.Counters.Revision = nil, 0, base.Revision(outcome.Revision-1)
 	if c.Detach != nil {
 		_, err = p.DeleteLeased(env, c.Detach.Id)
 	} else {
@@ -110,7 +120,7 @@ func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnRespon
 			return x.execute(chosen, env.WantResponse)
 		})
 	}
-	env.Counters.Revision = base.Revision(outcome.Revision)
+	env.Intents, env.Counters.Revision = others, base.Revision(outcome.Revision)
 	return resp, err
 }
 

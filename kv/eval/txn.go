@@ -27,7 +27,7 @@ func ReadTxn(r engine.Reader, env *Env, req *pb.TxnRequest) (*pb.TxnResponse, er
 	if !env.containsTxn(req) {
 		return nil, ErrOutOfSpan
 	}
-	if env.Intent != nil && env.txnLocked(req) {
+	if env.Intents != nil && env.txnLocked(req) {
 		return nil, ErrLocked
 	}
 	v := newView(r, env)

@@ -186,7 +186,7 @@ func RangeCounters(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeC
 // RangeDescriptor is the key of a range's descriptor.
 func RangeDescriptor(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeDescriptor) }
 
-// RangeTxnIntent is the key of a range's kvpb.TxnIntent. It is absent if there is none.
+// RangeTxnIntent is the key of a range's first kvpb.TxnIntent, which contains the others. It may be absent.
 func RangeTxnIntent(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeTxnIntent) }
 
 // RangeTxnRecords is the key of a range's kvpb.TxnRecords. It is absent if there are none.

@@ -254,7 +254,7 @@ var requiredSituations = [...]string{
 	"shard copies rewound", "shard copies deleted", "agents detached",
 	"entries with several commands", "log segments recycled",
 	"transactions over ranges", "transactions interrupted by a crash", "intents recovered",
-	"records recovered", "reads that waited for a lock",
+	"records recovered", "reads that waited for a lock", "commits behind another intent",
 	"multi-range reads that met a transaction",
 }
 

@@ -230,8 +230,8 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 	case desc.IsFrozen(st.Descriptor) || st.Descriptor.Absorbing != 0:
 		return "unfinished merge: " + desc.Format(st.Descriptor)
 	}
-	if v := l.process.store.View(r.id); v != nil && (v.Intent != nil || v.Records != nil) {
-		return fmt.Sprintf("unfinished transactions: intent %v, records %v", v.Intent, v.Records)
+	if v := l.process.store.View(r.id); v != nil && (v.Intents != nil || v.Records != nil) {
+		return fmt.Sprintf("unfinished transactions: intents %v, records %v", v.Intents, v.Records)
 	}
 	if w.system != nil {
 		if what := w.policyViolation(r, st.Descriptor); what != "" {

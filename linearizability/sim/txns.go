@@ -33,6 +33,9 @@ func (x txnExecutor) NewID() *kvpb.TxnID {
 	}
 }
 
+// MayShare implements txn.Executor.
+func (x txnExecutor) MayShare() bool { return x.gateway.process.store.AllowsSharedIntents() }
+
 // Locate implements txn.Executor.
 func (x txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 	for {
@@ -53,6 +56,9 @@ func (x txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 		for i, p := range all {
 			x.send(p, func(m proto.Message, err error) {
 				results[i] = txn.Result{Response: m, Err: err}
+				if r, _ := m.(*kvpb.TxnResolveResponse); r.GetPending() {
+					x.gateway.process.node.world.count("commits behind another intent")
+				}
 				if pending--; pending == 0 {
 					x.gateway.process.reachPoint(txnStep)
 					resume()
@@ -147,7 +153,7 @@ func (g *gateway) awaitingLocks(
 			return
 		}
 		g.process.node.world.count("reads that waited for a lock")
-		g.process.store.AwaitUnlocked(locked, deadline, func(_ proto.Message, err error) {
+		g.process.store.AwaitUnlocked(locked, 0 /* earlier */, deadline, func(_ proto.Message, err error) {
 			g.process.callbacks = append(g.process.callbacks, func() {
 				if err != nil {
 					done(nil, err)

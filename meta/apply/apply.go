@@ -39,7 +39,7 @@ type Replica struct {
 	applied   position
 	lastGrant int64                // sequence number of the last lease grant
 	bulk      *eval.BulkDeletes    // the unfinished bulk deletions, or nil
-	intent    *kvpb.TxnIntent      // the prepared transaction, or nil
+	intents   eval.Intents         // the prepared transactions
 	records   *kvpb.TxnRecords     // the commit records of transactions anchored here, or nil
 	latest    *eval.LatestVersions // caches the latest version of keys; nil until UseCache or Apply
 
@@ -153,8 +153,9 @@ type pass struct {
 	self  base.NodeID
 	out   *Result
 
-	commands      []raftgroup.Command // the commands of the current entry
-	commandEvents []eval.Event        // events of the current command, if enabled
+	commands      []raftgroup.Command  // the commands of the current entry
+	proposal      raftgroup.ProposalID // of the current command
+	commandEvents []eval.Event         // events of the current command, if enabled
 }
 
 // resetCaches drops cached keys and leases, after the range's keys have changed.
@@ -212,6 +213,7 @@ func (p *pass) applyProposal(e *raftpb.Entry, id raftgroup.ProposalID, body []by
 	if err := proto.Unmarshal(body, cmd); err != nil {
 		return p.corrupt(e, err)
 	}
+	p.proposal = id
 	proposedHere := id.Node == p.self
 	res, err := p.applyCommand(cmd, change, proposedHere)
 	if err != nil {
@@ -228,7 +230,7 @@ func (p *pass) applyProposal(e *raftpb.Entry, id raftgroup.ProposalID, body []by
 		res.deferred.ProposalNode, res.deferred.ProposalSeq = uint64(id.Node), id.Seq
 		return nil
 	}
-	if proposedHere {
+	if proposedHere && !res.answeredByIntent {
 		p.out.Outcomes = append(p.out.Outcomes, Outcome{ID: id, Response: res.response, Err: res.refusal})
 	}
 	return nil
@@ -240,6 +242,8 @@ type cmdResult struct {
 	response proto.Message
 	refusal  error
 	deferred *kvpb.BulkDelete // the deletion whose completion answers the proposal
+	// answeredByIntent is set if the execution of an intent answers the proposal, now or later.
+	answeredByIntent bool
 }
 
 // refused builds the result of a rejected command: the client receives the error, and the store keeps running. It does
@@ -318,7 +322,7 @@ func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposed
 	case *kvpb.Command_Convert:
 		return p.convert(body.Convert)
 	case *kvpb.Command_TxnResolve:
-		return p.resolve(body.TxnResolve, cmd, proposedHere)
+		return p.resolve(body.TxnResolve, cmd)
 	case *kvpb.Command_TxnForget:
 		return p.forget(body.TxnForget)
 	case *kvpb.Command_SetShardLeader:

@@ -57,7 +57,7 @@ func (p *pass) continueDelete(cmd *kvpb.Command, c *kvpb.ContinueDelete) (cmdRes
 
 // updateFromEnv copies the state that a command has changed from env to the replica.
 func (p *pass) updateFromEnv(env *eval.Env) {
-	p.counters, p.bulk, p.intent = env.Counters, env.Bulk, env.Intent
+	p.counters, p.bulk, p.intents = env.Counters, env.Bulk, env.Intents
 	p.out.EventsOmitted = p.out.EventsOmitted || env.EventsOmitted
 }
 

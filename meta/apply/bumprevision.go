@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -15,6 +16,7 @@ import (
 // later write to these ranges gets a higher revision.
 func (p *pass) bumpRevision(c *kvpb.BumpRevision, nowMicros int64) (cmdResult, error) {
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
+	locks := eval.Env{Intents: p.intents}
 	switch {
 	case ks.Single() && !desc.CanSplit(p.desc):
 		return refused(fmt.Errorf("cannot raise the revision of %s: its revisions are consecutive numbers", ks))
@@ -22,8 +24,8 @@ func (p *pass) bumpRevision(c *kvpb.BumpRevision, nowMicros int64) (cmdResult, e
 		return refused(p.movedError())
 	case c.GetRevision() > nowMicros && c.GetRevision() > int64(p.counters.Revision):
 		return refused(rpctypes.ErrGRPCFutureRev)
-	case p.intent != nil && c.GetRevision() >= p.intent.Ceiling:
-		return refused(p.lockedError())
+	case locks.ReachesCeiling(c.GetRevision()):
+		return refused(p.lockedBy(locks.Blocker))
 	}
 	p.counters.Revision = max(p.counters.Revision, base.Revision(c.GetRevision()))
 	return cmdResult{response: &kvpb.BumpRevisionResponse{Revision: int64(p.counters.Revision)}}, nil

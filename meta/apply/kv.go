@@ -37,7 +37,7 @@ func (p *pass) evaluate(cmd *kvpb.Command, proposedHere bool) (cmdResult, error)
 	case errors.Is(err, eval.ErrOutOfSpan):
 		return refused(p.movedError())
 	case errors.Is(err, eval.ErrLocked):
-		return refused(p.lockedError())
+		return refused(p.lockedBy(env.Blocker))
 	case eval.Refused(err):
 		return refused(err)
 	}
@@ -76,7 +76,7 @@ func (p *pass) env(cmd *kvpb.Command, wantResponse bool) eval.Env {
 		WantResponse: wantResponse,
 		WantPrev:     p.wantPrev,
 		Bulk:         p.bulk,
-		Intent:       p.intent,
+		Intents:      p.intents,
 		Converted:    desc.Converted(p.desc),
 	}
 	// Cairn's own keyspaces use no bulk deletions: they are small, and their readers expect every tombstone.

@@ -173,8 +173,8 @@ func (p *pass) leaseAttach(c *kvpb.LeaseAttach) (cmdResult, error) {
 	if p.bulk.DeletingLease(c.Id) {
 		return refused(p.bulkDeleteError("lease"))
 	}
-	if (&eval.Env{Intent: p.intent}).IntentRevokes(c.Id) {
-		return refused(p.lockedError())
+	if locks := (eval.Env{Intents: p.intents}); locks.IntentRevokes(c.Id) {
+		return refused(p.lockedBy(locks.Blocker))
 	}
 	attached, err := p.attach(c)
 	return cmdResult{response: &kvpb.LeaseAttachResponse{Attached: attached}}, err
@@ -220,7 +220,7 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	}
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {
-	case !desc.Contains(p.desc, ks, c.GetKey()), c.Within != nil && !p.covers(c.Within.Start, c.Within.End):
+	case !desc.Contains(p.desc, ks, c.GetKey()), c.Within != nil && !covers(p.desc, c.Within.Start, c.Within.End):
 		return refused(p.movedError())
 	case ks.Single() && !desc.CanSplit(p.desc):
 		return refused(fmt.Errorf("%s is a single range: leases are not detached from it", ks))
@@ -257,12 +257,12 @@ func (p *pass) isStaleDetach(c *kvpb.LeaseDetach) (rec *kvpb.LeaseRecord, late b
 	return rec, late, err
 }
 
-// checkLeaseUnlocked returns a refusal if the end of a lease must wait for the range's intent.
+// checkLeaseUnlocked returns a refusal if the end of a lease must wait for an intent.
 func (p *pass) checkLeaseUnlocked(id int64, cmd *kvpb.Command) (refusal, err error) {
 	env := p.env(cmd, false /* wantResponse */)
 	locked, err := eval.LeaseLocked(p.batch, &env, id)
 	if locked {
-		refusal = p.lockedError()
+		refusal = p.lockedBy(env.Blocker)
 	}
 	return refusal, err
 }

@@ -27,7 +27,7 @@ func (p *pass) freeze(c *kvpb.Freeze) (cmdResult, error) {
 	if p.bulk != nil {
 		return refused(p.bulkDeleteError("range"))
 	}
-	if p.intent != nil {
+	if p.intents != nil {
 		return refused(p.lockedError())
 	}
 	next, err := desc.Freeze(c.GetLeft(), p.desc)
@@ -62,7 +62,7 @@ func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.staleError())
 	}
-	if p.intent != nil { // the right range's revision may be above the intent's ceiling
+	if p.intents != nil { // the right range's revision may be above the intent's ceiling
 		return refused(p.lockedError())
 	}
 	right := c.GetRight().GetDescriptor_()

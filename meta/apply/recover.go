@@ -42,6 +42,6 @@ func Recover(b engine.Batch, next *metapb.RangeDescriptor) error {
 			}
 		}
 	}
-	r.desc, r.intent, r.records = next, nil, recordsIn(next, r.records)
+	r.desc, r.intents, r.records = next, nil, recordsIn(next, r.records)
 	return r.writeChanged(b, &before)
 }

@@ -26,7 +26,7 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if p.bulk != nil {
 		return refused(p.bulkDeleteError("range"))
 	}
-	if p.intent != nil {
+	if p.intents != nil {
 		return refused(p.lockedError())
 	}
 	left, right, err := desc.Split(p.desc, c.GetKey(), base.RangeID(c.GetRightRangeId()))

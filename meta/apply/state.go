@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -89,7 +90,7 @@ func Load(r engine.Reader, id base.RangeID) (*Replica, error) {
 	if rep.bulk, err = loadBulk(r, d); err != nil {
 		return nil, err
 	}
-	if rep.intent, err = loadMessage[kvpb.TxnIntent](r, keys.RangeTxnIntent(id)); err != nil {
+	if rep.intents, err = loadIntents(r, id); err != nil {
 		return nil, err
 	}
 	if rep.records, err = loadMessage[kvpb.TxnRecords](r, keys.RangeTxnRecords(id)); err != nil {
@@ -119,8 +120,8 @@ func (r *Replica) writeChanged(w engine.Writer, before *Replica) error {
 			return err
 		}
 	}
-	if r.intent != before.intent {
-		if err := storeMessage(w, keys.RangeTxnIntent(r.id), r.intent); err != nil {
+	if !slices.Equal(r.intents, before.intents) {
+		if err := storeMessage(w, keys.RangeTxnIntent(r.id), packIntents(r.intents)); err != nil {
 			return err
 		}
 	}
@@ -138,6 +139,29 @@ func (r *Replica) writeChanged(w engine.Writer, before *Replica) error {
 		return w.Set(keys.RangeApplied(r.id), encodePosition(r.applied))
 	}
 	return nil
+}
+
+// packIntents returns the stored form of a range's intents: a copy of the first, which contains the others.
+func packIntents(all eval.Intents) *kvpb.TxnIntent {
+	switch len(all) {
+	case 0:
+		return nil
+	case 1:
+		return all[0]
+	}
+	first := proto.CloneOf(all[0])
+	first.Others = all[1:]
+	return first
+}
+
+func loadIntents(r engine.Reader, id base.RangeID) (eval.Intents, error) {
+	first, err := loadMessage[kvpb.TxnIntent](r, keys.RangeTxnIntent(id))
+	if first == nil {
+		return nil, err
+	}
+	all := append(eval.Intents{first}, first.Others...)
+	first.Others = nil
+	return all, nil
 }
 
 // loadMessage reads an optional part of the state. It returns nil if the key is missing.

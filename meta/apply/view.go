@@ -15,7 +15,7 @@ type View struct {
 	AppliedIndex uint64
 	AppliedTerm  uint64
 	Bulk         *eval.BulkDeletes // unfinished deletions
-	Intent       *kvpb.TxnIntent   // nil if there is none
+	Intents      eval.Intents      // nil if there are none
 	Records      *kvpb.TxnRecords  // nil if there are none
 }
 
@@ -40,7 +40,7 @@ func (r *Replica) View() View {
 		AppliedIndex: r.applied.index,
 		AppliedTerm:  r.applied.term,
 		Bulk:         r.bulk,
-		Intent:       r.intent,
+		Intents:      r.intents,
 		Records:      r.records,
 	}
 }
@@ -54,7 +54,7 @@ func (v *View) Env() *eval.Env {
 		End:          v.Descriptor.End,
 		Counters:     v.Counters,
 		Bulk:         v.Bulk,
-		Intent:       v.Intent,
+		Intents:      v.Intents,
 		WantResponse: true,
 	}
 }

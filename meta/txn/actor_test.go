@@ -60,6 +60,9 @@ func (a *actor) NewID() *kvpb.TxnID {
 	return &kvpb.TxnID{Node: 1, Seq: uint64(len(a.model.owners) - 1)}
 }
 
+// MayShare implements txn.Executor. Some runs mix both kinds of transactions, as the end of an upgrade does.
+func (a *actor) MayShare() bool { return a.model.seed%5 > 0 || a.model.oneIn(2) }
+
 // Locate implements txn.Executor.
 func (a *actor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 	return a.known[slices.IndexFunc(a.known, func(d *metapb.RangeDescriptor) bool {

@@ -21,6 +21,8 @@ import (
 type Executor interface {
 	// NewID returns an ID that is unique in the cluster.
 	NewID() *kvpb.TxnID
+	// MayShare reports whether the cluster's version allows several intents in a range.
+	MayShare() bool
 	// Locate returns the descriptor of the range that holds key. The result may be stale until a range refuses a
 	// command because of it.
 	Locate(key []byte) (*metapb.RangeDescriptor, error)
@@ -125,11 +127,17 @@ func (c *coordinator) attempt() (revision int64, err error) {
 	if err := c.plan(); err != nil {
 		return 0, err
 	}
-	prepare := c.prepare
-	if len(c.parts) > MaxRanges {
-		prepare = c.prepareWide
+	var prepared []*kvpb.TxnPrepareResponse
+	switch {
+	case len(c.parts) > MaxRanges:
+		prepared, err = c.prepareWide()
+	case !c.MayShare():
+		prepared, err = c.prepare(kvpb.PrepareMode_PREPARE_MODE_UNSPECIFIED)
+	case c.inOrder:
+		prepared, err = c.prepareLocksFirst()
+	default:
+		prepared, err = c.prepare(kvpb.PrepareMode_PREPARE_MODE_SHARED)
 	}
-	prepared, err := prepare()
 	if err != nil {
 		return 0, err
 	}
@@ -141,6 +149,7 @@ func (c *coordinator) attempt() (revision int64, err error) {
 	for _, p := range prepared {
 		outcome.Revision = max(outcome.Revision, p.Ceiling)
 	}
+	outcome.Revision = eval.CommitRevision(c.parts[0], outcome.Revision)
 	if writes {
 		return outcome.Revision, c.commit(outcome)
 	}
@@ -151,9 +160,9 @@ func (c *coordinator) attempt() (revision int64, err error) {
 // commit record in the anchor range, the transaction can never commit.
 //
 // A prepare that is sent alone is marked InOrder. The transaction then has locks only in earlier ranges, so it may
-// queue behind another transaction. Parallel prepares must not queue, or two transactions could deadlock. A range that
-// declines to prepare responds with a ceiling of 0.
-func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure error) {
+// queue behind another transaction. Parallel prepares must not queue, or two transactions could deadlock. Neither must
+// a transaction that has a ceiling in a shared range. A range that declines to prepare responds with a ceiling of 0.
+func (c *coordinator) prepare(mode kvpb.PrepareMode) (prepared []*kvpb.TxnPrepareResponse, failure error) {
 	for rest := c.parts; len(rest) > 0 && failure == nil; {
 		n := len(rest)
 		if c.inOrder || len(prepared) == 0 {
@@ -161,7 +170,10 @@ func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure er
 		}
 		var round []Proposal
 		for _, p := range rest[:n] {
-			p.InOrder = n == 1
+			p.Mode, p.InOrder = mode, n == 1
+			if mode == kvpb.PrepareMode_PREPARE_MODE_SHARED && len(prepared) > 0 {
+				p.InOrder, p.MinCeiling = false, prepared[0].Ceiling
+			}
 			round = append(round, Proposal{p.Start, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: p}}})
 		}
 		for i, r := range c.ProposeAll(round) {
@@ -179,6 +191,30 @@ func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure er
 		}
 	}
 	return prepared, failure
+}
+
+// prepareLocksFirst locks the ranges in key order, and then gets their ceilings in parallel. A ceiling delays all later
+// commits in its range. If the transaction had one while it queued, it could delay the very transaction that it waits
+// for.
+func (c *coordinator) prepareLocksFirst() (prepared []*kvpb.TxnPrepareResponse, failure error) {
+	if prepared, failure = c.prepare(kvpb.PrepareMode_PREPARE_MODE_LOCKS_ONLY); failure != nil {
+		return nil, failure
+	}
+	var round []Proposal
+	for _, part := range c.parts {
+		p := &kvpb.TxnPrepare{Id: part.Id, Start: part.Start, End: part.End}
+		p.Mode = kvpb.PrepareMode_PREPARE_MODE_CEILING_ONLY
+		round = append(round, Proposal{p.Start, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: p}}})
+	}
+	for i, r := range c.ProposeAll(round) {
+		if r.Err != nil {
+			return nil, addFailure(nil, r.Err)
+		}
+		if prepared[i].Ceiling = r.Response.(*kvpb.TxnPrepareResponse).Ceiling; prepared[i].Ceiling == 0 {
+			return nil, c.retryWithLongerTimeout()
+		}
+	}
+	return prepared, nil
 }
 
 // commit commits a transaction in its anchor range, and then resolves it in the other ranges. It waits for all ranges,
@@ -205,9 +241,13 @@ func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
 		return c.retryWithLongerTimeout()
 	}
 	c.held = nil
+	resolved := []*kvpb.TxnResolveResponse{first}
+	if first.Pending {
+		resolved, record.Others = nil, slices.Insert(record.Others, 0, anchor.Start)
+	}
 	others, err := resolveOthers(c, record)
 	if err == nil {
-		err = c.finish(outcome.Revision, c.parts, append([]*kvpb.TxnResolveResponse{first}, others...))
+		err = c.finish(outcome.Revision, c.parts, append(resolved, others...))
 	}
 	if err != nil {
 		return &base.Ambiguous{Cause: fmt.Errorf("transaction committed at revision %d: %v", outcome.Revision, err)}

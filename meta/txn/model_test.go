@@ -23,7 +23,7 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// TestModel checks the protocol of RFC 18. It runs the real coordinator and the real state machine, and replaces Raft
+// TestModel checks the protocol of RFCs 18 and 33. It runs the real coordinator and state machine, and replaces Raft
 // and the network: a range is a log that applies commands at once, in any order. Commands are lost or late, responses
 // are lost, coordinators die, and recovery starts at any time. Clocks jump. Ranges split, merge and restart, and leases
 // end. The invariants are:
@@ -37,7 +37,7 @@ import (
 //	stuck  Everything ends, and leaves no intent or record. Without faults this needs no recovery, so there are no
 //	       deadlocks.
 
-var seeds = flag.Uint64("seeds", 500, "number of runs of the model")
+var seeds = flag.Uint64("seeds", 1000, "number of runs of the model")
 
 func TestModel(t *testing.T) {
 	seen := map[string]int{}
@@ -50,7 +50,8 @@ func TestModel(t *testing.T) {
 	}
 	for _, what := range []string{
 		"answered", "refused", "ambiguous", "waited", "found a range busy", "recovered a commit",
-		"split with records", "merged with records", "ended a lease",
+		"split with records", "merged with records", "ended a lease", "committed behind another intent",
+		"executed an intent later",
 	} {
 		if seen[what] == 0 {
 			t.Errorf("no run has %s", what)
@@ -70,6 +71,7 @@ type model struct {
 	actors          []*actor
 	owners          []*actor // by the sequence number of an attempt
 	messages        []*message
+	unanswered      map[uint64]*message // applied resolves whose intents wait for their turn, by proposal
 	frozen          *kvpb.FrozenRange
 	now             int64
 	closed          map[byte]base.Revision // the revision that the range of a key has reached
@@ -102,6 +104,7 @@ func (m *model) tracef(format string, args ...any) {
 func (m *model) run() {
 	m.real, m.reference = newKeyspace(m), newKeyspace(m)
 	m.closed, m.detached = map[byte]base.Revision{}, map[byte]bool{}
+	m.unanswered = map[uint64]*message{}
 	defer func() {
 		for _, a := range m.actors {
 			a.stop()
@@ -125,7 +128,13 @@ func (m *model) run() {
 	}
 }
 
+// crowded reports whether the run has many transactions that rarely conflict, so that they share ranges.
+func (m *model) crowded() bool { return m.seed%2 == 1 }
+
 func (m *model) step() {
+	if m.crowded() && len(m.actors) < 4 {
+		m.startTxn()
+	}
 	switch x := m.intn(100); {
 	case x < 50:
 		if len(m.messages) == 0 {
@@ -169,7 +178,7 @@ func (m *model) pick() (i int) {
 	return i
 }
 
-func isUnfinished(r *apply.Replica) bool { return r.View().Intent != nil || r.View().Records != nil }
+func isUnfinished(r *apply.Replica) bool { return r.View().Intents != nil || r.View().Records != nil }
 
 // settle ends the faults, and lets everything finish.
 func (m *model) settle() {
@@ -185,7 +194,7 @@ func (m *model) settle() {
 		}
 		unfinished := slices.ContainsFunc(m.real.ranges, isUnfinished)
 		switch {
-		case !unfinished && len(m.messages) == 0:
+		case !unfinished && len(m.messages)+len(m.unanswered) == 0:
 			return
 		case !progress && faults:
 			m.recover(m.real.ranges[m.pick()].View())
@@ -198,10 +207,16 @@ func (m *model) settle() {
 func (m *model) apply(i int, cmd *kvpb.Command) (proto.Message, error) {
 	m.now += m.Int63n(100)
 	cmd.NowMicros = m.now + []int64{0, 0, -2000, 2000}[m.intn(4)]
+	if m.seed%4 == 1 { // with coarse clocks, different ranges choose equal ceilings
+		cmd.NowMicros -= cmd.NowMicros % 2000
+	}
 	id := m.real.ranges[i].ID()
 	resp, err := m.real.apply(i, cmd, true)
 	m.tracef("%s: %v: %v %v", id, cmd, resp, err)
-	for _, ev := range m.real.out.Events {
+	for n, ev := range m.real.out.Events {
+		if n > 0 && ev.Revision < m.real.out.Events[n-1].Revision {
+			m.Fatalf("watch: %q was written at revision %d, after a higher revision", ev.Key, ev.Revision)
+		}
 		if ev.Revision <= m.closed[ev.Key[0]] {
 			m.Fatalf("watch: %q was written at revision %d, after its range had reached %d",
 				ev.Key, ev.Revision, m.closed[ev.Key[0]])
@@ -211,7 +226,7 @@ func (m *model) apply(i int, cmd *kvpb.Command) (proto.Message, error) {
 			m.Fatalf("lease: %q was written after its lease was detached", ev.Key)
 		}
 	}
-	if v := m.real.ranges[i].View(); v.Intent != nil && int64(v.Counters.Revision) >= v.Intent.Ceiling {
+	if v := m.real.ranges[i].View(); int64(v.Counters.Revision) >= v.Intents.Ceiling() {
 		m.Fatalf("watch: %s has reached the ceiling of its intent", id)
 	}
 	for _, key := range []byte(keys) {
@@ -271,7 +286,10 @@ func (m *model) singleRequest() {
 	case x < 7: // as a watch or a read at a revision does; the revision may leave little room below a ceiling
 		key := m.key()
 		i := m.real.find(key)
-		revision := max(m.now-2000, m.real.ranges[i].View().Intent.GetCeiling()-m.Int63n(3))
+		revision := m.now - 2000
+		if ceiling := m.real.ranges[i].View().Intents.Ceiling(); ceiling != eval.NoCeiling {
+			revision = max(revision, ceiling-m.Int63n(3))
+		}
 		m.now = max(m.now, revision)
 		_, _ = m.apply(i, &kvpb.Command{
 			Body: &kvpb.Command_BumpRevision{BumpRevision: &kvpb.BumpRevision{Key: key, Revision: revision}},
@@ -408,14 +426,37 @@ func (m *model) deliver(at int) (delivered bool) {
 		a := m.owners[msg.Command.GetTxnPrepare().Id.Seq]
 		_, a.refusal = m.reference.apply(0, a.command, false)
 	}
-	if m.messages = slices.Delete(m.messages, at, at+1); msg.answer != nil {
-		msg.answer(txn.Result{Response: resp, Err: err})
-	}
+	m.messages = slices.Delete(m.messages, at, at+1)
+	m.answer(msg, txn.Result{Response: resp, Err: err})
 	// Without this disturbance, commit records would be too rare and short-lived to be tested.
 	if len(msg.Command.GetTxnResolve().GetOthers()) > 0 && m.faults && m.oneIn(3) {
 		m.disturb()
 	}
 	return true
+}
+
+// answer passes on the result of the last command, and those of the earlier resolves whose intents it has executed.
+func (m *model) answer(msg *message, result txn.Result) {
+	if r, _ := result.Response.(*kvpb.TxnResolveResponse); r.GetPending() {
+		m.seen["committed behind another intent"]++
+	}
+	if result.Err == errUnanswered {
+		m.unanswered[m.real.seq] = msg
+	} else if msg.answer != nil {
+		msg.answer(result)
+	}
+	for _, o := range m.real.out.Outcomes {
+		earlier := m.unanswered[o.ID.Seq]
+		if delete(m.unanswered, o.ID.Seq); earlier == nil || earlier.answer == nil {
+			continue
+		}
+		m.seen["executed an intent later"]++
+		if a, b := earlier.Command.GetTxnResolve(), msg.Command.GetTxnResolve(); a.Id.Seq != b.Id.Seq &&
+			a.Outcome.Revision == b.Outcome.GetRevision() {
+			m.Fatalf("watch: %v and %v have the same revision", earlier.Command, msg.Command)
+		}
+		earlier.answer(txn.Result{Response: o.Response, Err: o.Err})
+	}
 }
 
 // disturb delays all commands, and changes the ranges meanwhile.
@@ -432,13 +473,15 @@ func (m *model) disturb() {
 // applies, if its anchor range has not aborted it.
 func (m *model) beforeResolve(c *kvpb.TxnResolve, in apply.View) {
 	holds := func(v apply.View, key []byte) bool {
-		return proto.Equal(v.Intent.GetPrepare().GetId(), c.Id) && bytes.Equal(v.Intent.Prepare.Start, key)
+		intent := v.Intents.Find(c.Id)
+		return intent != nil && bytes.Equal(intent.Prepare.Start, key)
 	}
 	if c.GetOutcome() == nil || !holds(in, c.Key) {
 		return
 	}
-	anchor := m.real.ranges[m.real.find(in.Intent.Prepare.Anchor)].View()
-	if a := m.owners[c.Id.Seq]; a.executed < c.Id.Seq+1 && holds(anchor, in.Intent.Prepare.Anchor) {
+	anchorKey := in.Intents.Find(c.Id).Prepare.Anchor
+	anchor := m.real.ranges[m.real.find(anchorKey)].View()
+	if a := m.owners[c.Id.Seq]; a.executed < c.Id.Seq+1 && holds(anchor, anchorKey) {
 		if a.wrote {
 			m.Fatalf("order: %v takes effect twice", a.command)
 		}
@@ -460,7 +503,10 @@ func (m *model) lose(at int) {
 }
 
 func (m *model) recover(v apply.View) {
-	u := txn.Unfinished{Intent: v.Intent.GetPrepare()}
+	var u txn.Unfinished
+	if v.Intents != nil {
+		u.Intent = v.Intents[m.intn(len(v.Intents))].Prepare
+	}
 	if records := v.Records.GetRecords(); len(records) > 0 && (u.Intent == nil || m.oneIn(2)) {
 		u = txn.Unfinished{Record: records[m.intn(len(records))]}
 	}
@@ -471,6 +517,9 @@ func (m *model) recover(v apply.View) {
 
 func (m *model) startTxn() {
 	req := m.txn(3)
+	if m.crowded() && !m.oneIn(6) {
+		req = m.sparseTxn()
+	}
 	m.tracef("begin %v", req)
 	m.start(txnCommand(req), func(a *actor) {
 		resp, err := txn.Run(a, req)

@@ -2,9 +2,11 @@ package txn
 
 import (
 	"bytes"
+	"errors"
 
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
 )
 
 // Unfinished is the intent or the record of a transaction in one range. Exactly one of them is set.
@@ -26,15 +28,18 @@ func Recover(x Executor, u Unfinished) error {
 		return err
 	}
 	r := x.ProposeAll([]Proposal{abort(u.Intent.Id, u.Intent.Anchor)})[0]
-	if r.Err != nil || bytes.Equal(u.Intent.Start, u.Intent.Anchor) {
+	if r.Err != nil {
 		return r.Err
 	}
 	outcome := r.Response.(*kvpb.TxnResolveResponse).Recorded
+	if outcome == nil && bytes.Equal(u.Intent.Start, u.Intent.Anchor) {
+		return nil
+	}
 	return x.ProposeAll([]Proposal{resolve(u.Intent.Id, u.Intent.Start, outcome)})[0].Err
 }
 
-// resolveOthers resolves a committed transaction outside of its anchor range. It deletes the record once no range needs
-// it.
+// resolveOthers resolves a committed transaction in the ranges that its record lists. It deletes the record once no
+// range needs it.
 func resolveOthers(x Executor, record *kvpb.TxnResolve) (resolved []*kvpb.TxnResolveResponse, err error) {
 	if len(record.Others) == 0 {
 		return nil, nil
@@ -43,7 +48,11 @@ func resolveOthers(x Executor, record *kvpb.TxnResolve) (resolved []*kvpb.TxnRes
 	for _, key := range record.Others {
 		round = append(round, resolve(record.Id, key, record.Outcome))
 	}
-	for _, r := range x.ProposeAll(round) {
+	for i, r := range x.ProposeAll(round) {
+		// A replica cannot answer if it is removed while the intent waits for its turn. A second resolve does no harm.
+		if isAmbiguous(r.Err) && !errors.Is(r.Err, eval.ErrResponseTooLarge) {
+			r = x.ProposeAll(round[i : i+1])[0]
+		}
 		if r.Err != nil {
 			return nil, r.Err
 		}

@@ -96,6 +96,22 @@ func (r *requests) txn(size int) *pb.TxnRequest {
 	}
 }
 
+// sparseTxn returns a transaction on a few single keys. They have suffixes, so each range has several of them.
+func (r *requests) sparseTxn() *pb.TxnRequest {
+	suffixed := func(key byte) []byte { return []byte{key, '0' + byte(r.intn(3))} }
+	t := &pb.TxnRequest{Compare: []*pb.Compare{r.compare()}}
+	t.Compare[0].Key, t.Compare[0].RangeEnd = suffixed(r.key()[0]), nil
+	for _, key := range []byte(keys) {
+		r.values++
+		put := &pb.PutRequest{Key: suffixed(key), Value: fmt.Append(nil, r.values), PrevKv: r.oneIn(2)}
+		branch := []*[]*pb.RequestOp{&t.Success, &t.Failure, nil, nil}[r.intn(4)]
+		if branch != nil {
+			*branch = append(*branch, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+		}
+	}
+	return t
+}
+
 func (r *requests) anyTxn(size int) *pb.TxnRequest {
 	t := &pb.TxnRequest{}
 	for range r.intn(min(size, 2) + 1) {

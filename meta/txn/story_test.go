@@ -47,7 +47,7 @@ func TestCommitNeedsIntentOfItsOwnPart(t *testing.T) {
 	commit := &kvpb.TxnResolve{
 		Id:      id,
 		Key:     anchor,
-		Outcome: &kvpb.TxnOutcome{Revision: k.ranges[0].View().Intent.Ceiling},
+		Outcome: &kvpb.TxnOutcome{Revision: k.ranges[0].View().Intents.Ceiling()},
 		Others:  [][]byte{[]byte("c")},
 	}
 	resp, err := k.apply(0, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: commit}}, true)
@@ -116,8 +116,10 @@ func (s *story) do(t *testing.T, d *datadriven.TestData) string {
 		}
 	case "recover":
 		v := s.keyspace.ranges[s.keyspace.find([]byte(d.CmdArgs[0].Key))].View()
-		u := txn.Unfinished{Intent: v.Intent.GetPrepare()}
-		if u.Intent == nil {
+		var u txn.Unfinished
+		if v.Intents != nil {
+			u.Intent = v.Intents[0].Prepare
+		} else {
 			u.Record = v.Records.Records[0]
 		}
 		must(t, txn.Recover(s, u))
@@ -178,4 +180,5 @@ func describe(cmd *kvpb.Command, r txn.Result) string {
 
 func (s *story) Post(p txn.Proposal)       { s.ProposeAll([]txn.Proposal{p}) }
 func (s *story) Pause(time.Duration) error { return nil }
+func (s *story) MayShare() bool            { return true }
 func (s *story) BeginCommit() error        { return nil }

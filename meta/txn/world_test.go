@@ -2,6 +2,7 @@ package txn_test
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -48,6 +49,7 @@ type keyspace struct {
 	eng    engine.Engine
 	ranges []*apply.Replica // in key order
 	lastID base.RangeID
+	seq    uint64       // of the last proposal
 	out    apply.Result // of the last command
 }
 
@@ -83,10 +85,11 @@ func (k *keyspace) apply(i int, cmd *kvpb.Command, keep bool) (proto.Message, er
 	r, b := k.ranges[i], k.eng.NewIndexedBatch()
 	defer b.Close()
 	data := eval.NewApplier(b)
+	k.seq++
 	entry := &raftpb.Entry{
 		Index: new(r.AppliedIndex() + 1),
 		Term:  new(r.AppliedTerm()),
-		Data:  raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 1, Seq: 1}, encode(cmd)),
+		Data:  raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 1, Seq: k.seq}, encode(cmd)),
 	}
 	must(k.t, r.Apply(data, []*raftpb.Entry{entry}, 1, &k.out))
 	must(k.t, data.Close())
@@ -101,8 +104,15 @@ func (k *keyspace) apply(i int, cmd *kvpb.Command, keep bool) (proto.Message, er
 	if len(k.out.Merges) > 0 {
 		k.ranges = slices.Delete(k.ranges, i+1, i+2)
 	}
-	return k.out.Outcomes[0].Response, k.out.Outcomes[0].Err
+	for _, o := range k.out.Outcomes {
+		if o.ID.Seq == k.seq {
+			return o.Response, o.Err
+		}
+	}
+	return nil, errUnanswered
 }
+
+var errUnanswered = errors.New("a later command will answer this one")
 
 // split returns the command that splits a range at key, or nil if a range already starts at key.
 func (k *keyspace) split(key []byte) *kvpb.Command {
@@ -136,8 +146,8 @@ func (k *keyspace) String() string {
 	var b bytes.Buffer
 	for _, r := range k.ranges {
 		v := r.View()
-		fmt.Fprintf(&b, "%s at revision %d, intent {%v}, records {%v}\n",
-			desc.Format(v.Descriptor), v.Counters.Revision, v.Intent, v.Records)
+		fmt.Fprintf(&b, "%s at revision %d, intents %v, records {%v}\n",
+			desc.Format(v.Descriptor), v.Counters.Revision, v.Intents, v.Records)
 	}
 	return b.String()
 }

@@ -423,7 +423,7 @@ func TestRecoveryDiscardsIntentAfterRejectedSplit(t *testing.T) {
 	must(t, err)
 	_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
 	must(t, err)
-	if v, err := apply.ReadView(openStore(t, dir), 100); err != nil || v.Intent != nil {
+	if v, err := apply.ReadView(openStore(t, dir), 100); err != nil || v.Intents != nil {
 		t.Errorf("got %+v, error %v; want a range without an intent", v, err)
 	}
 }

@@ -296,20 +296,13 @@ func (r *Router) readAt(ctx context.Context, to target, req, out proto.Message) 
 
 // readHere serves a linearizable read from the local replica: at once if it holds a valid lease, and otherwise when it
 // has applied all that was committed. If a transaction has locked the keys, it waits until they are unlocked. If that
-// takes too long, the read can be repeated elsewhere.
+// takes too long, a follower passes the read to the leader, which alone can keep new transactions out.
 func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.Message) error {
 	err := r.readCaughtUp(ctx, id, req, out)
-	for {
-		locked, ok := err.(*apply.Locked)
-		if !ok {
-			return err
-		}
-		awaitUnlocked := func(until base.Instant, done store.Done) { r.store.AwaitUnlocked(locked, until, done) }
-		if _, err := r.store.Wait(ctx, awaitUnlocked); err != nil {
-			return err
-		}
-		err = r.store.Read(id, req, out)
+	if locked, ok := err.(*apply.Locked); ok {
+		return r.readWhenUnlocked(ctx, locked, req, out)
 	}
+	return err
 }
 
 func (r *Router) readCaughtUp(ctx context.Context, id base.RangeID, req, out proto.Message) error {

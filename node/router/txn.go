@@ -13,7 +13,9 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/txn"
+	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
 )
 
@@ -40,6 +42,29 @@ func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refus
 	}
 	_, several := errors.AsType[*base.SeveralRanges](refusal)
 	return several || r.mayBeBehind(ctx, ks, refusal)
+}
+
+// readWhenUnlocked continues readHere after the read has met a lock.
+func (r *Router) readWhenUnlocked(ctx context.Context, locked *apply.Locked, req, out proto.Message) error {
+	for id, earlier := locked.Range, 0; ; earlier++ {
+		_, err := r.store.Wait(ctx, func(until base.Instant, done store.Done) {
+			r.store.AwaitUnlocked(locked, earlier, until, done)
+		})
+		expired := err != nil
+		if !expired {
+			err = r.store.Read(id, req, out)
+		}
+		if locked, _ = err.(*apply.Locked); locked == nil {
+			return err
+		}
+		leader := r.localReplica(id).Leader
+		if (expired || earlier+1 >= store.StarvedAfter) && leader != 0 && leader != r.cfg.Node {
+			return r.readAt(ctx, target{id: id, node: leader}, req, out)
+		}
+		if expired {
+			return err
+		}
+	}
 }
 
 // coordinate runs a transaction on a goroutine that outlives ctx, so that a client that goes away leaves no locks
@@ -94,6 +119,9 @@ func (x *txnExecutor) NewID() *kvpb.TxnID {
 	x.router.attempts.Store(x.seq, x)
 	return &kvpb.TxnID{Node: uint64(x.router.cfg.Node), Seq: x.seq}
 }
+
+// MayShare implements txn.Executor.
+func (x *txnExecutor) MayShare() bool { return x.router.store.AllowsSharedIntents() }
 
 // Locate implements txn.Executor.
 func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {

@@ -60,7 +60,8 @@ func delayCommands(c *routertest.Cluster, delay time.Duration) (attempts func(va
 	c.Intercept(func(m routertest.Message) routertest.Fate {
 		cmds := commandsOf(m)
 		for _, cmd := range cmds {
-			if p, part := cmd.GetTxnPrepare(), new(pb.TxnRequest); p != nil && proto.Unmarshal(p.Part, part) == nil {
+			p, part := cmd.GetTxnPrepare(), new(pb.TxnRequest)
+			if p.GetPart() != nil && proto.Unmarshal(p.Part, part) == nil {
 				at := slices.IndexFunc(part.Success, func(op *pb.RequestOp) bool { return op.Request != nil })
 				values.Store([2]uint64{p.Id.Node, p.Id.Seq}, string(part.Success[at].GetRequestPut().Value))
 			}

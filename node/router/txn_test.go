@@ -70,7 +70,7 @@ func values(t *testing.T, c *routertest.Cluster, n *routertest.Node) (s string) 
 func unfinished(c *routertest.Cluster) (intents, records int) {
 	for i := range 3 {
 		v := c.Nodes[base.NodeID(1+i)].Store.View(routertest.ShardedRange + base.RangeID(i))
-		if records += len(v.Records.GetRecords()); v.Intent != nil {
+		if records += len(v.Records.GetRecords()); v.Intents != nil {
 			intents++
 		}
 	}

@@ -80,7 +80,7 @@ func (w *worker) onBarrierReady(x *raftgroup.BarrierReady) {
 			What:       "write barriers of " + x.Range.String() + " during a merge",
 			RetryAfter: base.ThrottleRetry,
 		})
-	case v.Intent != nil:
+	case v.Intents != nil:
 		w.store.unblock(x.Range, x.ID, x.Waiter)
 		w.store.waiters.resolve(uint64(x.Waiter),
 			&rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Locked: true}, nil)

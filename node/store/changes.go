@@ -62,7 +62,7 @@ func (s *Store) changesOf(r *replica, view *apply.View, req *rangepb.ChangesRequ
 	case err == rpctypes.ErrGRPCCompacted:
 		return resp, nil // the caller learns of the compaction from resp.Compacted
 	case err != nil:
-		return nil, convertEvalError(view, err)
+		return nil, convertEvalError(view, nil /* blocker */, err)
 	}
 	resp.Next, resp.NextSub, resp.NextKey = int64(page.Next), page.NextSub, page.NextKey
 	resp.Events = make([][]byte, len(page.Events))

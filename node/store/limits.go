@@ -64,6 +64,9 @@ const (
 	// fails, so that its sender can try another replica. Queued transactions are exempt, so that they keep their place
 	// in the queue.
 	parkTime = 250 * time.Millisecond
+	// StarvedAfter is the number of lock conflicts of one request after which a leader stops admitting transactions. A
+	// second conflict is common without starvation, because intents are not resolved in the order of their arrival.
+	StarvedAfter = 3
 	// handOverRetry is the interval at which a stopping node retries its remaining leadership transfers. Raft aborts a
 	// transfer after an election timeout. handOverBatch limits the ranges that a loop handles at once: a millisecond of
 	// work.

@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
@@ -83,7 +84,7 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
 	case *pb.RangeRequest:
 		resp, err := eval.Range(s.eng, env, req)
 		if err != nil {
-			return convertEvalError(view, err)
+			return convertEvalError(view, env.Blocker, err)
 		}
 		copyRangeResponse(out.(*pb.RangeResponse), resp)
 		return nil
@@ -101,14 +102,14 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
 			resp, err = eval.Page(s.eng, env, page, maxBytes)
 		}
 		if err != nil {
-			return convertEvalError(view, err)
+			return convertEvalError(view, env.Blocker, err)
 		}
 		copyRangeResponse(out.(*pb.RangeResponse), resp)
 		return nil
 	case *pb.TxnRequest:
 		resp, err := eval.ReadTxn(s.eng, env, req)
 		if err != nil {
-			return convertEvalError(view, err)
+			return convertEvalError(view, env.Blocker, err)
 		}
 		o := out.(*pb.TxnResponse)
 		o.Header, o.Succeeded, o.Responses = resp.Header, resp.Succeeded, resp.Responses
@@ -122,7 +123,7 @@ func copyRangeResponse(out, resp *pb.RangeResponse) {
 }
 
 // convertEvalError converts an evaluation error into one that the caller can act on.
-func convertEvalError(view *apply.View, err error) error {
+func convertEvalError(view *apply.View, blocker *kvpb.TxnIntent, err error) error {
 	if err == eval.ErrOutOfSpan {
 		return &base.RangeMoved{
 			Range:       base.RangeID(view.Descriptor.RangeId),
@@ -130,7 +131,7 @@ func convertEvalError(view *apply.View, err error) error {
 		}
 	}
 	if err == eval.ErrLocked {
-		return &apply.Locked{Range: base.RangeID(view.Descriptor.RangeId), By: view.Intent.Prepare.Id}
+		return &apply.Locked{Range: base.RangeID(view.Descriptor.RangeId), By: blocker.Prepare.Id}
 	}
 	return err
 }

@@ -141,6 +141,7 @@ type Store struct {
 	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
 
 	allowsLeadDelays    atomic.Bool   // the cluster version has reached base.VersionLeadDelays
+	allowsSharedIntents atomic.Bool   // the cluster version has reached base.VersionSharedIntents
 	allowsFailoverAfter atomic.Bool   // the cluster version has reached base.VersionFailoverAfter
 	segmentsEmptied     atomic.Int64  // how often a worker has emptied an expired segment
 	inUse               atomic.Bool   // see SetInUse
@@ -193,7 +194,7 @@ func New(cfg Config) (*Store, error) {
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
 	s.bulk = bulkDeletes{store: s, wake: make(chan struct{}, 1), byRange: make(map[base.RangeID]*bulkDeleteStep)}
 	s.txns = unfinishedTxns{byRange: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
-	s.parked.byRange = make(map[base.RangeID][]parkedWaiter)
+	s.parked.byRange = make(map[base.RangeID]*lockQueue)
 	if s.supports, err = newSupports(s); err != nil {
 		return nil, fmt.Errorf("store: %w", err)
 	}
@@ -217,7 +218,13 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	if !v.Less(base.VersionFailoverAfter) {
 		s.allowsFailoverAfter.Store(true)
 	}
+	if !v.Less(base.VersionSharedIntents) {
+		s.allowsSharedIntents.Store(true)
+	}
 }
+
+// AllowsSharedIntents reports whether the cluster version has reached base.VersionSharedIntents.
+func (s *Store) AllowsSharedIntents() bool { return s.allowsSharedIntents.Load() }
 
 // AllowsLeadDelays reports whether the cluster version has reached base.VersionLeadDelays. From that version on, a
 // shard may prefer as its leader the copy that can start serving first.
@@ -382,7 +389,10 @@ func (s *Store) sendAdmin(id base.RangeID, a raftgroup.Admin) {
 
 // Enqueue is like Propose, but returns at once. done gets the outcome.
 func (s *Store) Enqueue(p raftgroup.Proposal, deadline base.Instant, done Done) {
-	s.enqueue(waiter{done: s.withMetrics(done), deadline: deadline, write: true, proposal: p})
+	w := waiter{done: s.withMetrics(done), deadline: deadline, write: true, proposal: p}
+	if s.parked.count.Load() == 0 || !s.yieldToParked(w) {
+		s.enqueue(w)
+	}
 }
 
 func (s *Store) enqueue(w waiter) {

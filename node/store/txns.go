@@ -1,15 +1,16 @@
 package store
 
 import (
+	"errors"
 	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/txn"
 )
@@ -23,8 +24,11 @@ type unfinishedTxns struct {
 	byRange  map[base.RangeID][]*unfinishedTxn
 }
 
+var errReplicaRemoved = errors.New("the replica was removed before it executed the transaction")
+
 type unfinishedTxn struct {
 	txn.Unfinished
+	intent     *kvpb.TxnIntent // the latest state of Unfinished.Intent
 	due        base.Instant
 	recovering bool
 }
@@ -37,16 +41,17 @@ func (s *Store) TxnsAppeared() <-chan struct{} { return s.txns.appeared }
 // overdue or not.
 func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 	t := &s.txns
-	var overdue []*unfinishedTxn
+	var overdue, removed []*unfinishedTxn
 	t.mu.Lock()
 	for _, id := range slices.Sorted(maps.Keys(t.byRange)) {
 		if !s.Has(id) {
+			removed = append(removed, t.byRange[id]...)
 			delete(t.byRange, id)
 			continue
 		}
 		st, _ := s.State(id)
 		for _, u := range t.byRange[id] {
-			if st.LeaderNode == s.node && !u.recovering && u.due <= s.Now() {
+			if st.LeaderNode == s.node && !u.recovering && u.due <= s.Now() && u.intent.GetOutcome() == nil {
 				u.recovering, overdue = true, append(overdue, u)
 			}
 		}
@@ -54,6 +59,12 @@ func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 	left := len(t.byRange)
 	t.count.Store(int64(left))
 	t.mu.Unlock()
+	for _, u := range removed {
+		// Only the remaining replicas will execute the intent. Its resolve must not wait for its deadline here.
+		if base.NodeID(u.intent.GetProposalNode()) == s.node {
+			s.waiters.resolve(u.intent.ProposalSeq, nil, &base.Ambiguous{Cause: errReplicaRemoved})
+		}
+	}
 	for _, u := range overdue {
 		start(u.Unfinished, func() {
 			t.mu.Lock()
@@ -67,7 +78,7 @@ func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 // trackTxns updates the unfinished transactions of a range, after entries were applied or the replica was loaded.
 func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 	t := &s.txns
-	if v == nil || v.Intent == nil && v.Records == nil && t.count.Load() == 0 {
+	if v == nil || v.Intents == nil && v.Records == nil && t.count.Load() == 0 {
 		return
 	}
 	t.mu.Lock()
@@ -82,8 +93,9 @@ func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 		}
 	}
 	ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
-	if c := v.Intent.GetPrepare(); c != nil {
-		add(txn.Unfinished{Keyspace: ks, Intent: c}, time.Duration(c.PatienceMicros)*time.Microsecond)
+	for _, in := range v.Intents {
+		add(txn.Unfinished{Keyspace: ks, Intent: in.Prepare}, time.Duration(in.Prepare.PatienceMicros)*time.Microsecond)
+		list[len(list)-1].intent = in
 	}
 	for _, r := range v.Records.GetRecords() {
 		add(txn.Unfinished{Keyspace: ks, Record: r}, txn.RecordTimeout)
@@ -102,5 +114,5 @@ func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 // sameTxn reports whether a and b are the same intent or record. It compares IDs, because the pointers change when a
 // replica is reloaded.
 func sameTxn(a, b txn.Unfinished) bool {
-	return a == b || proto.Equal(a.Intent.GetId(), b.Intent.GetId()) && proto.Equal(a.Record.GetId(), b.Record.GetId())
+	return eval.SameTxn(a.Intent.GetId(), b.Intent.GetId()) && eval.SameTxn(a.Record.GetId(), b.Record.GetId())
 }

@@ -28,8 +28,9 @@ type waiter struct {
 	write    bool
 	barrier  *barrierKey // only for requests for a write barrier
 
-	proposal raftgroup.Proposal // kept so that a write can be proposed again after a lock conflict
-	parkedAt base.Instant       // time of the first lock conflict, or 0 (parked.go)
+	proposal  raftgroup.Proposal // kept so that a write can be proposed again after a lock conflict
+	parkedAt  base.Instant       // time of the first lock conflict, or 0 (parked.go)
+	conflicts int                // number of lock conflicts
 }
 
 func newWaiters() *waiters { return &waiters{waiting: make(map[uint64]waiter)} }
