@@ -59,8 +59,8 @@ type Splitter interface {
 	// SplitKey returns a routing key that halves the bytes of the leader's copy, or its recent requests if byLoad is
 	// set. The key becomes the start of the right shard. SplitKey returns nil if no split helps.
 	//
-	// The key must be inside the span, above its start, and have eight bytes in a ByHash group. If one key gets most
-	// requests, isolate it: split at that key, and directly after it, and then return nil.
+	// The key must be inside the span, and above its start. It has at most 1,024 bytes, and exactly eight in a ByHash
+	// group. If one key gets most requests, isolate it: split at that key, and directly after it, and then return nil.
 	SplitKey(ctx context.Context, id ID, byLoad bool) ([]byte, error)
 	// PrepareCut does the slow part of a Cut while the shards still serve. An error cancels the change. The positions
 	// are not known yet, and Cut may never follow. Writes continue until Cut, and the process may restart in between.

@@ -55,7 +55,7 @@ func CheckSplitKey(d *metapb.RangeDescriptor, key []byte) error {
 	case bytes.Equal(key, d.Start):
 		return fmt.Errorf("the shard already starts at %s", FormatPoint(d, key, "-∞"))
 	case !Contains(d, base.KeyspaceID(d.KeyspaceId), key):
-		return fmt.Errorf("split key %s is outside [%s, %s)",
+		return fmt.Errorf("split key %s is outside [%s, %s): cairn shard ls shows which shard owns it",
 			FormatPoint(d, key, `""`), FormatPoint(d, d.Start, "-∞"), FormatPoint(d, d.End, "+∞"))
 	}
 	return nil
