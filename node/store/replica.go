@@ -78,12 +78,14 @@ func (s *Store) load(id base.RangeID) error {
 	s.replicas[id] = r
 	s.mu.Unlock()
 	s.bulk.track(id, r.view.Load())
+	s.failWaitingResolves(id)
 	s.trackTxns(id, r.view.Load())
 	s.onReplicaReplaced(id)
 	return nil
 }
 
 func (s *Store) unpublishReplica(id base.RangeID) {
+	s.failWaitingResolves(id)
 	s.mu.Lock()
 	delete(s.replicas, id)
 	delete(s.subsumed, id)

@@ -24,7 +24,7 @@ type unfinishedTxns struct {
 	byRange  map[base.RangeID][]*unfinishedTxn
 }
 
-var errReplicaRemoved = errors.New("the replica was removed before it executed the transaction")
+var errReplicaGone = errors.New("the replica was removed or replaced before it executed the transaction")
 
 type unfinishedTxn struct {
 	txn.Unfinished
@@ -41,11 +41,10 @@ func (s *Store) TxnsAppeared() <-chan struct{} { return s.txns.appeared }
 // overdue or not.
 func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 	t := &s.txns
-	var overdue, removed []*unfinishedTxn
+	var overdue []*unfinishedTxn
 	t.mu.Lock()
 	for _, id := range slices.Sorted(maps.Keys(t.byRange)) {
 		if !s.Has(id) {
-			removed = append(removed, t.byRange[id]...)
 			delete(t.byRange, id)
 			continue
 		}
@@ -59,12 +58,6 @@ func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 	left := len(t.byRange)
 	t.count.Store(int64(left))
 	t.mu.Unlock()
-	for _, u := range removed {
-		// Only the remaining replicas will execute the intent. Its resolve must not wait for its deadline here.
-		if base.NodeID(u.intent.GetProposalNode()) == s.node {
-			s.waiters.resolve(u.intent.ProposalSeq, nil, &base.Ambiguous{Cause: errReplicaRemoved})
-		}
-	}
 	for _, u := range overdue {
 		start(u.Unfinished, func() {
 			t.mu.Lock()
@@ -73,6 +66,22 @@ func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 		})
 	}
 	return left > 0
+}
+
+// failWaitingResolves ends this node's resolves whose intents wait for their turn in a replica that is removed, or
+// replaced by a snapshot. This node may never execute these intents, so the resolves would wait for their deadlines.
+func (s *Store) failWaitingResolves(id base.RangeID) {
+	var waiting []uint64
+	s.txns.mu.Lock()
+	for _, u := range s.txns.byRange[id] {
+		if base.NodeID(u.intent.GetProposalNode()) == s.node {
+			waiting = append(waiting, u.intent.GetProposalSeq())
+		}
+	}
+	s.txns.mu.Unlock()
+	for _, seq := range waiting {
+		s.waiters.resolve(seq, nil, &base.Ambiguous{Cause: errReplicaGone})
+	}
 }
 
 // trackTxns updates the unfinished transactions of a range, after entries were applied or the replica was loaded.
