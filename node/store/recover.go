@@ -285,8 +285,7 @@ func (s *logStore) recoverReplica(
 			return err
 		}
 	}
-	// The remaining entries may have prepared a transaction. Delete its intent, as apply.Recover does.
-	if err := b.Delete(keys.RangeTxnIntent(id)); err != nil {
+	if err := apply.SettleIntents(b, id); err != nil {
 		return err
 	}
 	a := appender{hardStates: map[base.RangeID]termVote{}}
