@@ -26,6 +26,10 @@ const (
 	messageBytes = 15 << 10
 	// resultOverheadBytes is the approximate size of a result without its body and route.
 	resultOverheadBytes = 16
+	// maxUnwrittenMessages limits the messages of a stream that wait in gRPC. As many full messages fit gRPC's own
+	// limit of 64 KiB. pooledBytes is their minimum buffer, because gRPC does not return buffers of up to 1 KiB.
+	maxUnwrittenMessages = 4
+	pooledBytes          = 2 << 10
 
 	// ConnectionBytes is the node's budget for the streams of one connection. A stream takes streamCostBytes for its
 	// buffers. A call takes its size plus callCostBytes, for its goroutine or a small result, until it is answered.

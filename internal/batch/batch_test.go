@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"net"
 	"slices"
 	"strconv"
 	"strings"
@@ -45,6 +44,7 @@ type node struct {
 
 	serve    func(batchpb.Batch_CallsServer) error // tests replace it to act as a proxy
 	sendGate atomic.Pointer[chan struct{}]         // if set, the client's messages wait until it is closed
+	isSlow   atomic.Bool                           // the link carries 1 MB/s in each direction
 
 	batched                                    atomic.Uint64
 	puts, running, streams, openStreams, sends atomic.Int64
@@ -61,14 +61,15 @@ func newNode(t *testing.T) *node {
 // withNode runs a test in virtual time, and then checks that neither end has retained anything.
 func withNode(t *testing.T, test func(*testing.T, *node)) {
 	synctest.Test(t, func(t *testing.T) {
-		n, listener, server := newNode(t), bufconn.Listen(1<<20), grpc.NewServer()
+		n, listener := newNode(t), bufconn.Listen(1<<20)
+		server := grpc.NewServer(grpc.ForceServerCodecV2(Codec{n.server.codec}))
 		pb.RegisterKVServer(server, n)
 		batchpb.RegisterBatchServer(server, n)
-		go func() { _ = server.Serve(listener) }() // fails only at the stop
+		go func() { _ = server.Serve(link{listener, n}) }() // fails only at the stop
 		defer server.Stop()
 		var err error
 		n.conn, err = grpc.NewClient("passthrough:///node", grpc.WithTransportCredentials(insecure.NewCredentials()),
-			grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return listener.Dial() }),
+			grpc.WithContextDialer(link{listener, n}.dial),
 			grpc.WithUnaryInterceptor(n.sender.Intercept), grpc.WithStreamInterceptor(n.gateStream))
 		must(t, err)
 		defer n.conn.Close()

@@ -252,10 +252,11 @@ func (s *servedStream) run(c *servedCall) {
 
 // send sends results, until the stream is closed and all accepted calls are answered.
 func (s *servedStream) send() error {
+	pacer := newPacer()
 	for {
 		switch message, finished := s.take(); {
 		case message != nil:
-			if err := s.stream.Send(message); err != nil {
+			if err := pacer.send(s.stream.Context(), s.stream.SendMsg, message); err != nil {
 				return err
 			}
 		case finished:

@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -21,7 +20,7 @@ import (
 
 // oneBatch is a stream whose client sends one message, and reads each response after a microsecond.
 type oneBatch struct {
-	grpc.ServerStream
+	batchpb.Batch_CallsServer
 	ctx     context.Context
 	request *batchpb.CallsRequest
 	start   time.Time
@@ -39,7 +38,8 @@ func (b *oneBatch) Recv() (request *batchpb.CallsRequest, err error) {
 	return request, nil
 }
 
-func (b *oneBatch) Send(message *batchpb.CallsResponse) error {
+func (b *oneBatch) SendMsg(m any) error {
+	message := m.(pacedMessage).Message.(*batchpb.CallsResponse)
 	for _, result := range message.Results {
 		if b.took[result.Id] = time.Since(b.start); result.Failed {
 			b.codes[result.Id] = status.Code((&call{result: result}).decode(nil))

@@ -12,6 +12,7 @@ import (
 	statuspb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -63,7 +64,7 @@ func Open(ctx context.Context, conn grpc.ClientConnInterface) (*Stream, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer time.AfterFunc(answerTimeout, cancel).Stop()
 	var first *batchpb.CallsResponse
-	stream, err := batchpb.NewBatchClient(conn).Calls(ctx)
+	stream, err := batchpb.NewBatchClient(conn).Calls(ctx, grpc.ForceCodecV2(Codec{encoding.GetCodecV2("proto")}))
 	if err == nil {
 		_ = stream.Send(&batchpb.CallsRequest{}) // Recv returns the error
 		first, err = stream.Recv()
@@ -83,7 +84,7 @@ func Open(ctx context.Context, conn grpc.ClientConnInterface) (*Stream, error) {
 		s.receive()
 	})
 	s.running.Go(func() {
-		s.send()
+		s.send(ctx)
 		defer time.AfterFunc(answerTimeout, cancel).Stop()
 		<-ctx.Done()
 	})
@@ -224,12 +225,13 @@ func (s *Stream) finishLocked(c *call, result *batchpb.Result, err error) {
 }
 
 // send sends calls and cancellations, until the stream is closed and no call is pending.
-func (s *Stream) send() {
+func (s *Stream) send(ctx context.Context) {
+	pacer := newPacer()
 	var err error // receive gets the cause, after the last results
 	for {
 		switch message, finished := s.take(err == nil); {
 		case message != nil:
-			err = s.stream.Send(message)
+			err = pacer.send(ctx, s.stream.SendMsg, message)
 		case finished:
 			_ = s.stream.CloseSend() // never fails
 			return

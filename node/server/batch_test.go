@@ -53,8 +53,10 @@ func TestBatchedCallsAreCountedLikeUnaryOnes(t *testing.T) {
 	s := newBatchServer(t, n)
 	conn := connect(t, s, listen(t))
 	stream := openBatches(t, conn)
+	var wantSent uint64
 	for _, key := range []string{"k", ""} {
-		_, want := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte(key)})
+		resp, want := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte(key)})
+		wantSent += 2 * uint64(proto.Size(resp))
 		if got := putInBatch(t.Context(), stream, key); !sameStatus(got, want) {
 			t.Errorf("put of %q: got %v, want %v", key, got, want)
 		}
@@ -63,8 +65,8 @@ func TestBatchedCallsAreCountedLikeUnaryOnes(t *testing.T) {
 	if c := counts[len(counts)-1]; c.Method != "Put" || c.Ended[codes.OK] != 2 || c.Ended[codes.InvalidArgument] != 2 {
 		t.Errorf("got %+v, want two puts that succeeded and two that failed", c)
 	}
-	if received, _ := s.Traffic(); received != 6 {
-		t.Errorf("got %d bytes from clients, want the 6 of the requests", received)
+	if received, sent := s.Traffic(); received != 6 || sent != wantSent {
+		t.Errorf("got %d bytes from clients and %d to them, want 6 and %d", received, sent, wantSent)
 	}
 }
 

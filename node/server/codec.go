@@ -27,11 +27,10 @@ type traffic struct{ received, sent atomic.Uint64 }
 func newCodec(clients *traffic) codec { return codec{encoding.GetCodecV2("proto"), clients} }
 
 // isTransportMessage reports whether a message belongs to the transport between nodes, which uses the same gRPC server
-// as clients, or only carries a batch, whose requests and responses are counted one by one.
+// as clients, or only carries a batch, whose requests are counted one by one.
 func isTransportMessage(v any) bool {
 	switch v.(type) {
-	case *transportpb.Frame, *transportpb.FramesDone, *transportpb.StreamMessage,
-		*batchpb.CallsRequest, *batchpb.CallsResponse:
+	case *transportpb.Frame, *transportpb.FramesDone, *transportpb.StreamMessage, *batchpb.CallsRequest:
 		return true
 	}
 	return false

@@ -172,7 +172,7 @@ func NewServer(cfg Config) (*Server, error) {
 			Timeout:          clientKeepAliveWait,
 			MaxConnectionAge: cfg.ConnectionAge,
 		}),
-		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
+		grpc.ForceServerCodecV2(batch.Codec{CodecV2: newCodec(&s.traffic)}),
 		grpc.InTapHandle(s.checkBeforeRead),
 		grpc.UnaryInterceptor(s.interceptUnary),
 		grpc.StreamInterceptor(s.interceptStream),
