@@ -38,8 +38,8 @@ const (
 	callCostBytes   = 16 << 10
 	// maxIdleWorkers limits the goroutines that a node keeps for further calls, about 16 KiB each.
 	maxIdleWorkers = 1024
-	// maxPendingCalls limits the unanswered calls of a client's stream, and maxLanes the streams that a Sender opens
-	// per renewalAge. They keep a usual client within ConnectionBytes.
+	// maxPendingCalls limits the unanswered calls of a client's stream, and maxLanes the streams of a Sender that are
+	// not yet due for renewal. They keep a usual client within ConnectionBytes.
 	maxPendingCalls = 4096
 	maxLanes        = 16
 
@@ -47,6 +47,12 @@ const (
 	// that it has not replaced. So streams follow GOAWAY and new credentials, and stay below the timeouts of proxies.
 	renewalAge = time.Second
 	closingAge = 2 * renewalAge
+	// maxStreamBytes limits what a client sends on one stream, because nginx by default breaks a stream whose request
+	// body exceeds 1 MiB. The client replaces a stream after renewalBytes. callOverheadBytes is the most that the
+	// framing and the cancellation of a call add to its request and route.
+	maxStreamBytes    = 1_000_000
+	renewalBytes      = maxStreamBytes * 3 / 4
+	callOverheadBytes = 48
 	// MaxAge is the age at which a node closes a stream, so that a user who was removed cannot keep it.
 	MaxAge = time.Minute
 	// answerTimeout limits a client's wait for the node to accept or end a stream. No call waits for either.

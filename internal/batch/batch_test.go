@@ -423,3 +423,42 @@ func TestStreamsOfAClientAreLimited(t *testing.T) {
 		want(t, "streams", n.streams.Load(), maxLanes)
 	})
 }
+
+// measuredStream counts the bytes of a stream's request body.
+type measuredStream struct {
+	batchpb.Batch_CallsServer
+	bytes int
+}
+
+func (s *measuredStream) Recv() (*batchpb.CallsRequest, error) {
+	const prefixBytes = 5
+	message, err := s.Batch_CallsServer.Recv()
+	s.bytes += prefixBytes + len(encode(message))
+	return message, err
+}
+
+func TestStreamsStayBelowTheBodyLimitOfProxies(t *testing.T) {
+	withNode(t, func(t *testing.T, n *node) {
+		serve := n.serve
+		n.serve = func(stream batchpb.Batch_CallsServer) error {
+			measured := &measuredStream{Batch_CallsServer: stream}
+			err := serve(measured)
+			if measured.bytes > 1<<20 {
+				t.Errorf("a stream carried %d bytes, want at most 1 MiB", measured.bytes)
+			}
+			return err
+		}
+		n.startBatching(t.Context())
+		key := strings.Repeat("k", 10_000)
+		for range 300 {
+			want(t, "put", <-n.put(t.Context(), key), succeeded(key))
+		}
+		if batched := n.batched.Load(); batched < 300-3 { // at each renewal, one put can find the old stream closed
+			t.Errorf("got %d batched puts, want at least 297", batched)
+		}
+		defer n.holdSends()() // now no stream can replace the current one
+		for range 150 {
+			n.put(t.Context(), key)
+		}
+	})
+}

@@ -122,9 +122,8 @@ func (s *Sender) runStream(l *lane, conn *grpc.ClientConn, headers metadata.MD) 
 		if l.stream != nil {
 			l.stream.Close()
 		}
-		l.stream = stream
+		l.stream, stream.renewal = stream, time.AfterFunc(renewalAge, permitNext)
 	})
-	time.AfterFunc(renewalAge, permitNext)
 	defer time.AfterFunc(closingAge, stream.Close).Stop()
 	err = stream.Wait()
 	s.update(l, func() {

@@ -35,6 +35,7 @@ type Stream struct {
 	peer    *peer.Peer
 	wake    chan struct{} // capacity 1: send has work
 	running sync.WaitGroup
+	renewal *time.Timer // if not nil, it fires early when the stream has taken renewalBytes
 
 	mu          sync.Mutex
 	queue       []*call          // not sent yet
@@ -42,6 +43,7 @@ type Stream struct {
 	canceledIDs []uint64         // not sent yet
 	scratch     []byte           // for encoding calls
 	lastID      uint64
+	bytes       int   // an upper bound for the size of all calls so far
 	closed      bool  // the stream takes no further call
 	err         error // why the stream has broken
 }
@@ -196,9 +198,14 @@ func (c *call) decode(reply proto.Message) error {
 func (s *Stream) enqueue(c *call) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed || len(s.queue)+len(s.sent) >= maxPendingCalls {
+	size := len(c.message.Request) + len(c.message.Route) + callOverheadBytes
+	if s.closed || len(s.queue)+len(s.sent) >= maxPendingCalls || s.bytes+size > maxStreamBytes {
 		return false
 	}
+	if s.bytes < renewalBytes && s.bytes+size >= renewalBytes && s.renewal != nil && s.renewal.Stop() {
+		s.renewal.Reset(0)
+	}
+	s.bytes += size
 	s.queue = append(s.queue, c)
 	signal(s.wake)
 	return true
