@@ -153,7 +153,8 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	fmt.Fprintf(out, "%d of %d seeds failed %v; %.1f virtual hours in %.1f CPU minutes\n",
 		len(sum.Failed), sum.Played, sum.Failed, sum.Virtual.Hours(), sum.CPU.Minutes())
 	if sum.Batched > 0 {
-		fmt.Fprintf(out, "%d operations of the workloads were sent on streams of batches\n", sum.Batched)
+		fmt.Fprintf(out, "%d operations were sent on streams of batches; %d shared a batch during a fault\n",
+			sum.Batched, sum.Combined)
 	}
 	if sum.Roles.Grows > 0 {
 		fmt.Fprintln(out, &sum.Roles)

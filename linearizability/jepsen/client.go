@@ -13,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/linearizability"
 )
 
@@ -53,6 +52,7 @@ type clientPool struct {
 	workloads []*stageWorkload
 	streams   streams       // watch streams shared by several clients
 	batched   atomic.Uint64 // counts the requests that were sent in batches
+	combined  atomic.Uint64 // counts those of them whose batch had several requests
 
 	mu      sync.Mutex
 	since   time.Time        // only operations that started later prove the recovery of a client
@@ -73,6 +73,7 @@ const (
 // run runs clients until stop is closed, and waits for their current requests. If ctx ends, it cancels these requests.
 func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients int, r *base.Rand) {
 	var wg sync.WaitGroup
+	var groups []*batchGroup
 	for stageIndex := range clients {
 		w := pool.workloads[stageIndex%len(pool.workloads)]
 		c := &client{
@@ -84,6 +85,12 @@ func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients i
 		}
 		c.caller.workloadIndex = stageIndex / len(pool.workloads)
 		c.caller.newNumber()
+		if i := c.caller.workloadIndex; i%2 == 1 && w.keyspace.group == nil { // the others make unary calls
+			if i/2/batchGroupSize == len(groups) {
+				groups = append(groups, newBatchGroup(c.caller.node))
+			}
+			c.caller.batchGroup = groups[len(groups)-1]
+		}
 		wg.Go(func() { c.run(ctx, stop) })
 	}
 	wg.Wait()
@@ -167,8 +174,11 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			c.caller.nextNode()
 			sleepUnlessStopped(ctx, stop, pauseRefused)
 		}
-		if c.pool.pause > 0 {
-			sleepUnlessStopped(ctx, stop, c.pool.pause)
+		if pause := c.pool.pause; pause > 0 {
+			if c.caller.batchGroup != nil {
+				pause = time.Until(time.Now().Add(pause).Round(pause)) // clients that wake together share a batch
+			}
+			sleepUnlessStopped(ctx, stop, pause)
 		}
 	}
 }
@@ -180,7 +190,8 @@ type caller struct {
 	id            int // number in the history
 	workloadIndex int // constant index among the clients of the workload
 	node          int
-	conn          *nodeConn // nil if not connected
+	conn          *nodeConn   // nil if not connected
+	batchGroup    *batchGroup // nil if the caller has its own connection
 }
 
 // newCaller returns a caller for a keyspace. It first connects to the node with the given index.
@@ -192,17 +203,18 @@ func (pool *clientPool) newCaller(node int, ks keyspace) *caller {
 
 // connect opens the connection unless it is open.
 func (c *caller) connect(ctx context.Context) (err error) {
-	if c.conn != nil || c.keyspace.group != nil {
-		return nil
+	if c.batchGroup != nil {
+		return c.batchGroup.connect(ctx, c)
 	}
-	all := c.pool.endpoints()
-	var options []grpc.DialOption
-	if c.workloadIndex%2 == 1 { // each history mixes unary calls with requests on streams of batches
-		sender := batch.NewSender(1 /* minCalls */, &c.pool.batched)
-		options = append(options, grpc.WithUnaryInterceptor(sender.Intercept))
+	if c.conn == nil && c.keyspace.group == nil {
+		c.conn, err = c.dial(ctx)
 	}
-	c.conn, err = c.pool.dial(ctx, all[c.node%len(all)], c.keyspace, options...)
 	return err
+}
+
+func (c *caller) dial(ctx context.Context, options ...grpc.DialOption) (*nodeConn, error) {
+	all := c.pool.endpoints()
+	return c.pool.dial(ctx, all[c.node%len(all)], c.keyspace, options...)
 }
 
 // do executes a request over the open connection, and records it. final marks the requests that follow the last fault.
@@ -238,6 +250,9 @@ func streamBroke(resp proto.Message) bool {
 
 // nextNode closes the connection, which may be half open, and switches to the next node.
 func (c *caller) nextNode() {
+	if c.batchGroup != nil {
+		c.batchGroup.leave(c.node)
+	}
 	c.close()
 	c.node++
 }
@@ -250,10 +265,14 @@ func (c *caller) newNumber() { c.id = int(c.pool.lastID.Add(1))*clientSlots + c.
 const clientSlots = 1 << 10
 
 func (c *caller) close() {
-	if c.conn != nil {
+	switch {
+	case c.conn == nil:
+	case c.batchGroup != nil:
+		c.batchGroup.release(c.node)
+	default:
 		c.conn.close()
-		c.conn = nil
 	}
+	c.conn = nil
 }
 
 // shouldContinue reports whether ctx is still live and stop is still open.

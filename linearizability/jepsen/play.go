@@ -36,7 +36,8 @@ type Outcome struct {
 	Reached  []string      `json:"reached"` // the messages that processes have logged
 	Roles    *Roles        `json:"roles,omitempty"`
 	Cuts     CutTotals     `json:"cuts,omitempty"`
-	Batched  uint64        `json:"batched,omitempty"` // see StageReport
+	Batched  uint64        `json:"batched,omitempty"`  // see StageReport
+	Combined uint64        `json:"combined,omitempty"` // see StageReport
 }
 
 // Play runs the scenario file of the working directory in this process. The binary must have been built by Build.
@@ -66,6 +67,7 @@ func Play() error {
 			out.Roles, out.Cuts = report.Roles, report.Cuts
 			for _, stage := range report.Stages {
 				out.Batched += stage.Batched
+				out.Combined += stage.Combined
 			}
 		}
 	})

@@ -70,7 +70,8 @@ type StageReport struct {
 	From       float64       `json:"from"` // seconds since the start of the run
 	To         float64       `json:"to"`
 	Operations Counts        `json:"operations"`
-	Batched    uint64        `json:"batched"` // the operations that were sent on streams of batches
+	Batched    uint64        `json:"batched"`  // the operations that were sent on streams of batches
+	Combined   uint64        `json:"combined"` // those of them that shared a batch with others during a fault
 	Checked    int           `json:"checked"`
 	Check      float64       `json:"check_seconds"`
 	Events     int64         `json:"watch_events"`

@@ -73,7 +73,7 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 		"number", s.Number, "name", s.Name, "ok", rep.Operations.OK, "failed", rep.Operations.Failed,
 		"unknown", rep.Operations.Unknown, "quiet", int(rep.QuietRate), "fault", int(rep.FaultRate),
 		"recovery", fmt.Sprintf("%.1fs", rep.Recovery), "checked", rep.Checked, "in", fmt.Sprintf("%.1fs", rep.Check),
-		"batched", rep.Batched, "failures", len(r.report.Failures))
+		"batched", rep.Batched, "combined", rep.Combined, "failures", len(r.report.Failures))
 	return err == nil && ctx.Err() == nil
 }
 
@@ -239,7 +239,7 @@ func (r *run) runRound(
 	ctx context.Context, rd round, pool *clientPool, rand *base.Rand, rep *StageReport, p *phases,
 ) error {
 	out := RoundReport{Begin: r.now()}
-	from := time.Since(r.start)
+	from, combinedBefore := time.Since(r.start), pool.combined.Load()
 	var what []string
 	var heals []func(context.Context) error
 	var active []Band
@@ -278,6 +278,7 @@ func (r *run) runRound(
 		}
 	}
 	out.Heal = r.now()
+	rep.Combined += pool.combined.Load() - combinedBefore
 	for i, heal := range slices.Backward(heals) {
 		if err := r.runHeal(ctx, heal); err != nil {
 			failed = errors.Join(failed, fmt.Errorf("cannot heal %s: %w", active[i].Name, err))

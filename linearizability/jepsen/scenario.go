@@ -84,6 +84,9 @@ func Draw(seed uint64, nodes int) Scenario {
 	if onShards := oneOf(r, s.Database.Workloads()...); s.Database != "" && !slices.Contains(s.Workloads, onShards) {
 		s.Workloads[0] = onShards
 	}
+	if s.Database == "" && seed%2 == 0 {
+		s.Clients = 4 * len(s.Workloads) // two clients of each workload share batches
+	}
 	s.drawFlags(r)
 	s.Chores = s.drawChores(r, AllChores(), 1+r.Int63n(3))
 	s.Finale = s.drawChores(r, AllChores(), 3)

@@ -37,6 +37,7 @@ type Summary struct {
 	Roles        Roles           // of the scenarios with a witness
 	Cuts         CutTotals       // of the scenarios with splits
 	Batched      uint64          // see StageReport
+	Combined     uint64          // see StageReport
 	reached      map[string]bool // log messages
 }
 
@@ -98,6 +99,7 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 		sum.Failed = append(sum.Failed, s.Seed)
 	}
 	sum.Batched += out.Batched
+	sum.Combined += out.Combined
 	sum.Cuts.add(out.Cuts)
 	if out.Roles != nil {
 		sum.Roles.add(out.Roles)
