@@ -37,9 +37,3 @@ func TestKilledProcessHasNoUsage(t *testing.T) {
 		t.Errorf("got errors %v and %v after Kill, want two errors", err, p.Err())
 	}
 }
-
-func TestProbeDisk(t *testing.T) {
-	if median, err := ProbeDisk(t.TempDir(), time.Millisecond); err != nil || median <= 0 {
-		t.Errorf("got median %v and error %v, want more than 0", median, err)
-	}
-}

@@ -37,7 +37,6 @@ type Block struct {
 	Case       string   `json:"case"`
 	Subject    string   `json:"subject"`
 	Figures    []Figure `json:"figures"`
-	Noisy      bool     `json:"noisy,omitempty"` // the speed of the disk changed during the block
 	FirstError string   `json:"first_error,omitempty"`
 }
 

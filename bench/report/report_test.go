@@ -13,30 +13,29 @@ import (
 func exampleReport() *Report {
 	r := &Report{Command: "bench kv", Machine: "2 cores", Seed: 42}
 	table := r.NewTable("Rates", "etcd")
-	addPair := func(caseName string, cairnRate, etcdRate float64, etcdIsNoisy bool) *Block {
+	addPair := func(caseName string, cairnRate, etcdRate float64) *Block {
 		table.NewBlock(caseName, "cairn").Add("ops/s", cairnRate)
 		block := table.NewBlock(caseName, "etcd")
 		block.Add("ops/s", etcdRate)
 		block.Add("undefined", math.NaN())
-		block.Noisy = etcdIsNoisy
 		return block
 	}
-	addPair("put", 200, 100, false).Count("failed", 2)
-	addPair("put", 900, 10, true).CountErrors("failed", []error{errors.New("refused")})
-	addPair("put", 800, 200, false)
-	addPair("get", 3, 2, true)
+	addPair("put", 200, 100).Count("failed", 2)
+	addPair("put", 900, 10).CountErrors("failed", []error{errors.New("refused")})
+	addPair("put", 800, 200)
+	addPair("get", 3, 2)
 	return r
 }
 
-func TestTableExcludesNoisyPairsButCountsTheirErrors(t *testing.T) {
+func TestTableHasMediansOfPairsAndSumsOfErrors(t *testing.T) {
 	const want = `bench kv
 0001-01-01, seed 42, 2 cores
 
 Rates
-             cairn              etcd               cairn / etcd
-put  ops/s   800 [200–900] n=3  150 [100–200] n=2  3 [2–4] n=2
-     failed  –                  3                  –
-get  ops/s   3                  2 noisy            1.5 noisy
+             cairn              etcd              cairn / etcd
+put  ops/s   800 [200–900] n=3  100 [10–200] n=3  4 [2–90] n=3
+     failed  –                  3                 –
+get  ops/s   3                  2                 1.5
 etcd: put: first error: refused
 `
 	var got strings.Builder
@@ -51,7 +50,7 @@ func TestJSONHasRatiosAndBlocks(t *testing.T) {
 	if err := errors.Join(exampleReport().WriteJSON(&encoded), json.Unmarshal(encoded.Bytes(), &decoded)); err != nil {
 		t.Fatal(err)
 	}
-	table, want := decoded.Tables[0], Spread{Median: 3, Min: 2, Max: 4, N: 2}
+	table, want := decoded.Tables[0], Spread{Median: 4, Min: 2, Max: 90, N: 3}
 	if got := table.Rows[0].Ratios["cairn"]; got != want || len(table.Blocks) != 8 {
 		t.Errorf("got ratio %v and %d blocks, want %v and 8", got, len(table.Blocks), want)
 	}

@@ -16,19 +16,12 @@ type Row struct {
 	Ratios map[string]Spread `json:"ratios,omitempty"`
 }
 
-// Spread is the median and the range of N samples. It excludes noisy samples, unless all samples are noisy.
+// Spread is the median and the range of N samples.
 type Spread struct {
 	Median float64 `json:"median"`
 	Min    float64 `json:"min"`
 	Max    float64 `json:"max"`
 	N      int     `json:"n"`
-	Noisy  bool    `json:"noisy,omitempty"` // all samples are noisy
-}
-
-// sample is a figure or a ratio.
-type sample struct {
-	value float64
-	noisy bool
 }
 
 // Quantile returns the smallest duration that is at least as long as the fraction q of all durations, or 0 if there
@@ -67,7 +60,7 @@ func (t *Table) row(blocks []*Block, metric string) Row {
 		Totals: map[string]float64{},
 		Ratios: map[string]Spread{},
 	}
-	samples := map[string][]sample{}
+	samples := map[string][]float64{}
 	for _, block := range blocks {
 		for _, figure := range block.Figures {
 			switch {
@@ -75,7 +68,7 @@ func (t *Table) row(blocks []*Block, metric string) Row {
 			case figure.isCount:
 				row.Totals[block.Subject] += figure.Value
 			default:
-				samples[block.Subject] = append(samples[block.Subject], sample{figure.Value, block.Noisy})
+				samples[block.Subject] = append(samples[block.Subject], figure.Value)
 			}
 		}
 	}
@@ -88,25 +81,18 @@ func (t *Table) row(blocks []*Block, metric string) Row {
 	return row
 }
 
-func divide(a, b []sample) (ratios []sample) {
+func divide(a, b []float64) (ratios []float64) {
 	for i := range min(len(a), len(b)) {
-		if b[i].value > 0 {
-			ratios = append(ratios, sample{a[i].value / b[i].value, a[i].noisy || b[i].noisy})
+		if b[i] > 0 {
+			ratios = append(ratios, a[i]/b[i])
 		}
 	}
 	return ratios
 }
 
-func spreadOf(samples []sample) Spread {
-	allNoisy := !slices.ContainsFunc(samples, func(s sample) bool { return !s.noisy })
-	var values []float64
-	for _, s := range samples {
-		if allNoisy || !s.noisy {
-			values = append(values, s.value)
-		}
-	}
-	slices.Sort(values)
+func spreadOf(samples []float64) Spread {
+	values := slices.Sorted(slices.Values(samples))
 	n := len(values)
 	median := (values[(n-1)/2] + values[n/2]) / 2
-	return Spread{Median: median, Min: values[0], Max: values[n-1], N: n, Noisy: allNoisy}
+	return Spread{Median: median, Min: values[0], Max: values[n-1], N: n}
 }

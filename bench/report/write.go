@@ -48,9 +48,6 @@ func (s Spread) String() string {
 	if s.N > 1 {
 		text += fmt.Sprintf(" [%s–%s] n=%d", formatNumber(s.Min), formatNumber(s.Max), s.N)
 	}
-	if s.Noisy {
-		text += " noisy"
-	}
 	return text
 }
 

@@ -15,16 +15,11 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 )
 
-const (
-	// probeLength is the duration of a probe of the disk, and of the pause that lets the servers become idle before it.
-	probeLength = 150 * time.Millisecond
-	// maxProbeChange is the relative change of the disk's speed during a block above which the block is noisy.
-	maxProbeChange = 0.20
-)
+// blockPause precedes each block, so that the servers of the previous one can become idle.
+const blockPause = 300 * time.Millisecond
 
 // Comparison measures each subject in each case, once per round. The report names both with fmt.Sprint.
 type Comparison[Case, Subject any] struct {
@@ -32,8 +27,6 @@ type Comparison[Case, Subject any] struct {
 	Cases    []Case
 	Subjects []Subject
 	Baseline int // the index of the subject that is the divisor of all ratios
-	// ProbeDisk measures the disk before and after each block, and marks the block as noisy if the results differ.
-	ProbeDisk bool
 	// Measure runs one block.
 	Measure func(Case, Subject, *report.Block) error
 }
@@ -45,12 +38,11 @@ type step struct{ round, caseIndex, subject int }
 func (c Comparison[Case, Subject]) Run(ctx context.Context, env *Env) error {
 	table := env.NewTable(c.Title, fmt.Sprint(c.Subjects[c.Baseline]))
 	table.Cases, table.Subjects = names(c.Cases), names(c.Subjects)
-	before, err := c.probe(ctx, env)
-	if err != nil {
-		return err
-	}
 	steps := plan(env.Rounds, len(c.Cases), len(c.Subjects), env.Seed)
 	for i, s := range steps {
+		if err := load.Sleep(ctx, blockPause); err != nil {
+			return err
+		}
 		block := table.NewBlock(table.Cases[s.caseIndex], table.Subjects[s.subject])
 		var profiling errgroup.Group
 		if s.round == 0 && env.profileDir != "" {
@@ -60,12 +52,6 @@ func (c Comparison[Case, Subject]) Run(ctx context.Context, env *Env) error {
 		if err := errors.Join(err, profiling.Wait()); err != nil {
 			return fmt.Errorf("%s: %s: %w", block.Subject, block.Case, err)
 		}
-		after, err := c.probe(ctx, env)
-		if err != nil {
-			return err
-		}
-		block.Noisy = isNoisy(before, after)
-		before = after
 		log.Printf("[%d/%d] %s", i+1, len(steps), block)
 	}
 	return nil
@@ -76,21 +62,6 @@ func names[T any](values []T) (texts []string) {
 		texts = append(texts, fmt.Sprint(value))
 	}
 	return texts
-}
-
-// probe returns the current duration of a sync, or 0 unless ProbeDisk is set.
-func (c Comparison[Case, Subject]) probe(ctx context.Context, env *Env) (time.Duration, error) {
-	if !c.ProbeDisk {
-		return 0, ctx.Err()
-	}
-	if err := load.Sleep(ctx, probeLength); err != nil {
-		return 0, err
-	}
-	return proc.ProbeDisk(env.Dir, probeLength)
-}
-
-func isNoisy(before, after time.Duration) bool {
-	return float64((after - before).Abs()) > maxProbeChange*float64(before)
 }
 
 // plan orders the blocks. Each round visits the cases in random order. The subjects of a case run in direct succession,

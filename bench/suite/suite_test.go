@@ -36,14 +36,6 @@ func TestPlanPairsSubjectsAndAlternatesTheirOrder(t *testing.T) {
 	}
 }
 
-func TestBlockIsNoisyIfDiskChangesByOverAFifth(t *testing.T) {
-	for after, want := range map[time.Duration]bool{79: true, 80: false, 120: false, 121: true} {
-		if got := isNoisy(100, after); got != want {
-			t.Errorf("isNoisy(100, %d) = %t, want %t", after, got, want)
-		}
-	}
-}
-
 func TestCommand(t *testing.T) {
 	t.Chdir(t.TempDir())
 	if err := os.Mkdir("peers", 0o755); err != nil {

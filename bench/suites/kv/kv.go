@@ -102,10 +102,9 @@ func (t *throughput) compareWith(ctx context.Context, peer string, data load.Dat
 		}
 	}
 	comparison := suite.Comparison[workload, *suite.Cluster]{
-		Title:     fmt.Sprintf("Operation × clients, with %d keys", data.Keys),
-		Subjects:  clusters,
-		Baseline:  1,
-		ProbeDisk: true,
+		Title:    fmt.Sprintf("Operation × clients, with %d keys", data.Keys),
+		Subjects: clusters,
+		Baseline: 1,
 		Measure: func(w workload, c *suite.Cluster, out *report.Block) error {
 			return t.measure(ctx, c, w.clients, operations[c][w.operation], out)
 		},

@@ -57,11 +57,10 @@ Messages are encoded and passed in memory, every log is synced, and neither stat
 		Run: func(ctx context.Context, env *suite.Env) error {
 			logger.SetLoggerFactory(func(string) logger.ILogger { return errorLogger{} })
 			return suite.Comparison[int, string]{
-				Title:     "Proposals, by number of groups",
-				Cases:     groupCounts,
-				Subjects:  []string{suite.Cairn, "dragonboat"},
-				Baseline:  1,
-				ProbeDisk: true,
+				Title:    "Proposals, by number of groups",
+				Cases:    groupCounts,
+				Subjects: []string{suite.Cairn, "dragonboat"},
+				Baseline: 1,
 				Measure: func(groups int, subject string, out *report.Block) error {
 					if subject == suite.Cairn {
 						return measure(ctx, env, &cairnNodes{}, groups, entries, out)

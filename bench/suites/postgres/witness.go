@@ -111,7 +111,6 @@ func (b *benchmark) compareCommits(ctx context.Context, pair *database) (err err
 		Subjects: []commitTarget{
 			{"plain", single, unusedMachine}, {"alone", single, inSingle.primary}, {"two copies", pair, inPair.primary},
 		},
-		ProbeDisk: true,
 		Measure: func(clients clientCount, target commitTarget, out *report.Block) error {
 			return b.measureCommits(ctx, int(clients), target, out)
 		},

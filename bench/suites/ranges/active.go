@@ -79,11 +79,10 @@ func compareActive(ctx context.Context, env *suite.Env, operation string, data l
 		return err
 	}
 	return suite.Comparison[string, rangeCount]{
-		Title:     fmt.Sprint(clientCount, " clients"),
-		Cases:     []string{operation},
-		Subjects:  subjects,
-		Baseline:  max(0, slices.Index(counts, 10)),
-		ProbeDisk: true,
+		Title:    fmt.Sprint(clientCount, " clients"),
+		Cases:    []string{operation},
+		Subjects: subjects,
+		Baseline: max(0, slices.Index(counts, 10)),
 		Measure: func(_ string, ranges rangeCount, out *report.Block) error {
 			ctx := load.WithKeyspace(ctx, ranges.keyspace())
 			return env.Measure(ctx, c, clientCount, data.Operations(c.Clients)[operation], out)

@@ -25,7 +25,7 @@ const (
 // txnLoad is a case of the comparison.
 type txnLoad struct {
 	clients int
-	ranges  int    // that a transaction writes to; 0 stands for a plain put
+	ranges  int // that a transaction writes to; 0 stands for a plain put
 	// choice is "random" ranges, the same "shared" ranges for all clients, "private" ranges for each, or random ranges
 	// with "conflicting" keys.
 	choice string
