@@ -17,6 +17,9 @@ import (
 //
 //	a - b > max(x, margin) + margin,  where margin = a * tolerance
 //
+// The margin keeps noise from moving a shard back and forth. A hot shard needs none if it evens out the numbers of hot
+// shards on the two nodes. Its new node can then pass cold shards on.
+//
 // Each step for load so lowers the sum of the squared loads. Each step for bytes lowers that of the bytes, and does not
 // raise that of the loads. Other ranges do not count here, but their balancing counts these shards. So all balancing
 // terminates.
@@ -166,10 +169,24 @@ func (b *spanBalancer) gain(from, to slot, size int64) float64 {
 	if b.measure == spanLoad {
 		margin = max(margin*loadTolerance, baseSpanLoad/2)
 	}
-	if gap, breakEven := spanGap(b.measure, a, &b.snap.nodes[to], size); gap > max(breakEven, margin)+margin {
+	gap, breakEven := spanGap(b.measure, a, &b.snap.nodes[to], size)
+	isHot := b.measure == spanLoad && breakEven > 2*margin
+	if gap > max(breakEven, margin)+margin ||
+		isHot && gap > breakEven && b.countLed(from, size/2) > b.countLed(to, size/2)+1 {
 		return float64(size) * (gap - breakEven)
 	}
 	return 0
+}
+
+// countLed returns the number of partitioned shards with at least the given load that a node leads.
+func (b *spanBalancer) countLed(at slot, load int64) (count int) {
+	for _, held := range b.snap.nodes[at].held {
+		b.work++
+		if e := &b.snap.entries[held]; e.partitioned && e.leader == at && e.load >= load {
+			count++
+		}
+	}
+	return count
 }
 
 // copyTarget returns the node with the lowest level to which a replica may move, or none. A leader moves with its

@@ -142,3 +142,34 @@ func TestPartitionedShardsKeepConstraintsAndZones(t *testing.T) {
 		t.Errorf("copies by node: got %v, want %v", got, want)
 	}
 }
+
+// Cold shards are cheaper to place, so they can fill the other nodes before the last hot shard has left.
+func TestHotShardDisplacesColdOnes(t *testing.T) {
+	c := newSpanCluster(t, 8+48, func(r *allocator.Range) {
+		r.Replicas = append(r.Replicas, allocator.Replica{Node: 4}, allocator.Replica{Node: 5})
+		r.Load = 10
+	})
+	c.SetPolicy(allocator.Policy{Default: allocator.Placement{Replicas: 5}})
+	for i, leader := range []base.NodeID{1, 1, 1, 2, 2, 3, 4, 5} {
+		c.shards[i].Load, c.shards[i].Leader = 200, leader
+	}
+	for i := 8; i < len(c.shards); i++ {
+		c.shards[i].Leader = base.NodeID(3 + i%3)
+	}
+	c.settle()
+	if _, load := c.skews(); load > 1.25 {
+		t.Errorf("got %.2f times the mean load, want at most 1.25", load)
+	}
+	rnd, steady := rand.New(rand.NewPCG(1, 0)), slices.Clone(c.shards[:8])
+	for range 100 {
+		for i := range steady {
+			c.shards[i].Load = steady[i].Load * (0.8 + 0.4*rnd.Float64())
+		}
+		c.settle()
+		for i := range steady {
+			if c.shards[i].Leader != steady[i].Leader {
+				t.Fatalf("noise has moved the hot shard %d", i)
+			}
+		}
+	}
+}
