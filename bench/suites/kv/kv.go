@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -86,7 +87,8 @@ func (t *throughput) compareWith(ctx context.Context, peer string, data load.Dat
 		return err
 	}
 	operations := map[*suite.Cluster]map[string]load.Operation{}
-	for _, c := range clusters {
+	puts := make([]atomic.Int64, len(clusters))
+	for i, c := range clusters {
 		defer c.Stop()
 		if err := data.Store(ctx, c.Clients); err != nil {
 			return err
@@ -99,6 +101,11 @@ func (t *throughput) compareWith(ctx context.Context, peer string, data load.Dat
 			}
 			defer cairnClient.Close()
 			operations[c] = cairnOperations(cairnClient, data)
+		}
+		put := operations[c]["put"]
+		operations[c]["put"] = func(ctx context.Context, r load.Request) error {
+			puts[i].Add(1)
+			return put(ctx, r)
 		}
 	}
 	comparison := suite.Comparison[workload, *suite.Cluster]{
@@ -114,10 +121,16 @@ func (t *throughput) compareWith(ctx context.Context, peer string, data load.Dat
 			comparison.Cases = append(comparison.Cases, workload{operation, clients})
 		}
 	}
+	writtenBefore := make([]float64, len(clusters))
+	for i, c := range clusters {
+		if writtenBefore[i], err = c.BytesWritten(); err != nil {
+			return err
+		}
+	}
 	if err := comparison.Run(ctx, t.Env); err != nil {
 		return err
 	}
-	return t.reportTotals(ctx, clusters)
+	return t.reportTotals(ctx, clusters, writtenBefore, puts)
 }
 
 func (t *throughput) measure(
@@ -149,9 +162,11 @@ func (t *throughput) measure(
 	return nil
 }
 
-func (t *throughput) reportTotals(ctx context.Context, clusters []*suite.Cluster) error {
+func (t *throughput) reportTotals(
+	ctx context.Context, clusters []*suite.Cluster, writtenBefore []float64, puts []atomic.Int64,
+) error {
 	table := t.NewTable("The three nodes together", clusters[1].Name)
-	for _, c := range clusters {
+	for i, c := range clusters {
 		usage, err := c.Usage()
 		if err != nil {
 			return err
@@ -160,7 +175,9 @@ func (t *throughput) reportTotals(ctx context.Context, clusters []*suite.Cluster
 		out.Add("resident memory, MB", usage.Resident/1e6)
 		out.Add("anonymous memory, MB", usage.Anonymous/1e6)
 		out.Add("peak resident memory, MB", usage.PeakResident/1e6)
-		out.Add("written, GB", usage.Written/1e9)
+		if n := puts[i].Load(); n > 0 { // unlike a block, this includes the compactions between the blocks
+			out.Add("bytes/put", (usage.Written-writtenBefore[i])/float64(n))
+		}
 	}
 	idleCores, err := load.Rates(ctx, t.Length, clusters[0].CPUSeconds, clusters[1].CPUSeconds)
 	for i, cores := range idleCores {

@@ -86,6 +86,7 @@ func compareTxns(ctx context.Context, env *suite.Env, peers []string, only strin
 		Title:    fmt.Sprintf("Transactions of %d puts × clients", txnPuts),
 		Cases:    cases,
 		Subjects: clusters,
+		Baseline: len(clusters) - 1,
 		Measure: func(l txnLoad, c *suite.Cluster, out *report.Block) error {
 			operation := l.operation(c.Clients, string(data.Value(0)))
 			return env.Measure(load.WithKeyspace(ctx, "txns"), c, l.clients, operation, out)

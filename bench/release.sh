@@ -1,0 +1,54 @@
+#!/usr/bin/env bash
+# Makes the measurements of docs/explanation/performance.md, or only those that the arguments name, and saves each as
+# out/release/NAME.json. All of them take about 100 minutes on two cores, and need root and an otherwise idle machine.
+set -euo pipefail
+cd "$(dirname "$0")"
+export CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} -trimpath -buildvcs=false"
+
+previous=a63893099d78106abf2560abe85d7f673ba7ea69 # 0.2.1, the last release in which a range admitted one transaction
+
+# Each line has the name of a measurement, its suite, and the suite's flags.
+measurements="kv kv --peers etcd-3.7 --keys 10000 --rounds 7 --length 3s
+kv-batches kv --peers etcd-3.7 --keys 10000 --clients 512 --rounds 7 --length 3s --cairn-client
+txns txns --peers $PWD/out/previous/cairn --cases ^(1|2|16).range.*(random|conflicting) --length 2s
+ranges ranges --ranges 10,1000 --length 4s
+shards shards --parts drain,kill --rounds 5 --settle 6s
+shards-light shards --parts drain --rounds 5 --settle 6s --every 4s
+kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
+idle idle --ranges 0,10000 --rounds 5 --length 12s
+failover failover --systems etcd-3.7,cairn --rounds 5
+postgres postgres --rounds 5
+shard-splits shard-splits
+shard-growth shard-growth
+fanout fanout --watchers 1000 --conns 0,10 --rounds 5 --length 2s
+leases leases
+tls tls --rounds 5
+scan scan --keys 300000 --rounds 5 --length 3s
+moves moves
+postgres-witness postgres-witness
+postgres-large postgres-large"
+
+selected=
+for name in "$@"; do
+	if ! selected+=$(grep -- "^$name " <<<"$measurements")$'\n'; then
+		echo "unknown measurement \"$name\" (valid names: $(cut -d ' ' -f 1 <<<"$measurements" | xargs))" >&2
+		exit 2
+	fi
+done
+
+mkdir -p out/release out/previous
+go build -o out/bin/bench .
+if [ ! -x out/previous/cairn ]; then
+	source=$(mktemp -d)
+	trap 'rm -rf "$source"' EXIT
+	git -C .. archive $previous | tar -x -C "$source"
+	go build -C "$source" -o "$PWD/out/previous/cairn" ./cmd/cairn
+fi
+
+status=0
+while read -r -a words; do
+	path=out/release/${words[0]} began=$SECONDS verdict=ok
+	out/bin/bench "${words[@]:1}" -o json >"$path.json" 2>"$path.log" </dev/null || verdict="FAILED, see $path.log" status=1
+	echo "${words[0]}: $verdict, $((SECONDS - began))s"
+done < <(grep . <<<"${selected:-$measurements}")
+exit $status
