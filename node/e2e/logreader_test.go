@@ -26,8 +26,10 @@ func TestNodeOutlivesTheReaderOfItsLog(t *testing.T) {
 		_ = cmd.Process.Kill() // it has ended if the test went well
 		_ = cmd.Wait()
 	}()
-	if line, err := bufio.NewReader(log).ReadString('\n'); err != nil || !strings.Contains(line, "node started") {
-		t.Fatalf("the first line of its log: %q, %v", line, err)
+	for lines := bufio.NewScanner(log); !strings.Contains(lines.Text(), "node started"); {
+		if !lines.Scan() {
+			t.Fatalf("the log has ended before the node started: %v", lines.Err())
+		}
 	}
 	if err := log.Close(); err != nil {
 		t.Fatal(err)
