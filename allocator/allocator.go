@@ -58,6 +58,8 @@ type Node struct {
 	// Distances holds the round-trip times to other nodes. A node that is missing counts as near. The Snapshot does not
 	// copy the map, so the caller must not change it.
 	Distances map[base.NodeID]time.Duration `json:",omitzero"`
+	// DistancesChanging is set if Distances has just changed. No leader of the node's ranges then moves for distance.
+	DistancesChanging bool `json:",omitzero"`
 	// Weight is the node's share of replicas and bytes, relative to other nodes, and depends on its disk. It defaults
 	// to 1. LeadWeight is its share of leaders and their load, and depends on its CPU. It defaults to Weight.
 	Weight, LeadWeight float64

@@ -55,12 +55,30 @@ func (s *Snapshot) majorityDistance(v *view, from slot) time.Duration {
 	var buf [base.MaxReplicas]time.Duration
 	trips, a := buf[:v.voters.size], &s.nodes[from]
 	for i, to := range v.voters.slice() {
-		b := &s.nodes[to]
-		trips[i] = max(a.Distances[b.ID], b.Distances[a.ID]) // a node that has just started has measured nothing
+		trips[i] = distance(a, &s.nodes[to])
 	}
 	slices.Sort(trips)
 	return buf[v.voters.size/2]
 }
+
+// isSurelyNearer reports whether a hand-over would shorten the round trip to a majority now. The distances of all
+// voters must be stable, and a voter that is down is no part of a majority.
+func (s *Snapshot) isSurelyNearer(v *view, from, to slot) bool {
+	present, near := s.majorityDistance(v, from), 0
+	for _, at := range v.voters.slice() {
+		n := &s.nodes[at]
+		if n.DistancesChanging {
+			return false
+		}
+		if n.State != Suspect && n.State != Failed && distance(&s.nodes[to], n)+nearSlack < present {
+			near++
+		}
+	}
+	return near > int(v.voters.size)/2
+}
+
+// distance returns the round trip between two nodes. One of them may have just started, and measured nothing.
+func distance(a, b *node) time.Duration { return max(a.Distances[b.ID], b.Distances[a.ID]) }
 
 // mayBeDistant reports whether two nodes may be far from each other. A node measures round trips only to its peers, so
 // the distance between a and b may be unknown. Nodes report only long round trips. If either node has reported one,
@@ -125,7 +143,8 @@ func needsBetterLeader(s *Snapshot, v *view) bool {
 		return false
 	}
 	for _, n := range v.caughtUp.slice() {
-		if slices.Contains(v.extra.unfit, n) || s.nodes[n].Unsteady || !s.canLead(v, n) {
+		if slices.Contains(v.extra.unfit, n) || s.nodes[n].Unsteady || !s.canLead(v, n) ||
+			len(v.rules.Leaders) == 0 && !s.isSurelyNearer(v, l, n) {
 			continue
 		}
 		if x := &s.nodes[n]; s.leaderRank(v, n) < rank && x.State == Active &&

@@ -282,7 +282,8 @@ func (n *Node) differs(updated *Node) bool {
 
 // ranksDiffer reports whether the change may make the node a better or a worse place for leaders.
 func (n *Node) ranksDiffer(updated *Node) bool {
-	return n.Unsteady != updated.Unsteady || !maps.Equal(n.Distances, updated.Distances)
+	return n.Unsteady != updated.Unsteady || n.DistancesChanging != updated.DistancesChanging ||
+		!maps.Equal(n.Distances, updated.Distances)
 }
 
 // class returns the class of nodes with this locality and these attributes. If the class is new, it is added to the

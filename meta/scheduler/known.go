@@ -52,6 +52,7 @@ type node struct {
 	view   allocator.Node // as the planner knows it
 
 	slowSince       base.Instant // when it became slow; Never if it is not slow
+	distancesSince  base.Instant // when view.Distances last changed; 0 before the first step
 	overloadedSince base.Instant // when its load became too high; 0 if it is not
 	nextReport      base.Instant // when to ask it for a report again
 	reportVersion   uint64       // the version of its last report; 0 requests a full report
@@ -249,6 +250,11 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		Distances:  distances(n.view.Distances, n.health),
 	}
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight) // a node can lead only what it holds
+	if n.distancesSince == 0 || !maps.Equal(n.view.Distances, v.Distances) {
+		n.distancesSince = s.now
+	}
+	hasChanged := n.view.DistancesChanging || !maps.Equal(n.view.Distances, v.Distances)
+	v.DistancesChanging = hasChanged && s.now.Sub(n.distancesSince) < distanceSettleTime
 	switch {
 	case v.Overloaded == "":
 		n.overloadedSince = 0
@@ -294,7 +300,7 @@ func sameForPlanner(a, b allocator.Node) bool {
 		a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
 		a.PersistentlyOverloaded == b.PersistentlyOverloaded && a.DiskBytes == b.DiskBytes &&
 		near(a.DiskUsed, b.DiskUsed, a.DiskBytes) &&
-		a.Unsteady == b.Unsteady && maps.Equal(a.Distances, b.Distances)
+		a.Unsteady == b.Unsteady && a.DistancesChanging == b.DistancesChanging && maps.Equal(a.Distances, b.Distances)
 }
 
 // distances returns the round-trip times from a node to its peers, omitting negligible times such as those within a

@@ -11,6 +11,9 @@ const (
 	// distanceNoise is the largest round-trip time, or change in round-trip time, that is not worth moving a leader
 	// for.
 	distanceNoise = time.Millisecond
+	// distanceSettleTime is how long round-trip times must be stable before a leader moves for them. Nodes notice a
+	// slower network up to 20 s apart (raftgroup/support), and until then the first of them seems to be far away.
+	distanceSettleTime = 25 * time.Second
 	// defaultScatterWidth is the number of other nodes with which a node shares ranges. Twelve nodes can then share the
 	// repair of a failed node, and two failures among a hundred nodes cost some range its quorum with a probability of
 	// about 12 %.
