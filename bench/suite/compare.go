@@ -45,7 +45,7 @@ func (c Comparison[Case, Subject]) Run(ctx context.Context, env *Env) error {
 		}
 		block := table.NewBlock(table.Cases[s.caseIndex], table.Subjects[s.subject])
 		var profiling errgroup.Group
-		if s.round == 0 && env.profileDir != "" {
+		if s.round == env.Rounds-1 && env.profileDir != "" {
 			profiling.Go(func() error { return env.saveProfiles(ctx, c.Subjects[s.subject], block) })
 		}
 		err := c.Measure(c.Cases[s.caseIndex], c.Subjects[s.subject], block)

@@ -53,7 +53,7 @@ func (s Suite) Command() *cobra.Command {
 		flags.DurationVar(&env.Length, "length", s.Length, "duration of a measurement")
 	}
 	if s.CanProfile {
-		flags.StringVar(&env.profileDir, "profile", "", "write the servers' CPU profiles of the first round to `DIR`")
+		flags.StringVar(&env.profileDir, "profile", "", "write the servers' CPU profiles of the last round to `DIR`")
 	}
 	flags.Uint64Var(&env.Seed, "seed", 0, "seed for the order of the measurements and for the load (default random)")
 	flags.BoolVar(&env.keepFiles, "keep", false, "keep the stores and logs in out/run, even if the suite succeeds")
