@@ -180,6 +180,6 @@ type Metrics struct {
 	DiskBytes       uint64 // disk usage without the log segments, whose size is bounded
 	LiveBytes       uint64 // part of DiskBytes: estimated size without overwritten and deleted data
 	MemtableBytes   uint64
-	BlockCacheBytes uint64
+	BlockCacheBytes uint64 // includes the row cache
 	Compactions     uint64
 }

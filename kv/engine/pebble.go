@@ -74,6 +74,7 @@ type Pebble struct {
 	lifecycle *lifecycle
 	db        *pebble.DB
 	cache     *pebble.Cache
+	rowCache  rowCache
 	lock      *pebble.Lock
 	dir       *os.File // holds the lock of the directory itself; nil if there is none
 
@@ -141,6 +142,9 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 		}
 		p.cache.Unref()
 		return nil, errors.Join(err, p.unlock())
+	}
+	if err := p.rowCache.open(); err != nil {
+		return nil, errors.Join(err, p.Close())
 	}
 	if cfg.ReadOnly {
 		return p, nil
@@ -339,7 +343,7 @@ func (p *Pebble) Metrics() Metrics {
 		DiskBytes:       disk,
 		LiveBytes:       disk - min(disk, garbage),
 		MemtableBytes:   m.MemTable.Size + m.MemTable.ZombieSize, // Pebble keeps a flushed memtable for reuse
-		BlockCacheBytes: uint64(m.BlockCache.Size),
+		BlockCacheBytes: uint64(m.BlockCache.Size + rowCacheBytes - p.rowCache.rows.RemainingCost()),
 		Compactions:     uint64(m.Compact.Count),
 	}
 }
@@ -352,6 +356,7 @@ func (p *Pebble) Close() error {
 	if !mustClose {
 		return err
 	}
+	p.rowCache.rows.Close()
 	err = p.db.Close()
 	p.cache.Unref()
 	return errors.Join(wrap("store", err), p.unlock())

@@ -129,6 +129,7 @@ func (p *Pebble) NewIndexedBatch() Batch {
 type pebbleBatch struct {
 	engine  *Pebble
 	batch   *pebble.Batch // nil once closed, when it returns to Pebble's pool
+	written writtenRows
 	indexed bool
 }
 
@@ -136,9 +137,16 @@ func (b *pebbleBatch) Get(key []byte) ([]byte, error) { return b.engine.get(b.re
 func (b *pebbleBatch) NewIter(o IterOptions) (Iterator, error) {
 	return b.engine.newIter(b.reader(), o)
 }
-func (b *pebbleBatch) Set(key, value []byte) error { return b.batch.Set(key, value, nil) }
-func (b *pebbleBatch) Delete(key []byte) error     { return b.batch.Delete(key, nil) }
+func (b *pebbleBatch) Set(key, value []byte) error {
+	b.written.addKey(key)
+	return b.batch.Set(key, value, nil)
+}
+func (b *pebbleBatch) Delete(key []byte) error {
+	b.written.addKey(key)
+	return b.batch.Delete(key, nil)
+}
 func (b *pebbleBatch) DeleteRange(start, end []byte) error {
+	b.written.addSpan(start, end)
 	return b.batch.DeleteRange(start, end, nil)
 }
 func (b *pebbleBatch) Len() int    { return b.batch.Len() }
@@ -158,6 +166,7 @@ func (b *pebbleBatch) CommitNoSync() error {
 	}
 	defer b.engine.lifecycle.leave()
 	defer b.engine.stopOnWALPanic()
+	defer b.engine.rowCache.invalidate(b.written)
 	return wrap("store", b.batch.Commit(pebble.NoSync))
 }
 
@@ -168,6 +177,7 @@ func (b *pebbleBatch) CommitSync() (func() error, error) {
 	}
 	defer b.engine.lifecycle.leave()
 	defer b.engine.stopOnWALPanic()
+	defer b.engine.rowCache.invalidate(b.written)
 	if b.batch.Empty() {
 		// Earlier batches may not be durable yet. An empty log record is synced after them.
 		if err := b.batch.LogData(nil, nil); err != nil {

@@ -50,6 +50,7 @@ func (p *Pebble) Ingest(paths []string, excise Span) error {
 		return pebble.ErrReadOnly
 	}
 	defer p.stopOnWALPanic()
+	defer p.rowCache.invalidate(writtenRows{all: true})
 	p.excising.Lock()
 	defer p.excising.Unlock()
 	if err := p.db.Delete(excisionMark, pebble.Sync); err != nil {

@@ -40,8 +40,10 @@ func (w *twins) open(t *rapid.T) {
 	w.pebble = p
 }
 
+var userKeys = []string{"a", "a\x00", "a\x00\xff", "ab", "b", "c\x00\x01", "d"}
+
 func drawKey(t *rapid.T, label string) []byte {
-	k := rapid.SampledFrom([]string{"a", "a\x00", "a\x00\xff", "ab", "b", "c\x00\x01", "d"}).Draw(t, label)
+	k := rapid.SampledFrom(userKeys).Draw(t, label)
 	switch rev := rapid.IntRange(-1, 5).Draw(t, label+" revision"); rev {
 	case -1:
 		return keys.DataPrefix(nil, base.KeyspaceDefault, []byte(k))
@@ -377,6 +379,29 @@ func (w *twins) check(t *rapid.T) {
 	for _, s := range w.snaps {
 		compare(t, s.p, s.m)
 	}
+	w.checkRows(t)
+}
+
+// checkRows compares the row cache with Mem, and leaves all rows cached for the next operation.
+func (w *twins) checkRows(t *rapid.T) {
+	it, err := w.mem.NewIter(everything)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer it.Close()
+	for _, k := range userKeys {
+		prefix := keys.DataPrefix(nil, base.KeyspaceDefault, []byte(k))
+		var wantKey, wantValue []byte
+		if it.SeekPrefixGE(prefix) {
+			wantKey = it.Key()
+			wantValue, _ = it.Value() // never fails in Mem
+		}
+		key, value, err := w.pebble.Newest(prefix)
+		if err != nil || !bytes.Equal(key, wantKey) || !bytes.Equal(value, wantValue) {
+			t.Fatalf("Newest(%q): got %q=%q and error %v, want %q=%q", k, key, value, err, wantKey, wantValue)
+		}
+	}
+	w.pebble.AwaitRows()
 }
 
 // TestPebbleAndMemAreEquivalent: the same operations on both engines have the same results.

@@ -50,7 +50,7 @@ func (f *finder) find(ks base.KeyspaceID, key []byte, rev base.Revision) (Record
 	}
 	if f.iter == nil {
 		var err error
-		opts := engine.IterOptions{Lower: allData.Start, Upper: allData.End, Prefix: true}
+		opts := engine.IterOptions{Lower: keys.AllData.Start, Upper: keys.AllData.End, Prefix: true}
 		if f.iter, err = f.bulk.newIter(f.reader, opts); err != nil {
 			return Record{}, false, err
 		}
@@ -77,6 +77,28 @@ func (f *finder) find(ks base.KeyspaceID, key []byte, rev base.Revision) (Record
 func (f *finder) findLive(ks base.KeyspaceID, key []byte, rev base.Revision) (Record, bool, error) {
 	rec, ok, err := f.find(ks, key, rev)
 	return rec, ok && !rec.Tombstone, err
+}
+
+// findCached is like findLive, but tries the reader's row cache first. That pays off if rev is the current revision.
+func (f *finder) findCached(ks base.KeyspaceID, key []byte, rev base.Revision) (Record, bool, error) {
+	rows, ok := f.reader.(engine.RowReader)
+	if !ok || f.bulk != nil {
+		return f.findLive(ks, key, rev)
+	}
+	f.key = keys.DataPrefix(f.key[:0], ks, key)
+	version, value, err := rows.Newest(f.key)
+	if version == nil {
+		return Record{}, false, err
+	}
+	_, mod, err := splitVersion(version)
+	if err != nil || mod > rev {
+		return f.findLive(ks, key, rev)
+	}
+	rec, err := DecodeRecord(mod, value)
+	if err != nil {
+		return Record{}, false, corruptRecord(version, err)
+	}
+	return rec, !rec.Tombstone, nil
 }
 
 // setBulk sets the bulk deletions that lookups take into account.
@@ -112,9 +134,6 @@ func (f *finder) close() error {
 }
 
 var errNotData = errors.New("this is not the key of a version")
-
-// allData is the span of the data of all keyspaces. It must not be modified.
-var allData = engine.Span{Start: keys.KeyspaceSpan(0).Start, End: keys.KeyspaceSpan(math.MaxUint64).End}
 
 // scanner iterates over the live keys of a span at a revision, in order.
 type scanner struct {

@@ -122,7 +122,7 @@ func (v *view) readRange(req *pb.RangeRequest) (*pb.RangeResponse, error) {
 }
 
 func (v *view) readPoint(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeResponse) error {
-	rec, ok, err := v.finder.findLive(v.keyspace, req.GetKey(), rev)
+	rec, ok, err := v.finder.findCached(v.keyspace, req.GetKey(), rev)
 	if err != nil || !ok {
 		return err
 	}

@@ -125,3 +125,6 @@ func split(k []byte) (n int, terminated bool) {
 		}
 	}
 }
+
+// AllData is the span of the data of all keyspaces. It must not be modified.
+var AllData = Span{Start: KeyspaceSpan(0).Start, End: KeyspaceSpan(^base.KeyspaceID(0)).End}

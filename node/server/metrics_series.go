@@ -183,7 +183,7 @@ func (s *sink) store(m *Member) {
 	s.gauge("cairn_events_bytes",
 		"Memory used by the events that this node keeps for cairn events.",
 		float64(m.EventBytes))
-	s.gauge("cairn_store_block_cache_bytes", "Size of the block cache.", float64(st.GetBlockCacheBytes()))
+	s.gauge("cairn_store_block_cache_bytes", "Size of the block and row caches.", float64(st.GetBlockCacheBytes()))
 	s.counter("cairn_snapshots_sent_total", "Range snapshots sent to other nodes.", st.GetSnapshotsSent())
 	s.counter("cairn_snapshots_failed_total", "Range snapshots that could not be sent completely.",
 		st.GetSnapshotsFailed())
