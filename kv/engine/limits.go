@@ -5,7 +5,7 @@ const (
 	// openTablesMax limits the tables that are kept open. It is Pebble's default.
 	openTablesMax = 1000
 	// BlockCacheBytes is the size of a node's Pebble block cache.
-	BlockCacheBytes = 32 << 20
+	BlockCacheBytes = 64 << 20
 	// rowCacheBytes limits the row cache, which then holds about 16,000 keys with values of 256 bytes. A row takes
 	// rowOverheadBytes beside its key and value. Above maxRowBytes, sending a row costs more than finding it.
 	rowCacheBytes    = 8 << 20

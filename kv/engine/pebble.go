@@ -98,7 +98,7 @@ var _ Engine = (*Pebble)(nil)
 // and one for each snapshot being ingested (SnapshotsInFlight), because an ingestion starts a new memtable even if the
 // current one is almost empty. Only the written part of a memtable takes memory.
 const (
-	memtableBytes = 8 << 20
+	memtableBytes = 16 << 20
 	maxMemtables  = 2 + SnapshotsInFlight
 )
 

@@ -41,7 +41,7 @@ func TestCommitsDoNotWaitForFlushes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for i := range 20_000 { // memtables start small and grow
+	for i := range 40_000 { // memtables start small and grow
 		set(t, p, fmt.Sprint("a", i))
 	}
 	if err := p.Flush(); err != nil {

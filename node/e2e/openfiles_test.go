@@ -44,7 +44,7 @@ func TestIdleConnectionsLeaveFilesForStoreAndPeers(t *testing.T) {
 	restarted.start()
 	c.waitReplicated(3)
 	stopped.term()
-	for range 24 { // fills several memtables and log segments
+	for range 48 { // fills several memtables and log segments
 		c.eventually(30*time.Second, func() error { return put(strings.Repeat("v", 1<<20)) })
 	}
 	_, err := c.status(limited)
