@@ -8,8 +8,8 @@ export CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} -trimpath -buildvcs=false"
 previous=a63893099d78106abf2560abe85d7f673ba7ea69 # 0.2.1, the last release in which a range admitted one transaction
 
 # Each line has the name of a measurement, its suite, and the suite's flags.
-measurements="kv kv --peers etcd-3.7 --keys 10000 --rounds 7 --length 3s
-kv-batches kv --peers etcd-3.7 --keys 10000 --clients 512 --rounds 7 --length 3s --cairn-client
+measurements="kv kv --peers etcd-3.7 --keys 10000 --rounds 7
+kv-batches kv --peers etcd-3.7 --keys 10000 --clients 512 --rounds 7 --cairn-client
 txns txns --peers $PWD/out/previous/cairn --cases ^(1|2|16).range.*(random|conflicting) --length 2s
 ranges ranges --ranges 10,1000 --length 4s
 shards shards --parts drain,kill --rounds 5 --settle 6s
