@@ -72,7 +72,8 @@ func TestWatch(t *testing.T) {
 		t.Run(p.name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 			defer cancel()
-			s := &watchSession{session{T: t, ctx: ctx, client: c.client(p.addr), prefix: fmt.Sprintf("w%d/", i)}}
+			s := &watchSession{}
+			s.session = session{T: t, ctx: ctx, client: c.client(p.addr), prefix: fmt.Sprintf("w%d/", i)}
 			s.nowAndPast()
 			s.filtersAndPrev()
 			s.openEndedSpans()
@@ -84,7 +85,23 @@ func TestWatch(t *testing.T) {
 	}
 }
 
-type watchSession struct{ session }
+type watchSession struct {
+	session
+	written int64 // the revision that watchFromNow waits for
+}
+
+// watchFromNow opens a watch without a revision on keys that were just written. Such a watch starts at the revision
+// that its node has seen, so this repeats the request until the node has caught up.
+func (s *watchSession) watchFromNow(key string, opt clientv3.OpOption) *clientWatch {
+	for {
+		w := &clientWatch{s.T, s.client.Watch(s.ctx, key, opt, clientv3.WithCreatedNotify())}
+		at := w.created()
+		if at >= s.written {
+			return w
+		}
+		s.Logf("the node has seen only revision %d of %d", at, s.written)
+	}
+}
 
 func (s *watchSession) watch(k string, opts ...clientv3.OpOption) *clientWatch {
 	return &clientWatch{s.T, s.client.Watch(s.ctx, s.key(k), opts...)}
@@ -143,7 +160,7 @@ func (s *watchSession) filtersAndPrev() {
 	if _, err := s.client.Delete(s.ctx, s.key("f")); err != nil {
 		s.Fatal(err)
 	}
-	s.put("f", "3")
+	s.written = s.put("f", "3").Header.Revision
 	for _, from := range []int64{rev, rev + 1} {
 		all := []string{
 			s.event("put @f=1"), s.event("put @f=2 was 1"), s.event("delete @f was 2"), s.event("put @f=3"),
@@ -153,15 +170,13 @@ func (s *watchSession) filtersAndPrev() {
 	s.watch("f", clientv3.WithRev(rev), clientv3.WithFilterPut()).want("deletes", s.event("delete @f"))
 	s.watch("f", clientv3.WithRev(rev), clientv3.WithFilterDelete()).want("puts",
 		s.event("put @f=1"), s.event("put @f=2"), s.event("put @f=3"))
-	prev := s.watch("f", clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
-	prev.created()
-	s.put("f", "4")
+	prev := s.watchFromNow(s.key("f"), clientv3.WithPrevKV())
+	s.written = s.put("f", "4").Header.Revision
 	prev.want("the version before, live", s.event("put @f=4 was 3"))
 }
 
 func (s *watchSession) openEndedSpans() {
-	all := &clientWatch{s.T, s.client.Watch(s.ctx, "", clientv3.WithPrefix(), clientv3.WithCreatedNotify())}
-	all.created()
+	all := s.watchFromNow("", clientv3.WithPrefix())
 	from := s.watch("k5", clientv3.WithFromKey(), clientv3.WithCreatedNotify())
 	from.created()
 	s.put("k1", "x")
