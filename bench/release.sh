@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes the measurements of docs/explanation/performance.md, or only those that the arguments name, and saves each as
-# out/release/NAME.json. All of them take about 100 minutes on two cores, and need root and an otherwise idle machine.
+# out/release/NAME.json. All of them take about an hour on two cores, and need root and an otherwise idle machine.
 set -euo pipefail
 cd "$(dirname "$0")"
 export CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} -trimpath -buildvcs=false"
@@ -17,16 +17,7 @@ shards-light shards --parts drain --rounds 5 --settle 6s --every 4s
 kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
 idle idle --ranges 0,10000 --rounds 5 --length 12s
 failover failover --systems etcd-3.7,cairn --rounds 5
-postgres postgres --rounds 5
-shard-splits shard-splits
-shard-growth shard-growth
-fanout fanout --watchers 1000 --conns 0,10 --rounds 5 --length 2s
-leases leases
-tls tls --rounds 5
-scan scan --keys 300000 --rounds 5 --length 3s
-moves moves
-postgres-witness postgres-witness
-postgres-large postgres-large"
+postgres postgres --rounds 5"
 
 selected=
 for name in "$@"; do
