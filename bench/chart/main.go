@@ -28,7 +28,7 @@ var bars = []bar{
 	{"Gets, 512 clients", "kv", "get × 512", rate},
 	{"Gets, 512 at once from Cairn's Go client", "kv-batches", "get × 512", rate},
 	{"Gets, 512 clients, a million keys", "kv-large", "get × 512", rate},
-	{"Bytes written, a million keys", "kv-large", "put × 512", "bytes/op"},
+	{"Bytes written, a million keys", "kv-large", "at the end", "bytes/put"},
 	{"Failover after a crash", "failover", "kill", "without writes, ms"},
 	{"Failover after a cut link", "failover", "cut", "without writes, ms"},
 	{"Hand-over of a shard, p99", "shards", "drain", "pause p99, ms"},
