@@ -48,7 +48,7 @@ type group struct {
 	woken           bool         // recreated after hibernation, not reported yet
 	lastUsed        base.Instant // last markReady or Admin.KeepAwake; hibernation counts from here
 	hibernateAt     base.Instant // when to check whether the replica can hibernate
-	lastActivity    base.Instant // on a leader: last event other than a tick or a heartbeat response
+	lastActivity    base.Instant // on a leader: last event that delays quiescence (see isActivity)
 	lastTick        base.Instant
 
 	heapIndex        int          // index in the heap of deadlines, or -1
@@ -348,6 +348,7 @@ func (l *Loop) emitMessage(g *group, m *raftpb.Message) {
 		return
 	}
 	g.tagHeartbeat(m)
+	g.addCommitIndex(m)
 	l.effects.Messages = append(l.effects.Messages, out)
 }
 

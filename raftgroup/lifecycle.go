@@ -105,6 +105,9 @@ func (l *Loop) receive(m *Message) {
 			l.resetElectionTimer(g)
 		}
 	case raftpb.MsgHeartbeatResp:
+		if l.isLateAnswer(g, m) {
+			return
+		}
 		g.untagHeartbeatResponse(m.Raft)
 	case raftpb.MsgReadIndex:
 		if l.hasLease(g) {
@@ -233,7 +236,7 @@ func (l *Loop) recordContact(g *group, m *Message) {
 	}
 	if g.role == raft.StateLeader {
 		g.lastContact[m.FromReplica] = l.now
-		if m.Raft.GetType() != raftpb.MsgHeartbeatResp {
+		if l.isActivity(g, m) {
 			g.lastActivity = l.now
 		}
 	}

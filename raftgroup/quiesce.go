@@ -60,10 +60,28 @@ func (l *Loop) nextTickTime() base.Instant {
 }
 
 // canQuiesce reports whether the range is idle, and every reachable follower answered a heartbeat since the last
-// activity. The answer proves that the follower knows the commit index.
+// activity. The answer proves that the follower knows the commit index (see isActivity). The answers need not arrive
+// within the same tick, because overloaded nodes answer in bursts.
 func (l *Loop) canQuiesce(g *group) bool {
-	return l.now.Sub(g.lastActivity) >= quiesceAfterTicks*l.cfg.TickInterval &&
-		g.lastTick > g.lastActivity && l.followersCaughtUp(g, g.lastTick)
+	idleAt := g.lastActivity.Add(quiesceAfterTicks * l.cfg.TickInterval)
+	return l.now >= idleAt && g.lastTick > g.lastActivity && l.followersCaughtUp(g, min(g.lastTick, idleAt))
+}
+
+// isActivity reports whether a Raft message to the leader delays quiescence. A heartbeat response only does so if it
+// shows that a reachable follower lacks the commit index. On a slow link, it may answer a heartbeat from before the
+// commit.
+func (l *Loop) isActivity(g *group, m *Message) bool {
+	commit := m.Raft.GetCommit()
+	return m.Raft.GetType() != raftpb.MsgHeartbeatResp ||
+		commit != 0 && commit < g.log.hardState.GetCommit() && l.fortificationHolds(g, m.FromReplica)
+}
+
+// isLateAnswer reports whether a heartbeat response brings no news to a quiescent leader. If a round trip is longer
+// than a tick, such responses are always in flight when the leader quiesces. If they woke it, the range would never
+// rest, and the heartbeats of thousands of ranges would sustain the overload that delays them.
+func (l *Loop) isLateAnswer(g *group, m *Message) bool {
+	return g.quiescent() && m.Raft.GetTerm() == g.term && m.Raft.GetCommit() == g.log.hardState.GetCommit() &&
+		l.fortificationHolds(g, m.FromReplica)
 }
 
 // canSkipHeartbeat reports whether a tick of an active range needs no heartbeat, because every reachable follower has

@@ -1,6 +1,7 @@
 package raftgroup
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -198,4 +199,80 @@ func TestReadsThroughOneFollowerDoNotHideCommit(t *testing.T) {
 func (w *leaseWorld) readThrough(n *testNode, id int) {
 	n.events.Reads = append(n.events.Reads, Read{Range: leaseRange, ID: ReadID(1000 + id)})
 	w.run(3 * TickInterval / 4)
+}
+
+// If a round trip takes several ticks, because the link is slow or the nodes are overloaded, heartbeats are still in
+// flight when the leader quiesces. Their answers must not start the next heartbeats. An overloaded node also answers in
+// bursts, so the answers of two followers may never arrive within the same tick.
+func TestRangeQuiescesDespiteLateAnswers(t *testing.T) {
+	const step = 10 * time.Millisecond
+	for _, c := range []struct{ delay, burstInterval time.Duration }{
+		{50 * time.Millisecond, step},
+		{150 * time.Millisecond, step},
+		{250 * time.Millisecond, step},
+		{700 * time.Millisecond, step},
+		{step, 500 * time.Millisecond},
+	} {
+		t.Run(fmt.Sprintf("after %s, every %s", c.delay, c.burstInterval), func(t *testing.T) {
+			w := newLeaseWorld(t, nil)
+			w.failoverAfter = 1500 * time.Millisecond
+			l := w.leader(leaseRange)
+			w.propose(l, leaseRange, "x", nil)
+			answers := map[time.Duration][]Message{} // by the time of their arrival
+			var lastAnswer time.Duration
+			for elapsed := step; elapsed < 20*time.Second; elapsed += step {
+				w.now = w.now.Add(step)
+				l.events.Messages = append(l.events.Messages, answers[elapsed]...)
+				w.step(l)
+				w.settle()
+				for busy := true; busy; busy = w.settle() {
+					w.wire = slices.DeleteFunc(w.wire, func(m Message) bool {
+						if m.ToNode != l.id {
+							return false
+						}
+						lastAnswer = (elapsed + c.delay).Truncate(c.burstInterval) + c.burstInterval
+						if m.FromNode == w.others(l)[0].id {
+							lastAnswer += (c.burstInterval / 2).Truncate(step)
+						}
+						answers[lastAnswer] = append(answers[lastAnswer], copyMessage(m))
+						return true
+					})
+				}
+			}
+			if st := status(t, l); !st.Quiescent || st.Applied != st.Last || lastAnswer > 5*time.Second {
+				t.Errorf("got the last answer %s after the write, want silence within 5s: %+v", lastAnswer, st)
+			}
+		})
+	}
+}
+
+// The answer to a heartbeat from before a commit does not prove that the follower knows of the commit.
+func TestOldAnswerDoesNotHideCommit(t *testing.T) {
+	w := newLeaseWorld(t, nil)
+	l := w.leader(leaseRange)
+	f := w.others(l)[0]
+	cut := [2]base.NodeID{l.id, f.id}
+	var oldAnswer Message
+	l.events.Supported = append(l.events.Supported, f.id) // causes a heartbeat
+	for w.settle() {
+		for _, m := range w.wire {
+			if m.FromNode == f.id && m.Raft.GetType() == raftpb.MsgHeartbeatResp {
+				oldAnswer = copyMessage(m)
+			}
+		}
+	}
+	w.propose(l, leaseRange, "x", nil)
+	for w.settle() {
+		w.cut[cut] = status(t, f).Last == status(t, l).Last
+	}
+	w.run(5 * TickInterval)
+	if oldAnswer.Raft == nil || status(t, f).Commit == status(t, l).Commit {
+		t.Fatalf("n%d has not answered, or has not missed the commit:\n%s", f.id, w.trace.String())
+	}
+	delete(w.cut, cut)
+	l.events.Messages = append(l.events.Messages, oldAnswer)
+	w.run(10 * TickInterval)
+	if got, want := status(t, f).Applied, status(t, l).Last; got != want {
+		t.Errorf("n%d has applied %d, want %d:\n%s", f.id, got, want, w.trace.String())
+	}
 }

@@ -139,6 +139,15 @@ func (g *group) untagHeartbeatResponse(m *raftpb.Message) {
 	}
 }
 
+// addCommitIndex makes a heartbeat response report the follower's commit index. Version 0.2 leaves it at 0.
+//
+// Assumption: Raft ignores the commit index of a heartbeat response.
+func (g *group) addCommitIndex(m *raftpb.Message) {
+	if m.GetType() == raftpb.MsgHeartbeatResp {
+		m.Commit = new(g.log.hardState.GetCommit())
+	}
+}
+
 // readIndexResponse returns the leader's response to a MsgReadIndex of another replica.
 //
 // Assumption: the response repeats the entry of the request, and the other replica reports its data as

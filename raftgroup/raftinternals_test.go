@@ -389,3 +389,14 @@ func TestHeartbeatResponseRepeatsProbe(t *testing.T) {
 	assume(t, len(sent) == 1 && len(sent[0].GetEntries()) == 2, assumption, "the messages %v", sent)
 	assume(t, r.Status().Progress[2].Match == 0, assumption, "the progress %v", r.Status().Progress)
 }
+
+func TestRaftIgnoresCommitIndexOfHeartbeatResponse(t *testing.T) {
+	r := newRawLeader(t, false /* committed */, 1, 2, 3)
+	response := membershipProbe(2, 1, 6)
+	response.Commit = new(uint64(4))
+	r.step(response)
+	r.run()
+	st := r.Status()
+	assume(t, st.GetCommit() == 3 && st.Progress[2].Match == 0, "the commit index of a heartbeat response is ignored",
+		"the status %v", st)
+}
