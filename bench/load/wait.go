@@ -44,13 +44,17 @@ func Sleep(ctx context.Context, d time.Duration) error {
 func Poll(ctx context.Context, interval, timeout time.Duration, check func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	var reason error
 	for start := time.Now(); ; {
 		err := check(ctx)
 		if err == nil {
 			return nil
 		}
+		if reason == nil || ctx.Err() == nil { // an interrupted check does not say what is missing
+			reason = err
+		}
 		if Sleep(ctx, interval) != nil {
-			return fmt.Errorf("gave up after %s: %w", time.Since(start).Round(time.Second), err)
+			return fmt.Errorf("gave up after %s: %w", time.Since(start).Round(time.Second), reason)
 		}
 	}
 }
