@@ -89,13 +89,13 @@ func (c *compactor) run() {
 
 // compact compacts one range up to its compaction mark.
 func (c *compactor) compact(id base.RangeID) error {
-	compactedUpTo, err := readUint(c.store.eng, keys.RaftCompacted(id))
-	if err != nil {
-		return err
-	}
 	r := c.store.replica(id)
-	if r == nil {
+	if r == nil || r.compactionMark.Load() <= 0 { // the mark is -1 before the first compaction
 		return nil
+	}
+	compactedUpTo, err := readUint(c.store.eng, keys.RaftCompacted(id))
+	if err != nil || r.compactionMark.Load() <= int64(compactedUpTo) {
+		return err
 	}
 	view := c.store.viewOf(id, r)
 	if view == nil || view.Counters.Compacted <= base.Revision(compactedUpTo) ||

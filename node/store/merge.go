@@ -164,16 +164,13 @@ func (s *Store) LeftNeighbor(right *metapb.RangeDescriptor) *metapb.RangeDescrip
 
 // subsumedReplicas returns the local replicas that a snapshot of the range d makes obsolete. Their ranges were merged
 // into d while this node lagged behind, so the snapshot contains their data. It fails if any other replica overlaps d.
-func (s *Store) subsumedReplicas(d *metapb.RangeDescriptor) (out []*metapb.RangeDescriptor, err error) {
-	for id, v := range s.Views() {
-		if id == base.RangeID(d.RangeId) || !desc.Overlap(v.Descriptor, d) {
-			continue
+func (s *Store) subsumedReplicas(d *metapb.RangeDescriptor) ([]*metapb.RangeDescriptor, error) {
+	out := s.overlapping(d)
+	for _, other := range out {
+		if f := other.GetFrozen(); f == nil || f.IntoRangeId != d.RangeId ||
+			desc.MergeOutcome(other, d) != desc.Merged {
+			return nil, &refusedError{fmt.Sprintf("r%d still holds keys of the range on this node", other.RangeId)}
 		}
-		if f := v.Descriptor.GetFrozen(); f == nil || f.IntoRangeId != d.RangeId ||
-			desc.MergeOutcome(v.Descriptor, d) != desc.Merged {
-			return nil, &refusedError{fmt.Sprintf("%s still holds keys of the range on this node", id)}
-		}
-		out = append(out, v.Descriptor)
 	}
 	return out, nil
 }

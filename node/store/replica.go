@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/kv/versioncache"
 	"github.com/cairndb/cairn/meta/apply"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -27,10 +28,22 @@ type replica struct {
 	// committed is the commit index while the replica is a leader with a lease. No follower can have applied more.
 	committed atomic.Uint64
 	load      atomic.Pointer[loadStats] // nil while the range is idle
-	revision  atomic.Int64              // the revision in view; kept while the replica is hibernated
+	// These parts of view are kept during hibernation, so that a pass over all replicas need not read their state.
+	revision, compactionMark atomic.Int64
+	bounds                   atomic.Pointer[bounds]
 	// replacing is set before a snapshot is ingested: from then on, view may not match the engine. The channel is
 	// closed when the next replica is published, or the installation has failed.
 	replacing atomic.Pointer[chan struct{}]
+}
+
+// bounds holds the keyspace and the span of a range, in less memory than its descriptor.
+type bounds struct {
+	keyspace   uint64
+	start, end []byte
+}
+
+func (b *bounds) overlaps(d *metapb.RangeDescriptor) bool {
+	return desc.Overlap(&metapb.RangeDescriptor{KeyspaceId: b.keyspace, Start: b.start, End: b.end}, d)
 }
 
 // publish shows the state machine's state to readers. It reports whether the compactor may have work, because the
@@ -38,6 +51,10 @@ type replica struct {
 func (r *replica) publish() (compactable bool) {
 	v := r.machine.View()
 	r.revision.Store(int64(v.Counters.Revision))
+	r.compactionMark.Store(int64(v.Counters.Compacted))
+	if old, d := r.view.Load(), v.Descriptor; old == nil || old.Descriptor != d {
+		r.bounds.Store(&bounds{d.GetKeyspaceId(), d.GetStart(), d.GetEnd()})
+	}
 	old := r.view.Swap(&v)
 	return old != nil && (old.Counters.Compacted != v.Counters.Compacted || old.Bulk.Len() > v.Bulk.Len())
 }
@@ -223,6 +240,26 @@ func (s *Store) Views() iter.Seq2[base.RangeID, *apply.View] {
 			}
 		}
 	}
+}
+
+// overlapping returns the descriptors of the local replicas of other ranges that overlap d, in the order of range IDs.
+// It reads the state of no other replica, because it runs for each snapshot, and a store may have 50,000 replicas.
+func (s *Store) overlapping(d *metapb.RangeDescriptor) (out []*metapb.RangeDescriptor) {
+	var ids []base.RangeID
+	s.mu.RLock()
+	for id, r := range s.replicas {
+		if id != base.RangeID(d.RangeId) && r.bounds.Load().overlaps(d) {
+			ids = append(ids, id)
+		}
+	}
+	s.mu.RUnlock()
+	slices.Sort(ids)
+	for _, id := range ids {
+		if v := s.View(id); v != nil {
+			out = append(out, v.Descriptor)
+		}
+	}
+	return out
 }
 
 // State returns the latest role, term and leader of a local replica. Its Descriptor is nil while the replica
