@@ -120,9 +120,10 @@ func TestKilledLeaderLeavesBatchedWritesAmbiguous(t *testing.T) {
 	}
 }
 
-// The client uses unary calls with a node of the release, batches after its upgrade, and unary calls on the way back.
+// The client uses unary calls with a node of version 0.2, batches after its upgrade, and unary calls on the way back.
 func TestReleasedNodeGetsNoBatches(t *testing.T) {
-	old := releasedFile(t, "bin/cairn")
+	needRelease(t)
+	old := previousPrograms(t).cairn
 	addr := freeAddrs(t, 1)[0]
 	p := newProc(t, "n1", addr, "--join", addr, "--bootstrap-expect", "1")
 	cl := (&cluster{t: t, procs: []*proc{p}}).cairnClient(client.Config{RequestTimeout: time.Minute})
