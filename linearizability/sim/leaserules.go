@@ -84,8 +84,8 @@ const (
 // checkStalledDisk checks that a node whose disk has stalled does not lead.
 func (r *rules) checkStalledDisk(p *process, id base.RangeID) {
 	s, grace := p.node.slow, stalledDiskGrace
-	if s.stalledSince-s.resumedAt < slowSyncMemory {
-		grace += 2 * min(s.lastStall, maxSlowSync)
+	if s.stalledSince-s.slowSyncAt < slowSyncMemory {
+		grace += 2 * s.slowSync
 	}
 	if s.syncStalls == 0 || r.world.now-s.stalledSince <= grace {
 		return

@@ -39,7 +39,7 @@ type slowness struct {
 	slowWrites              int           // number of faults that make the node report slow writes
 	factors                 []int64       // factors by which faults slow down syncs; the largest applies
 	stalledSince            time.Duration // time of the first active sync stall
-	lastStall, resumedAt    time.Duration // length and end of the previous stall
+	slowSync, slowSyncAt    time.Duration // length and end of the slowest recent sync
 }
 
 func (s *slowness) factor() time.Duration {
@@ -59,8 +59,21 @@ func (s *slowness) stall(now time.Duration) {
 
 func (s *slowness) resume(now time.Duration) {
 	if s.syncStalls--; s.syncStalls == 0 {
-		s.lastStall, s.resumedAt = now-s.stalledSince, now
+		s.recordSync(s.stalledSince, now)
 	}
+}
+
+// recordSync notes how long a sync took as the process sees it, which includes the wait for earlier syncs.
+func (s *slowness) recordSync(began, now time.Duration) {
+	if now-began >= s.slowSync || now-s.slowSyncAt >= slowSyncMemory {
+		s.slowSync, s.slowSyncAt = min(now-began, maxSlowSync), now
+	}
+}
+
+// pendingSync is a sync that a process has requested.
+type pendingSync struct {
+	*store.Sync
+	began time.Duration
 }
 
 // process is one run of a node.
@@ -88,7 +101,7 @@ type process struct {
 	timer          uint64        // number of the loop's current timer; earlier timers do nothing
 	supportTimer   uint64        // like timer, for store-level support
 	supportQueued  bool          // a support step is queued
-	syncs          []*store.Sync // pending syncs, in order
+	syncs          []pendingSync // in order
 	syncBusy       bool
 	callbacks      []func() // actions of store callbacks, run after the store has returned
 	peers          peers
@@ -224,7 +237,9 @@ func (p *process) afterEvent() {
 		p.supportQueued = true
 		p.later(passDelay, p.stepSupport)
 	}
-	p.syncs = append(p.syncs, p.driver.TakeSyncs()...)
+	for _, y := range p.driver.TakeSyncs() {
+		p.syncs = append(p.syncs, pendingSync{y, p.node.world.now})
+	}
 	p.sync()
 	if !p.applyQueued && n.slow.applyStalls == 0 && p.driver.HasApplyWork() {
 		p.applyQueued = true
@@ -396,7 +411,8 @@ func (p *process) completeSync() {
 			p.store.Fatal(p.eng.err)
 			return
 		}
-		if err := p.driver.CompleteSync(y); err != nil {
+		n.slow.recordSync(y.began, n.world.now)
+		if err := p.driver.CompleteSync(y.Sync); err != nil {
 			return
 		}
 	}
