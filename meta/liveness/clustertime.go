@@ -69,6 +69,8 @@ func (t ClusterTime) Observe(r ClockRound) ClusterTime {
 		return t
 	case len(r.Agreed) > 0:
 		return ClusterTime{timeAgreed, slices.Min(r.Agreed)}
+	case t.state == timeDisputed && r.Silent > 0: // the earliest clock may be one of the silent ones
+		return ClusterTime{timeDisputed, min(t.offset, clocks[0])}
 	}
 	return ClusterTime{timeDisputed, clocks[0]}
 }

@@ -6,6 +6,7 @@ func TestClusterTime(t *testing.T) {
 	const right, near, ahead, behind = 1e15, 1e15 + 2e6, 2e15, 1e9
 	type clocks = []ClockOffset
 	healthy := ClockRound{Own: right, Others: clocks{right, right}}
+	dispute := ClockRound{Own: ahead, Others: clocks{right, 2 * ahead}}
 	for name, c := range map[string]struct {
 		rounds              []ClockRound
 		wall, now, earliest int64
@@ -27,6 +28,10 @@ func TestClusterTime(t *testing.T) {
 			[]ClockRound{{Own: behind, Others: clocks{right}, Agreed: clocks{right}, Silent: 1}}, behind, right, right},
 		"a tie on the wrong node": {[]ClockRound{{Own: ahead, Others: clocks{right}, Silent: 1}}, ahead, ahead, right},
 		"a tie on the right node": {[]ClockRound{{Own: right, Others: clocks{ahead}, Silent: 1}}, right, right, right},
+		"a dispute, and the earliest clock has not answered again": {
+			[]ClockRound{dispute, {Own: ahead, Others: clocks{2 * ahead}, Silent: 1}}, ahead, ahead, right},
+		"a dispute, and the earliest clock has jumped": {
+			[]ClockRound{dispute, {Own: ahead, Others: clocks{2 * ahead, 3 * ahead}}}, ahead, ahead, ahead},
 	} {
 		var known ClusterTime
 		for _, r := range c.rounds {
