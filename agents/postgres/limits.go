@@ -10,6 +10,9 @@ const (
 	upkeepInterval = time.Second
 	// measureInterval is the interval at which the agent walks a data directory for its size.
 	measureInterval = 10 * time.Second
+	// diskWatchInterval is how often a restore looks at the free space. At 5 GB/s, it writes a tenth of lowDiskBytes
+	// in that time.
+	diskWatchInterval = 20 * time.Millisecond
 	// pollMin is the shortest interval at which the agent polls a server for a change. The interval grows to a tenth of
 	// the time waited, and at most to tick.
 	pollMin = 2 * time.Millisecond

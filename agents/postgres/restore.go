@@ -191,7 +191,7 @@ func (r *restore) watch(ctx context.Context, f func(context.Context) error) erro
 		if i := slices.IndexFunc(dirs, func(dir string) bool { return checkDisk(dir) != "" }); i >= 0 {
 			cancel()
 			<-done
-			return fmt.Errorf("the restore would fill the disk of %s: make room, and repeat the restore", dirs[i])
+			return noRoomError(dirs[i])
 		}
 		if time.Since(reported) >= upkeepInterval {
 			r.reportProgress(ctx, dirs)
@@ -200,9 +200,13 @@ func (r *restore) watch(ctx context.Context, f func(context.Context) error) erro
 		select {
 		case err := <-done:
 			return err
-		case <-time.After(tick):
+		case <-time.After(diskWatchInterval):
 		}
 	}
+}
+
+func noRoomError(dir string) error {
+	return fmt.Errorf("the restore would fill the disk of %s: make room, and repeat the restore", dir)
 }
 
 func (r *restore) reportProgress(ctx context.Context, dirs []string) {

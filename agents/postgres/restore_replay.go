@@ -11,7 +11,9 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
+	"syscall"
 
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
@@ -37,6 +39,9 @@ const (
 	loggedArchiveEnd = "recovery ended before configured recovery target was reached"
 	loggedConsistent = "consistent recovery state reached"
 )
+
+// exitNoRoom is the exit code of spaceGuard. PostgreSQL stops if it is above 125, and the backup tools use only 255.
+const exitNoRoom = 254
 
 // stagedParameters keep a staged server away from clients, from the archive and from the memory of the running server.
 // They also make its log readable for the agent.
@@ -116,6 +121,8 @@ func (r *restore) replayTo(ctx context.Context, target restoreTarget) (end shard
 		}
 		lastRecord, created := loggedLastRecord.FindStringSubmatch(log), loggedTablespace.FindStringSubmatch(log)
 		switch atArchiveEnd := strings.Contains(log, loggedArchiveEnd) && lastRecord != nil; {
+		case strings.Contains(log, fmt.Sprint("from archive: child process exited with exit code ", exitNoRoom)):
+			return end, noRoomError(r.staged.data)
 		case strings.Contains(log, loggedTarget):
 			end, err = r.staged.minRecoveryPoint(ctx)
 			if err == nil && exact && atGap && (target.lsn == 0 || end.Offset < target.lsn) {
@@ -163,9 +170,13 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 	if err := errors.Join(err, os.RemoveAll(r.staged.path("standby.signal")), r.staged.setTarget(stop)); err != nil {
 		return "", false, err
 	}
+	guard, err := spaceGuard(r.staged.data, before["Bytes per WAL segment"])
+	if err != nil {
+		return "", false, err
+	}
 	p := map[string]string{
 		"hot_standby":              "off",
-		"restore_command":          r.origin(r.staged).RestoreCommand(),
+		"restore_command":          guard + r.origin(r.staged).RestoreCommand(),
 		"recovery_target_action":   "shutdown",
 		"recovery_target_timeline": fmt.Sprint(r.plan.Timeline),
 	}
@@ -180,6 +191,19 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 	exact = !isFirstRun && after[checkpoint] == before[checkpoint] &&
 		after["Database cluster state"] == "shut down in recovery"
 	return string(text), exact, errors.Join(logErr, err, r.staged.setTarget(nil))
+}
+
+// spaceGuard returns the beginning of a restore_command, which stops the server in dir before another segment would
+// take from the reserve of the disk. restore.watch alone can be too late, because the server does not wait for it.
+func spaceGuard(dir, segmentBytes string) (string, error) {
+	var disk syscall.Statfs_t
+	segment, err := strconv.ParseUint(segmentBytes, 10, 64)
+	if err := errors.Join(err, syscall.Statfs(dir, &disk)); err != nil {
+		return "", err
+	}
+	blocks := (diskReserve(disk.Blocks*uint64(disk.Bsize)) + segment) / uint64(disk.Bsize)
+	const freeBlocks = "stat -f -c %%a ." // PostgreSQL replaces %% with %
+	return fmt.Sprintf(`if [ "$(%s)" -lt %d ]; then exit %d; fi; `, freeBlocks, blocks, exitNoRoom), nil
 }
 
 // setTarget replaces the recovery target in postgresql.auto.conf, or removes it if stop is nil. PostgreSQL refuses any

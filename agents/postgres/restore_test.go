@@ -202,7 +202,14 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 	}
 	t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
 	c.must(exec.Command("chown", superuser(), disk).Run())
-	withRepository(m)
+	// Of the 80 MiB that will be free, 30 are reserved. So another segment of 16 MiB fits only beside 34 MiB.
+	tool, overdrawn := filepath.Join(c.dir, "pgbackrest"), filepath.Join(disk, "overdrawn")
+	c.must(os.WriteFile(tool, []byte(`#!/bin/sh
+		case $PWD in *.cairn-staged) [ $(du -sm . | cut -f 1) -le 34 ] || touch `+overdrawn+`; esac
+		exec pgbackrest "$@"`), 0o755))
+	section := c.backupSection()
+	section["pgbackrest"].(map[string]any)["cmd"] = tool
+	m.config["backup"] = section
 	m.start()
 	c.create("--replicas", "1")
 	c.primary().exec("create table t (v text)")
@@ -217,6 +224,9 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 	c.wantFailedRestore("--latest", "the restore needs", "make room")
 	leaveFree(80) // enough for the backup, but not for its WAL
 	c.wantFailedRestore("--latest", "would fill the disk")
+	if _, err := os.Stat(overdrawn); err == nil {
+		t.Error("the restore has fetched WAL into the space that is reserved for the running server")
+	}
 	m.exec("insert into t values ('a')")
 }
 
