@@ -1,8 +1,10 @@
 package sim
 
 import (
+	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
@@ -47,10 +49,7 @@ type leaselessLeader struct{ since, last time.Duration }
 func (r *rules) checkLeaderLease(p *process, id base.RangeID, leased bool) {
 	k := nodeRange{p.node.id, id}
 	st, ok := p.store.State(id)
-	// If only support frames are lost, a leader continues without a lease.
-	net, nodes := r.world.net, len(r.world.nodes)
-	onlySupportCut := !net.connected(p.node.index, nodes, classSupport) && net.connected(p.node.index, nodes, classRaft)
-	if !ok || leased || onlySupportCut || st.Role != raftgroup.Leader {
+	if !ok || leased || st.Role != raftgroup.Leader || r.world.onlySupportCut(p.node, st.Descriptor) {
 		delete(r.leaseless, k)
 		return
 	}
@@ -68,6 +67,19 @@ func (r *rules) checkLeaderLease(p *process, id base.RangeID, leased bool) {
 		r.world.violate("leaders hold a lease", "%s leads %s at term %d without a lease for %s",
 			p.node.id, id, st.Term, r.world.now-period.since)
 	}
+}
+
+// onlySupportCut reports whether n can exchange Raft messages with another running node of a range, but support frames
+// with none. A leader may then continue without a lease, because its peers look like nodes that predate support.
+func (w *world) onlySupportCut(n *node, d *metapb.RangeDescriptor) bool {
+	reachesPeer := func(c class) bool {
+		return slices.ContainsFunc(d.GetReplicas(), func(r *metapb.Replica) bool {
+			o := w.node(base.NodeID(r.NodeId))
+			return o != nil && o != n && o.process != nil &&
+				w.net.isOpen(n.index, o.index, c) && w.net.isOpen(o.index, n.index, c)
+		})
+	}
+	return reachesPeer(classRaft) && !reachesPeer(classSupport)
 }
 
 // stalledDiskGrace is the time for which a node may hold leases after its disk has stalled: the limit for a sync, the

@@ -112,16 +112,6 @@ func (n *network) deliver(l *link, c class, arrive func()) {
 // isOpen reports whether a link carries frames of a class.
 func (n *network) isOpen(from, to int, c class) bool { return n.links[from][to].cuts[c] == 0 }
 
-// connected reports whether a node can exchange frames of a class with at least one other node.
-func (n *network) connected(node, nodes int, c class) bool {
-	for o := range nodes {
-		if o != node && n.isOpen(node, o, c) && n.isOpen(o, node, c) {
-			return true
-		}
-	}
-	return false
-}
-
 // cut drops all frames of the given classes in one direction until mend is called as often as cut.
 func (n *network) cut(from, to int, cs ...class) {
 	for _, c := range cs {
