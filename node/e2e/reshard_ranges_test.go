@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -129,6 +130,33 @@ func TestPartitionedMergeYieldsToDrain(t *testing.T) {
 	c.awaitShardIDs(1, 2)
 	c.whileWriting(func() { c.must("shard merge orders/1 --wait") })
 	c.wantOutput(`orders/4 .*db[1-3],db[1-3],db[1-3]`, "shard ls orders")
+	c.wantAllKeys()
+}
+
+// Each attempt stops the leader, so the shard must get time to serve in between.
+func TestFailedHandOverIsRepeatedAfterPause(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition key")
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
+	failures := make(chan time.Time, 4)
+	c.storages[0].fault.Store(&storageFault{method: "Yield", before: func(context.Context) error {
+		select {
+		case failures <- time.Now():
+			return errors.New("injected failure")
+		default:
+			return nil
+		}
+	}})
+	c.must("shard move orders/0 --to db1,db2,db3 --leader db2 --wait")
+	if len(failures) < cap(failures) {
+		t.Fatalf("got %d failed hand-overs, want %d", len(failures), cap(failures))
+	}
+	for last := <-failures; len(failures) > 0; {
+		next := <-failures
+		if pause, want := next.Sub(last), 500*time.Millisecond; pause < want {
+			t.Errorf("got the next hand-over %s after a failure, want at least %s", pause, want)
+		}
+		last = next
+	}
 	c.wantAllKeys()
 }
 

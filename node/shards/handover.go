@@ -20,6 +20,7 @@ import (
 type handOver struct {
 	target  base.ReplicaID
 	until   time.Time // when the request expires
+	retryAt time.Time // after a failed Yield, requests are ignored until then, so that the shard can serve
 	forced  bool      // the hand-over proceeds even if the successor has an obstacle
 	release func()    // releases the slot in Shards.handOvers; idempotent
 	refusal string    // the error of the last PrepareYield; used only by the copy's steps
@@ -35,7 +36,7 @@ func (h *handOver) successor() base.ReplicaID {
 
 // HandOver transfers the leadership of a shard to another replica: the leader stops when the other copy holds
 // everything. It does not wait for the result. It returns false if the range does not stand for a shard. The leader
-// continues if the hand-over does not succeed in time.
+// continues if the hand-over does not succeed in time. Callers repeat the request until the leader has changed.
 func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 	return s.requestHandOver(id, to, false /* forced */)
 }
@@ -65,7 +66,7 @@ func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool
 	}
 	c.mu.Lock()
 	st, _ := s.store.State(id)
-	start := st.Role == raftgroup.Leader && c.handOver.successor() == 0
+	start := st.Role == raftgroup.Leader && c.handOver.successor() == 0 && !time.Now().Before(c.handOver.retryAt)
 	if start {
 		c.handOver.target, c.handOver.until, c.handOver.forced = to, time.Now().Add(handOverTimeout), forced
 	}
@@ -100,6 +101,9 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 		c.releaseSlot()
 	}
 	c.updateUnlessRestarted(func() {
+		if err != nil {
+			c.handOver.retryAt = time.Now().Add(transferRetry)
+		}
 		if err != nil || leadership.DatabaseElects(f.Descriptor) {
 			c.handOver.target = 0
 			c.core.OnYielded(step.Epoch, nil)
