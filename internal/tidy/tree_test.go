@@ -49,7 +49,8 @@ func load(files fs.FS) (*tree, error) {
 			return err
 		}
 		if d.IsDir() {
-			if p == ".git" || p == "bin" || p == "bench/out" || d.Name() == "testdata" || d.Name() == "node_modules" {
+			isOutput := p == "bin" || p == "out" || p == "bench/out"
+			if p == ".git" || isOutput || d.Name() == "testdata" || d.Name() == "node_modules" {
 				return fs.SkipDir
 			}
 			if _, err := fs.Stat(files, path.Join(p, "go.mod")); err == nil && p != "." && !t.inside(nested, p) {
