@@ -1,12 +1,18 @@
 package postgres
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"maps"
 	"os"
 	"slices"
 	"strings"
+	"time"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // Parameters and backups
@@ -29,11 +35,11 @@ const (
 
 // writeParameters updates autoFile and privateFile. in.files is held.
 func (in *instance) writeParameters(p map[string]string) (changed bool, err error) {
-	old, err := in.server.readAutoFile()
+	auto, private, err := in.server.readAutoFiles()
 	if err != nil {
 		return false, err
 	}
-	others, found := stripParameters(old, p)
+	_, found := stripParameters(expandInclude(auto, private), p)
 	var tampered []string
 	for name, value := range in.written {
 		if found[name] != quote(value) {
@@ -47,7 +53,11 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	if in.state.Load().Released { // the operator expects one ordinary file
 		ours = formatParameters(p)
 	}
-	autoChanged, err := writeFile(in.server.path(autoFile), others+ours)
+	urgent := changed || len(tampered) > 0 || !maps.Equal(p, in.written) // otherwise it only separates the files
+	autoChanged, err := in.server.editAutoFile(urgent, func(auto string) string {
+		others, _ := stripParameters(expandInclude(auto, private), p)
+		return others + ours
+	})
 	if err != nil {
 		return changed, err
 	}
@@ -60,16 +70,77 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	return changed || autoChanged, nil
 }
 
-// readAutoFile returns autoFile with the contents of privateFile in place of the directive. Both may be missing.
+// editAutoFile replaces autoFile with the result of edit. ALTER SYSTEM rewrites the same file under a lock that the
+// agent cannot take, and the later writer would undo the change of the earlier one. So if ALTER SYSTEM is running, an
+// urgent edit waits for up to alterSystemWait, and any other edit is left to the next upkeep.
+func (s server) editAutoFile(urgent bool, edit func(auto string) string) (changed bool, err error) {
+	start := time.Now()
+	err = poll(context.Background(), func() (done bool, _ error) {
+		old, _, err := s.readAutoFiles()
+		if err != nil {
+			return false, err
+		}
+		mayProceed := func() bool { return urgent && time.Since(start) > alterSystemWait || !s.isAltered(old) }
+		if !mayProceed() {
+			return !urgent, nil
+		}
+		next := edit(old)
+		if next == old {
+			return true, nil
+		}
+		changed, err = s.replaceAutoFileIf(next, mayProceed)
+		return changed || !urgent, err
+	})
+	return changed, err
+}
+
+// isAltered reports whether ALTER SYSTEM is writing its temporary file, or autoFile no longer has the content old.
+func (s server) isAltered(old string) bool {
+	if tmp, err := os.Stat(s.path(autoFile + ".tmp")); err == nil && time.Since(tmp.ModTime()).Abs() < alterSystemAge {
+		return true
+	}
+	now, _ := os.ReadFile(s.path(autoFile))
+	return string(now) != old
+}
+
+// replaceAutoFileIf is like writeFile, but checks a condition after the slow sync, just before the rename.
+func (s server) replaceAutoFileIf(content string, condition func() bool) (replaced bool, _ error) {
+	tmp, err := renameio.NewPendingFile(s.path(autoFile), renameio.WithTempDir(s.data), renameio.WithPermissions(0o600),
+		renameio.WithExistingPermissions())
+	if err != nil {
+		return false, err
+	}
+	defer func() { _ = tmp.Cleanup() }()
+	_, err = tmp.WriteString(content)
+	if err := errors.Join(err, tmp.Sync()); err != nil || !condition() {
+		return false, err
+	}
+	if err := os.Rename(tmp.Name(), s.path(autoFile)); err != nil { // CloseAtomicallyReplace would sync again
+		return false, err
+	}
+	return true, platform.SyncDir(s.data)
+}
+
+// readAutoFile returns autoFile with the contents of privateFile in place of the directive.
 func (s server) readAutoFile() (string, error) {
-	auto, err := os.ReadFile(s.path(autoFile))
-	private, privateErr := os.ReadFile(s.path(privateFile))
+	auto, private, err := s.readAutoFiles()
+	return expandInclude(auto, private), err
+}
+
+func expandInclude(auto, private string) string {
+	return strings.Replace(auto, includePrivate, private, 1)
+}
+
+// readAutoFiles returns autoFile and privateFile. Both may be missing.
+func (s server) readAutoFiles() (auto, private string, _ error) {
+	autoBytes, err := os.ReadFile(s.path(autoFile))
+	privateBytes, privateErr := os.ReadFile(s.path(privateFile))
 	for _, err := range []error{err, privateErr} {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return "", err
+			return "", "", err
 		}
 	}
-	return strings.Replace(string(auto), includePrivate, string(private), 1), nil
+	return string(autoBytes), string(privateBytes), nil
 }
 
 // portableParameters returns the operator's parameters that a backup keeps. Its recovery needs some of them, such as

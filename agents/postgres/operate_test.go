@@ -104,6 +104,27 @@ func TestAlterSystemIsRevertedWithoutModule(t *testing.T) {
 	c.awaitOutput("shard show pg/0", "synchronous_commit = off, so a failover may lose acknowledged commits")
 }
 
+// The agent rewrites postgresql.auto.conf within a second after each ALTER SYSTEM.
+func TestAgentKeepsConcurrentAlterSystem(t *testing.T) {
+	c := startCluster(t, nil)
+	p, count := c.primary(), 0
+	for start := time.Now(); time.Since(start) < 10*time.Second; {
+		var script []string
+		for range 20 {
+			count++
+			set := fmt.Sprintf("set test.p%d = on", count) // before version 17, ALTER SYSTEM needs a known name
+			script = append(script, set, "alter system "+set)
+		}
+		p.exec(script...)
+	}
+	const file = "pg/0/data/postgresql.auto.conf"
+	c.await("the agent's upkeep", func() error { return contains(p.read(file), "include") })
+	if got := strings.Count(p.read(file), "test.p"); got != count {
+		t.Errorf("got %d parameters after %d times ALTER SYSTEM", got, count)
+	}
+	p.wantLog("reverted ALTER SYSTEM", 0)
+}
+
 func TestPausedShardIsLeftAlone(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
