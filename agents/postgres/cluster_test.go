@@ -413,6 +413,7 @@ func (m *machine) stopCairn(sig syscall.Signal) {
 // kill kills all processes of the machine.
 func (m *machine) kill() {
 	m.stopCairn(syscall.SIGKILL)
+	m.signal("cairn-postgres\x00run", syscall.SIGKILL) // otherwise the agent could react to the death of its children
 	for m.signal("", syscall.SIGKILL) > 0 {
 		<-time.After(10 * time.Millisecond)
 	}
