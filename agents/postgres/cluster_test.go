@@ -16,7 +16,6 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
-	"strconv"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -400,52 +399,6 @@ func (m *machine) start() {
 	// As in an operator's shell.
 	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write")
 	m.cluster.must(m.cairn.Start())
-}
-
-func (m *machine) stopCairn(sig syscall.Signal) {
-	if m.cairn != nil {
-		m.cluster.must(m.cairn.Process.Signal(sig))
-		_ = m.cairn.Wait()
-		m.cairn = nil
-	}
-}
-
-// kill kills all processes of the machine.
-func (m *machine) kill() {
-	m.stopCairn(syscall.SIGKILL)
-	m.signal("cairn-postgres\x00run", syscall.SIGKILL) // otherwise the agent could react to the death of its children
-	for m.signal("", syscall.SIGKILL) > 0 {
-		<-time.After(10 * time.Millisecond)
-	}
-}
-
-// signal signals the agent and the processes of the servers, if their command line contains a word. It returns their
-// number.
-func (m *machine) signal(word string, sig syscall.Signal) (n int) {
-	entries, _ := os.ReadDir("/proc")
-	for _, e := range entries {
-		pid, _ := strconv.Atoi(e.Name())
-		cwd, _ := os.Readlink("/proc/" + e.Name() + "/cwd")
-		line, _ := os.ReadFile("/proc/" + e.Name() + "/cmdline")
-		ours := strings.HasPrefix(cwd, m.dir+"/") ||
-			strings.Contains(string(line), m.dir+"/") && !strings.Contains(string(line), "--store")
-		if pid > 0 && ours && strings.Contains(string(line), word) && syscall.Kill(pid, sig) == nil {
-			n++
-		}
-	}
-	return n
-}
-
-func (m *machine) postmaster() int {
-	pid, _ := strconv.Atoi(strings.SplitN(m.read("pg/0/data/postmaster.pid"), "\n", 2)[0])
-	return pid
-}
-
-func (m *machine) killPostmaster() {
-	if m.postmaster() == 0 {
-		m.cluster.Fatalf("%s has no postmaster", m.name)
-	}
-	m.cluster.must(syscall.Kill(m.postmaster(), syscall.SIGKILL))
 }
 
 // agent runs a command of cairn-postgres.

@@ -242,7 +242,7 @@ func TestSessionsOutlastPauseOfNode(t *testing.T) {
 			c := startCluster(t, configure)
 			p := c.healthy()
 			session := p.session()
-			c.must(p.cairn.Process.Signal(syscall.SIGSTOP))
+			p.suspendNode()
 			resume := time.AfterFunc(3500*time.Millisecond, func() { _ = p.cairn.Process.Signal(syscall.SIGCONT) })
 			<-time.After(1500 * time.Millisecond) // longer than any lease
 			c.must(p.check("/primary"))
@@ -261,7 +261,7 @@ func TestSessionsOutlastPauseOfNode(t *testing.T) {
 func TestFormerPrimaryIsShutDownCleanly(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.healthy()
-	c.must(old.cairn.Process.Signal(syscall.SIGSTOP))
+	old.suspendNode()
 	c.successor(old).exec("insert into t values ('new')")
 	c.must(old.cairn.Process.Signal(syscall.SIGCONT))
 	c.awaitRows("new")
@@ -273,7 +273,7 @@ func TestWokenPrimaryRefusesReads(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
 	reader := old.session()
-	c.must(old.cairn.Process.Signal(syscall.SIGSTOP))
+	old.suspendNode()
 	old.signal("", syscall.SIGSTOP)
 	c.successor(old).exec("insert into t values ('new')")
 	old.signal("postgres: ", syscall.SIGCONT) // only the server wakes
@@ -322,7 +322,7 @@ func TestCommitPreparedIsNotRefusedAfterItsEffect(t *testing.T) {
 	p.awaitValue("select count(*) from pg_stat_activity where wait_event = 'SyncRep'", "1")
 	for _, m := range c.machines { // the lease ends, and no other copy is promoted
 		m.signal("cairn-postgres\x00run", syscall.SIGSTOP)
-		c.must(m.cairn.Process.Signal(syscall.SIGSTOP))
+		m.suspendNode()
 	}
 	c.await("the end of the lease", func() error {
 		_, err := p.query("select 1")

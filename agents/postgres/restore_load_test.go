@@ -38,7 +38,7 @@ var leaderChanges = []struct {
 	{"crash of the server", func(_ *cluster, p *machine) { p.killPostmaster() }},
 	{"crash of the agent", func(_ *cluster, p *machine) { p.signal("cairn-postgres\x00run", syscall.SIGKILL) }},
 	{"pause of the machine", func(c *cluster, p *machine) {
-		c.must(p.cairn.Process.Signal(syscall.SIGSTOP))
+		p.suspendNode()
 		p.signal("", syscall.SIGSTOP)
 		c.successor(p)
 		p.signal("", syscall.SIGCONT)
@@ -53,7 +53,7 @@ var leaderChanges = []struct {
 	}},
 	{"isolation from all but the repository", func(c *cluster, p *machine) {
 		p.diverge("select pg_switch_wal()")
-		c.must(p.cairn.Process.Signal(syscall.SIGSTOP)) // the server, its archiver and the agent keep running
+		p.suspendNode() // the server, its archiver and the agent keep running
 		c.successor(p).archiveAll()
 		p.signal("", syscall.SIGCONT)
 		c.must(p.cairn.Process.Signal(syscall.SIGCONT))

@@ -63,11 +63,6 @@ func (m *machine) suspendAgent() (resume func()) {
 	return func() { m.signal(agentCommand, syscall.SIGCONT) }
 }
 
-func (m *machine) suspendNode() (resume func()) {
-	m.cluster.must(m.cairn.Process.Signal(syscall.SIGSTOP))
-	return func() { m.cluster.must(m.cairn.Process.Signal(syscall.SIGCONT)) }
-}
-
 // promotedAt returns when the server has last become a primary, according to its log.
 func (m *machine) promotedAt() time.Time {
 	lines := regexp.MustCompile(`(?m)^(\S+ \S+) .*ready to accept connections`).
