@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -54,7 +55,7 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 		ours = formatParameters(p)
 	}
 	urgent := changed || len(tampered) > 0 || !maps.Equal(p, in.written) // otherwise it only separates the files
-	autoChanged, err := in.server.editAutoFile(urgent, func(auto string) string {
+	autoChanged, err := editFile(in.server.path(autoFile), urgent, func(auto string) string {
 		others, _ := stripParameters(expandInclude(auto, private), p)
 		return others + ours
 	})
@@ -70,17 +71,19 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	return changed || autoChanged, nil
 }
 
-// editAutoFile replaces autoFile with the result of edit. ALTER SYSTEM rewrites the same file under a lock that the
-// agent cannot take, and the later writer would undo the change of the earlier one. So if ALTER SYSTEM is running, an
-// urgent edit waits for up to alterSystemWait, and any other edit is left to the next upkeep.
-func (s server) editAutoFile(urgent bool, edit func(auto string) string) (changed bool, err error) {
+// editFile replaces a file that others write too with the result of edit. A missing file counts as empty. ALTER SYSTEM
+// and an operator's editor share no lock with the agent, and the later writer would undo the change of the earlier one.
+// So if another writer is at work, an urgent edit waits for up to otherWriterWait, and any other edit is left to the
+// next upkeep.
+func editFile(path string, urgent bool, edit func(old string) string) (changed bool, err error) {
 	start := time.Now()
 	err = poll(context.Background(), func() (done bool, _ error) {
-		old, _, err := s.readAutoFiles()
-		if err != nil {
+		content, err := os.ReadFile(path)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return false, err
 		}
-		mayProceed := func() bool { return urgent && time.Since(start) > alterSystemWait || !s.isAltered(old) }
+		old := string(content)
+		mayProceed := func() bool { return urgent && time.Since(start) > otherWriterWait || !isAltered(path, old) }
 		if !mayProceed() {
 			return !urgent, nil
 		}
@@ -88,24 +91,26 @@ func (s server) editAutoFile(urgent bool, edit func(auto string) string) (change
 		if next == old {
 			return true, nil
 		}
-		changed, err = s.replaceAutoFileIf(next, mayProceed)
+		changed, err = replaceFileIf(path, next, mayProceed)
 		return changed || !urgent, err
 	})
 	return changed, err
 }
 
-// isAltered reports whether ALTER SYSTEM is writing its temporary file, or autoFile no longer has the content old.
-func (s server) isAltered(old string) bool {
-	if tmp, err := os.Stat(s.path(autoFile + ".tmp")); err == nil && time.Since(tmp.ModTime()).Abs() < alterSystemAge {
+// isAltered reports whether a file no longer has the content old, or is about to be replaced by a temporary file such
+// as that of ALTER SYSTEM.
+func isAltered(path, old string) bool {
+	if tmp, err := os.Stat(path + ".tmp"); err == nil && time.Since(tmp.ModTime()).Abs() < otherWriterAge {
 		return true
 	}
-	now, _ := os.ReadFile(s.path(autoFile))
+	now, _ := os.ReadFile(path)
 	return string(now) != old
 }
 
-// replaceAutoFileIf is like writeFile, but checks a condition after the slow sync, just before the rename.
-func (s server) replaceAutoFileIf(content string, condition func() bool) (replaced bool, _ error) {
-	tmp, err := renameio.NewPendingFile(s.path(autoFile), renameio.WithTempDir(s.data), renameio.WithPermissions(0o600),
+// replaceFileIf is like writeFile, but checks a condition after the slow sync, just before the rename.
+func replaceFileIf(path, content string, condition func() bool) (replaced bool, _ error) {
+	dir := filepath.Dir(path)
+	tmp, err := renameio.NewPendingFile(path, renameio.WithTempDir(dir), renameio.WithPermissions(0o600),
 		renameio.WithExistingPermissions())
 	if err != nil {
 		return false, err
@@ -115,10 +120,10 @@ func (s server) replaceAutoFileIf(content string, condition func() bool) (replac
 	if err := errors.Join(err, tmp.Sync()); err != nil || !condition() {
 		return false, err
 	}
-	if err := os.Rename(tmp.Name(), s.path(autoFile)); err != nil { // CloseAtomicallyReplace would sync again
+	if err := os.Rename(tmp.Name(), path); err != nil { // CloseAtomicallyReplace would sync again
 		return false, err
 	}
-	return true, platform.SyncDir(s.data)
+	return true, platform.SyncDir(dir)
 }
 
 // readAutoFile returns autoFile with the contents of privateFile in place of the directive.

@@ -14,10 +14,10 @@ func TestEditOfAutoFileWaitsForAlterSystem(t *testing.T) {
 		age, endsIn   time.Duration // of ALTER SYSTEM
 		wantAfterEdit string
 	}{
-		"an urgent edit follows it":        {true, 0, alterSystemWait / 2, "altered, edited"},
-		"an urgent edit stops waiting":     {true, 0, 2 * alterSystemWait, "old, edited"},
-		"another edit is postponed":        {false, 0, alterSystemWait / 2, "old"},
-		"a file from a crash is no reason": {false, alterSystemAge, time.Hour, "old, edited"},
+		"an urgent edit follows it":        {true, 0, otherWriterWait / 2, "altered, edited"},
+		"an urgent edit stops waiting":     {true, 0, 2 * otherWriterWait, "old, edited"},
+		"another edit is postponed":        {false, 0, otherWriterWait / 2, "old"},
+		"a file from a crash is no reason": {false, otherWriterAge, time.Hour, "old, edited"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s, began := server{data: t.TempDir()}, time.Now().Add(-c.age)
@@ -28,10 +28,26 @@ func TestEditOfAutoFileWaitsForAlterSystem(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer time.AfterFunc(c.endsIn, func() { _ = os.Rename(tmp, file) }).Stop()
-			_, err = s.editAutoFile(c.urgent, func(auto string) string { return auto + ", edited" })
+			_, err = editFile(file, c.urgent, func(auto string) string { return auto + ", edited" })
 			if got, _ := s.readAutoFile(); err != nil || got != c.wantAfterEdit {
 				t.Errorf("%s: got %q and error %v, want %q", name, got, err, c.wantAfterEdit)
 			}
 		})
 	}
+}
+
+// An editor that saves in place leaves the file empty for a moment.
+func TestEditStartsAgainIfFileChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		file := server{data: t.TempDir()}.path("pg_hba.conf")
+		_, err := editFile(file, true /* urgent */, func(old string) string {
+			if err := os.WriteFile(file, []byte("saved"), 0o600); err != nil {
+				t.Error(err)
+			}
+			return old + ", edited"
+		})
+		if got, _ := os.ReadFile(file); err != nil || string(got) != "saved, edited" {
+			t.Errorf("got %q and error %v, want both changes", got, err)
+		}
+	})
 }

@@ -10,10 +10,10 @@ const (
 	upkeepInterval = time.Second
 	// measureInterval is the interval at which the agent walks a data directory for its size.
 	measureInterval = 10 * time.Second
-	// alterSystemWait is how long a change of the agent's parameters waits for ALTER SYSTEM, which needs a few syncs.
-	// A failover may depend on that change. A temporary file older than alterSystemAge was left by a crash.
-	alterSystemWait = time.Second
-	alterSystemAge  = 10 * time.Second
+	// otherWriterWait is how long a change of a configuration file waits for a writer such as ALTER SYSTEM.
+	// A failover may depend on that change. A temporary file older than otherWriterAge was left by a crash.
+	otherWriterWait = time.Second
+	otherWriterAge  = 10 * time.Second
 	// diskWatchInterval is how often a restore looks at the free space. At 5 GB/s, it writes a tenth of lowDiskBytes
 	// in that time.
 	diskWatchInterval = 20 * time.Millisecond

@@ -323,7 +323,11 @@ func (in *instance) writeHBA(path string) (changed bool, err error) {
 		in.warnTemporarily(topicRules, "reverted a change of pg_hba.conf in the agent's block: "+
 			"add rules below it, or to pg_hba in the agent's file")
 	}
-	if changed, err = writeFile(path, rules+hbaBlock.ReplaceAllString(string(old), "")); err == nil {
+	withRules := func(old string) string { return rules + hbaBlock.ReplaceAllString(old, "") }
+	if withRules(string(old)) != string(old) {
+		changed, err = editFile(path, true /* urgent */, withRules)
+	}
+	if err == nil {
 		in.writtenRules = rules
 	}
 	return changed, err
