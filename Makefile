@@ -113,7 +113,7 @@ test: ## test all packages except node/e2e; SUITE=race, invariants or endurance 
 	$(suite)
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
-E2E = go test -count=1 -timeout 25m ./node/e2e $(E2E_FLAGS)
+E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),1h,25m) ./node/e2e $(E2E_FLAGS)
 e2e.default    = $(E2E) && .ci/session && .ci/session-services
 e2e.rollouts   = $(E2E) -v -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
 e2e.monitoring = @if type prometheus promtool >/dev/null 2>&1; then $(E2E) -v -run TestMonitoring -monitoring; \

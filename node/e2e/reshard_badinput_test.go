@@ -139,6 +139,7 @@ func TestReshardAdmitsOneOfTwoOperators(t *testing.T) {
 			switch out, code := cairnAt(p, "shard", "split", "orders/3", "--key", fmt.Sprint("k", i), "--wait"); {
 			case code == 0:
 				successes.Add(1)
+			case strings.Contains(out, "orders/3 was split into"): // the other split has ended already
 			case !strings.Contains(out, "another split or merge"):
 				t.Errorf("got %q, want a refusal that names the other split", out)
 			}
