@@ -128,10 +128,26 @@ func TestTxnsWithoutConflictsShareRanges(t *testing.T) {
 }
 
 func TestTxnsStarveNoRequest(t *testing.T) {
-	// With the longer delay, an intent lasts longer than a request may wait in the store.
+	// With the longer delay, an intent lasts longer than a request may wait at a follower.
 	for _, delay := range []time.Duration{2 * time.Millisecond, 70 * time.Millisecond} {
 		t.Run(delay.String(), func(t *testing.T) { withCrowd(t, delay, passCrowd) })
 	}
+}
+
+// The intents last so long that a request that backs off between attempts often misses the end of the last one.
+func TestStarvedRequestGetsDrainedRange(t *testing.T) {
+	withCrowd(t, 80*time.Millisecond, func(c *crowd) {
+		for revision := range int64(24) {
+			c.awaitCommits(crowdSize + revision%crowdSize)
+			compaction := routertest.Encode(&pb.CompactionRequest{Revision: 2 + revision})
+			before := c.committed.Load()
+			must(c.t, c.write("1", &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: compaction}})())
+			// Each client may finish one transaction, and have the next one admitted before the range closes.
+			if overtaken := c.committed.Load() - before; overtaken > 2*crowdSize {
+				c.t.Fatalf("got %d commits before the compaction, want at most %d", overtaken, 2*crowdSize)
+			}
+		}
+	})
 }
 
 func passCrowd(c *crowd) {

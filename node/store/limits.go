@@ -64,6 +64,10 @@ const (
 	// fails, so that its sender can try another replica. Queued transactions are exempt, so that they keep their place
 	// in the queue.
 	parkTime = 250 * time.Millisecond
+	// leaderParkTime replaces parkTime for an ordinary request at the leader, which stops admitting transactions after
+	// parkTime. The request must still be there when the last intent ends, or new transactions take the range while its
+	// sender backs off. This time also outlasts the recovery of a transaction whose coordinator has failed.
+	leaderParkTime = 2 * time.Second
 	// StarvedAfter is the number of lock conflicts of one request after which a leader stops admitting transactions. A
 	// second conflict is common without starvation, because intents are not resolved in the order of their arrival.
 	StarvedAfter = 3

@@ -182,11 +182,13 @@ func (s *Store) takeParked(id base.RangeID) (ready, expired []parkedWaiter) {
 	st, _ := s.State(id)
 	leads := st.LeaderNode == s.node
 	q.waiters = slices.DeleteFunc(q.waiters, func(w parkedWaiter) bool {
+		waited, limit := now.Sub(w.parkedAt), parkTime
+		if leads && w.Claim == nil {
+			limit, q.closed = leaderParkTime, q.closed || waited >= parkTime
+		}
 		switch {
-		case stopped, w.dismissed, now >= w.deadline, w.queued() && !leads:
+		case stopped, w.dismissed, now >= w.deadline, w.queued() && !leads, !w.queued() && waited >= limit:
 			expired = append(expired, w)
-		case !w.queued() && now.Sub(w.parkedAt) >= parkTime:
-			expired, q.closed = append(expired, w), q.closed || w.Claim == nil
 		case v == nil, w.Claim == nil && v.Intents.Find(w.By) == nil:
 			ready = append(ready, w)
 		default:
