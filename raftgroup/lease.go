@@ -238,10 +238,10 @@ func (l *Loop) maybeStepDown(g *group) (steppedDown bool) {
 		return false
 	}
 	switch until := l.leaseUntil(g); {
-	case g.lease.relinquished:
-		if l.now.Sub(g.lease.relinquishedAt) >= l.cfg.electionTimeout()+3*l.roundTrip(g) {
-			return l.stepDown(g, "leadership transfer timed out")
-		}
+	case g.lease.relinquished && l.now.Sub(g.lease.relinquishedAt) >= l.cfg.electionTimeout()+3*l.roundTrip(g):
+		return l.stepDown(g, "leadership transfer timed out")
+	case g.lease.relinquished && g.lease.everValid && !g.lease.lapse.active:
+		// The lease was valid until the transfer. If it was not, the deadlines below continue to apply.
 	case until > l.now:
 		g.lease.everValid = true
 	case g.lease.everValid:

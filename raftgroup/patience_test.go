@@ -62,6 +62,16 @@ func TestSilentLeaderIsReplacedAfterFailoverAfter(t *testing.T) {
 	}
 }
 
+func TestTransferDoesNotProlongTermWithoutLease(t *testing.T) {
+	w, l := newPatientWorld(t, false)
+	w.silence(l, true)
+	w.run(4900 * time.Millisecond)
+	l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(w.others(l)[0].id)})
+	if w.run(300 * time.Millisecond); l.lastChange[leaseRange].Role == Leader {
+		t.Errorf("the leader has not stepped down:\n%s", w.trace.String())
+	}
+}
+
 // A firewall resets the connections of a leader that is still running. That leader still waits in its old term when the
 // nodes support it again.
 func TestNewSupportAloneReturnsNoLease(t *testing.T) {
