@@ -48,7 +48,7 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 	})
 	p := &planner{
 		surveys: surveys,
-		lost:    lost,
+		lost:    slices.Sorted(slices.Values(lost)),
 		ranges:  map[uint64]*candidate{},
 		planned: map[replicaKey]*metapb.RangeDescriptor{},
 	}
@@ -96,15 +96,17 @@ type replicaKey struct{ node, rangeID uint64 }
 
 // candidate is what is known of one range.
 type candidate struct {
-	newest    *metapb.RangeDescriptor // the highest generation in any replica or in the index
-	latest    *recoverypb.Replica     // the replica with the most up-to-date log; nil if none survived
-	best      *recoverypb.Replica     // the replica to continue with: latest, unless chooseCopy finds a better one
-	node      base.NodeID             // the node of best
-	survivors uint64
-	observers uint64     // among the survivors
-	copies    []survivor // of a shard, in the order of their nodes
+	newest    *metapb.RangeDescriptor   // the highest generation in any replica or in the index
+	latest    *recoverypb.Replica       // the replica with the most up-to-date log; nil if none survived
+	best      *recoverypb.Replica       // the replica to continue with: latest, unless chooseCopy finds a better one
+	node      base.NodeID               // the node of best
+	held      []*metapb.RangeDescriptor // of all surviving replicas
+	observers uint64                    // among the survivors
+	copies    []survivor                // of a shard, in the order of their nodes
 	hasQuorum bool
 }
+
+func (c *candidate) survivors() uint64 { return uint64(len(c.held)) }
 
 // generation returns the generation of the descriptor with which the range continues.
 func (c *candidate) generation() uint64 {
@@ -124,7 +126,7 @@ func (c *candidate) mayLoseQuorum() bool {
 			voters++
 		}
 	}
-	return c.best.GetChanging() && 2*(c.survivors-c.observers) < voters+2
+	return c.best.GetChanging() && 2*(c.survivors()-c.observers) < voters+2
 }
 
 // collect merges the surveys, and checks that none is missing.
@@ -210,7 +212,7 @@ func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
 }
 
 func (c *candidate) addSurvivor(node base.NodeID, r *recoverypb.Replica) {
-	c.survivors++
+	c.held = append(c.held, r.Descriptor_)
 	if desc.ReplicaOn(r.Descriptor_, node).GetKind() == desc.Observer {
 		c.observers++
 	}
@@ -268,6 +270,8 @@ func (p *planner) dropping(ks uint64) bool {
 func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoverypb.Step, error) {
 	if desc.Partitioned(ranges[0].newest) {
 		ranges = p.liveShards(ranges)
+	} else if ranges[0].newest.Shard == nil && len(p.lost) > 0 && !dropping {
+		ranges = append(ranges, p.unknownRanges(ranges)...)
 	}
 	slices.SortFunc(ranges, func(a, b *candidate) int {
 		return cmp.Or(cmp.Compare(b.newest.Generation, a.newest.Generation),
@@ -315,7 +319,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 		if err != nil {
 			return nil, err
 		}
-		step := &recoverypb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors}
+		step := &recoverypb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors()}
 		step.LastTerm, step.LastIndex = c.latest.LastTerm, c.latest.LastIndex
 		c.describeCopies(step)
 		if !bytes.Equal(end, old.End) {
@@ -335,7 +339,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 	return steps, err
 }
 
-// fillGaps adds an empty range for every gap, under the ID of the lost range that the index lists there.
+// fillGaps adds an empty range for every gap, under the ID of the range that was lost there.
 func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.Step) ([]*recoverypb.Step, error) {
 	for {
 		start, end, ok := taken.firstGap()

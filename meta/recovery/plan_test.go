@@ -131,6 +131,33 @@ func TestPlan(t *testing.T) {
 	}
 }
 
+// The survivors got the left half of a split as a snapshot, and the index has not listed the right half.
+func TestUnknownRangeRestartsEmpty(t *testing.T) {
+	const left = "5/20 r9 ks9 [-∞, m) gen 4: 1@n1 2@n2 3@n3 next 4"
+	const whole = "5/10 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4"
+	emptySpans := func(lost []base.NodeID, surveys ...*recoverypb.Survey) (spans string) {
+		plan, err := Plan(surveys, lost)
+		if err != nil {
+			return err.Error()
+		}
+		for _, s := range plan.Steps {
+			if d := s.Descriptor_; s.Source == nil && d.RangeId != 9 {
+				spans += fmt.Sprintf("[%s, %s)", d.Start, d.End)
+			}
+		}
+		return spans
+	}
+	if got := emptySpans([]base.NodeID{2, 3}, survey(t, 1, left)); got != "[m, )" {
+		t.Errorf("the left half has no quorum: got %q, want an empty right half", got)
+	}
+	if got := emptySpans([]base.NodeID{3}, survey(t, 1, left), survey(t, 2, left)); got != "[m, )" {
+		t.Errorf("the left half has a quorum: got %q, want an empty right half", got)
+	}
+	if got := emptySpans([]base.NodeID{3}, survey(t, 1, left), survey(t, 2, whole)); got != "" {
+		t.Errorf("n2 may yet apply the split: got %q, want no empty range", got)
+	}
+}
+
 // If all three replicas survive, two of them could elect a leader beside a recovered third.
 func TestChangingRangeIsRecoveredOnlyWithBareMajority(t *testing.T) {
 	for survivors, want := range map[uint64]int{2: 1, 3: 0} {

@@ -469,20 +469,21 @@ func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
 }
 
 // The ranges that have survived a drop do not cover their keyspace. That must not prevent the recovery of other
-// keyspaces.
+// keyspaces, nor create ranges.
 func TestPlanAcceptsRestOfDroppedKeyspace(t *testing.T) {
 	dir := stoppedStore(t)
-	plan := func() error {
+	fillsGap := func() bool {
 		s := surveyed(t, dir)
 		for _, r := range s.Replicas {
 			if r.Descriptor_.RangeId == 100 {
 				r.Descriptor_.End = []byte("x")
 			}
 		}
-		_, err := recovery.Plan([]*recoverypb.Survey{s}, []base.NodeID{2, 3})
-		return err
+		plan, err := recovery.Plan([]*recoverypb.Survey{s}, []base.NodeID{2, 3})
+		must(t, err)
+		return string(plan.Steps[len(plan.Steps)-1].Descriptor_.Start) == "x"
 	}
-	if plan() == nil {
+	if !fillsGap() {
 		t.Error("without a tombstone: got a plan that leaves a gap")
 	}
 	eng, _, err := OpenStopped(dir, false, slog.New(slog.DiscardHandler))
@@ -492,5 +493,7 @@ func TestPlanAcceptsRestOfDroppedKeyspace(t *testing.T) {
 		eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1})))
 	must(t, b.CommitNoSync())
 	must(t, eng.Close())
-	must(t, plan())
+	if fillsGap() {
+		t.Error("with a tombstone: got a new range in the dropped keyspace")
+	}
 }
