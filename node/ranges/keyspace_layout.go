@@ -42,13 +42,11 @@ func planLayout(
 			return l, err
 		}
 	}
-	if len(hosts) < l.copies && req.ShardGroup == nil {
+	mayHaveFewer := req.ShardGroup == nil || req.ShardGroup.Dataless && req.Placement.GetReplicas() == 0
+	if len(hosts) < l.copies && mayHaveFewer {
 		if l.copies = len(hosts); l.copies > 2 && l.copies%2 == 0 { // the planner also stops at an odd number
 			l.copies--
 		}
-	}
-	if req.ShardGroup.GetDataless() && req.Placement.GetReplicas() == 0 {
-		l.copies = min(l.copies, len(hosts))
 	}
 	voters := l.copies + int(p.Witnesses)
 	running := min(len(without(hosts, down)), l.copies) + min(len(without(witnesses, down)), int(p.Witnesses))
