@@ -318,7 +318,14 @@ func TestCopiesFromBeforeSplitAreReplaced(t *testing.T) {
 	parent, _ := s.latest.Load(shard.ID(0))
 	c.must("shard split orders/0 --wait")
 	c.awaitCopies(2, 1, 2)
-	c.killNode(2)
+	c.eventually(time.Minute, func() error { // a result gets calls only after the node has released its source
+		if _, ok := s.latest.Load(shard.ID(1)); !ok {
+			return errors.New("db3: shard 1 has had no call")
+		}
+		return nil
+	})
+	c.procs[2].term() // the release is not synced, so a kill could undo it
+	<-time.After(lending.MaxLoan)
 	ctx := t.Context()
 	mustDo(t, errors.Join(s.Drop(ctx, 1), s.Drop(ctx, 2), s.DB.Follow(ctx, parent.(shard.Copy))))
 	c.procs[2].start()
