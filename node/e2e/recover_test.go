@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -183,6 +185,59 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 	mustDo(t, err)
 	restored.start()
 	c.eventually(30*time.Second, func() error { return checkValue(t, c.client(restored.addr), "k00", "before") })
+}
+
+// The survivor has neither the index nor the right half of a keyspace, so it does not know the ID of that half.
+func TestRecoverRangeThatNoSurvivorKnows(t *testing.T) {
+	c := startCluster(t, 4)
+	p := c.procs[0]
+	id := survivor(t, p, c.procs[1:]...)
+	lost := slices.DeleteFunc([]string{"n1", "n2", "n3", "n4"}, func(n string) bool { return n == id })
+	do := func(command string) {
+		c.eventually(time.Minute, func() error {
+			_, err := runLogged(t, time.Minute, strings.Fields(command+" --host "+p.addr)...)
+			return err
+		})
+	}
+	do("policy set balance=off")
+	do("keyspace create shards --sharded")
+	do("range split --keyspace shards --key k")
+	cl := c.client(p.addr)
+	putBoth := func() (overwritten []bool) {
+		for _, key := range []string{"a", "z"} {
+			resp, err := cl.Put(keyspaceCtx(t, "shards"), key, "x", clientv3.WithPrevKV())
+			mustDo(t, err)
+			overwritten = append(overwritten, resp.PrevKv != nil)
+		}
+		return overwritten
+	}
+	putBoth()
+	for _, r := range []string{"r2", "r101"} {
+		do("range move --wait --range " + r + " --to " + strings.Join(lost, ","))
+	}
+	for _, r := range []string{"r1", "r3", "r4", "r100"} {
+		do("range move --wait --range " + r + " --to " + strings.Join(lost[1:], ",") + "," + id)
+	}
+	c.mustCheck(p)
+	p.term()
+	for _, other := range c.procs[1:] {
+		other.kill()
+	}
+
+	plan := filepath.Join(t.TempDir(), "plan.json")
+	out, err := runLogged(t, time.Minute, "recover", "plan", plan,
+		"--lost", strings.Join(lost, ","), "--store", p.store)
+	if mustDo(t, err); !regexp.MustCompile(`r1\d{12} .*ALL DATA LOST`).MatchString(out) {
+		t.Error("the plan does not report a new, empty range")
+	}
+	_, err = runLogged(t, time.Minute, "recover", "apply", plan, "--store", p.store)
+	mustDo(t, err)
+	p.start()
+	c.waitVoters(p, 1)
+	if got := putBoth(); !slices.Equal(got, []bool{true, false}) {
+		t.Errorf("whether the keys of the halves have survived: got %v, want only the left one", got)
+	}
+	do("range split --keyspace shards --key t")
 }
 
 // Without a quorum, commands name the range that they wait for. The survivor has not restarted, so it still remembers
