@@ -1,6 +1,10 @@
 package raftgroup
 
 import (
+	"slices"
+
+	"go.etcd.io/raft/v3/raftpb"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -37,6 +41,10 @@ func (l *Loop) subsume(id base.RangeID, d *metapb.RangeDescriptor, tombstone bas
 		// Entries committed before the merge froze the range are applied and answered. Later ones have no effect, so
 		// clients can retry on the neighbour.
 		l.effects.Failed = g.proposals.failAll(&base.RangeMoved{Range: id, Absent: true}, l.effects.Failed)
+		// The driver does not install a snapshot of a subsumed range, but reports its batch as durable.
+		l.effects.Messages = slices.DeleteFunc(l.effects.Messages, func(m Message) bool {
+			return m.Range == id && m.Raft.GetType() == raftpb.MsgAppResp
+		})
 		l.destroy(g, tombstone, why)
 		return
 	}

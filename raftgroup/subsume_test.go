@@ -114,6 +114,17 @@ func TestSubsumedReplicaIsDestroyed(t *testing.T) {
 	}
 }
 
+// The driver may have skipped the last write of a subsumed replica.
+func TestSubsumedReplicaAcknowledgesNothing(t *testing.T) {
+	l := newLone(t, nil)
+	l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 11, 11))}})
+	ev := l.durable()
+	ev.Admin = []Admin{takeOver(l.node, testRange)}
+	if eff := l.step(ev); len(eff.Messages) > 0 {
+		t.Errorf("got messages %+v, want none", eff.Messages)
+	}
+}
+
 // TestSubsumedReplicaIsNotRecreatedInSameStep: messages in the step in which a replica is destroyed do not create
 // it again, although the store does not show its end yet.
 func TestSubsumedReplicaIsNotRecreatedInSameStep(t *testing.T) {

@@ -148,6 +148,8 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 	}
 	sn.drop(ap.Token)
 	if view == nil {
+		// The applier of the merge does this too, but perhaps only after the loop has acknowledged the snapshot.
+		sn.store.destroySubsumed(st.desc)
 		return nil
 	}
 	sn.updateStats(func(c *SnapshotStats) { c.Installed++ })
