@@ -143,6 +143,9 @@ func damageCopies(damage func(*injector, *shardInfo, *node) (shardDisk, bool)) f
 			n.killDatabase()
 			in.world.tracef("%s %s shard: the copy falls back to %v", n.id, s.id, d.log.position())
 			n.disks[s.number], s.accepted[n] = d, d.epoch
+			if r := desc.ReplicaOn(s.descriptor(), n.id); r != nil {
+				s.damaged = append(s.damaged, r.ReplicaId)
+			}
 		}
 		return end, end != nil
 	}
@@ -164,6 +167,7 @@ func rollBack(in *injector, s *shardInfo, n *node) (shardDisk, bool) {
 }
 
 // otherVotersSatisfy reports whether the voters on other nodes are a quorum, and all of their copies meet a condition.
+// A learner that was damaged must meet it too, because its promotion may have been proposed before the damage.
 func (s *shardInfo) otherVotersSatisfy(n *node, ok func(*shardDisk) bool) bool {
 	var current, former int
 	for _, r := range s.descriptor().Replicas {
@@ -172,7 +176,7 @@ func (s *shardInfo) otherVotersSatisfy(n *node, ok func(*shardDisk) bool) bool {
 		if other == n {
 			continue
 		}
-		if (inNew || inOld) && !ok(&other.disks[s.number]) {
+		if (inNew || inOld || slices.Contains(s.damaged, r.ReplicaId)) && !ok(&other.disks[s.number]) {
 			return false
 		}
 		if inNew {

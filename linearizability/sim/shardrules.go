@@ -28,6 +28,7 @@ type shardInfo struct {
 	acked       shardLog // longest log whose writes were acknowledged or visible to clients
 	written     map[leadership.Position]bool
 	accepted    map[*node]uint64 // highest epoch that each node has accepted since it last lost its disk
+	damaged     []uint64         // ids of the replicas whose copies a fault has ever damaged
 }
 
 func (w *world) addShard(workload string) {
