@@ -56,55 +56,68 @@ type partition struct {
 	name       string
 	ops        []porcupine.Operation
 	unseen     []porcupine.Operation // writes without a response whose effect was not seen
-	inLogOrder []porcupine.Operation // operations with the log positions reported by the driver; nil if there are none
+	inLogOrder []porcupine.Operation // operations with the log positions that the driver reported, if any
 }
 
-// search looks for a valid order, trying the cheap ways first: the order of revisions, then the log order that the
-// driver reported. Next it searches without the unseen writes, which is sound because they may have taken effect last,
-// or never. If that fails, it includes every subset of one, two and three unseen writes, and finally all of them, which
-// is slow if there are many.
+// search looks for a valid order, trying the cheap ways first: the order of revisions, the log order that the driver
+// reported, and the order of revisions with a few unseen writes. Any order that explains all responses is a proof. Next
+// it searches without the unseen writes, which is sound because they may have taken effect last, or never. If that
+// fails, it includes a few unseen writes, and finally all of them, which is slow if there are many.
 func (p *partition) search() porcupine.CheckResult {
-	if p.explainedByRevisions() {
+	pinned, canPin := p.pinnedByRevisions()
+	hasPosition := func(o porcupine.Operation) bool { return o.Input.(models.Input).Position > 0 }
+	switch {
+	case canPin && isValidOrder(pinned.ops),
+		slices.ContainsFunc(p.inLogOrder, hasPosition) &&
+			porcupine.CheckOperationsTimeout(models.KV(), p.inLogOrder, linearTimeout) == porcupine.Ok,
+		canPin && pinned.explainedByFewUnseen():
 		return porcupine.Ok
 	}
-	searchWith := func(timeout time.Duration, guessed ...porcupine.Operation) porcupine.CheckResult {
-		return porcupine.CheckOperationsTimeout(models.KV(), slices.Concat(p.ops, guessed), timeout)
-	}
-	if p.inLogOrder != nil &&
-		porcupine.CheckOperationsTimeout(models.KV(), p.inLogOrder, linearTimeout) == porcupine.Ok {
-		return porcupine.Ok // any order that explains all answers is a proof
-	}
-	result := searchWith(linearTimeout)
+	result := p.searchWith(linearTimeout)
 	if result == porcupine.Ok || len(p.unseen) == 0 {
 		return result
 	}
+	if p.explainedByFewUnseen() {
+		return porcupine.Ok
+	}
+	return p.searchWith(linearTimeout, p.unseen...)
+}
+
+func (p *partition) searchWith(timeout time.Duration, unseen ...porcupine.Operation) porcupine.CheckResult {
+	return porcupine.CheckOperationsTimeout(models.KV(), slices.Concat(p.ops, unseen), timeout)
+}
+
+// explainedByFewUnseen reports whether it finds a valid order that includes one, two or three of the unseen writes.
+func (p *partition) explainedByFewUnseen() bool {
 	for i := range p.unseen {
-		if searchWith(subsetTimeout, p.unseen[i]) == porcupine.Ok {
-			return porcupine.Ok
+		if p.searchWith(subsetTimeout, p.unseen[i]) == porcupine.Ok {
+			return true
 		}
 	}
 	for i := range p.unseen {
 		for j := range i {
-			if searchWith(subsetTimeout, p.unseen[i], p.unseen[j]) == porcupine.Ok {
-				return porcupine.Ok
+			if p.searchWith(subsetTimeout, p.unseen[i], p.unseen[j]) == porcupine.Ok {
+				return true
 			}
 		}
 	}
 	for i := range p.unseen {
 		for j := range i {
 			for k := range j {
-				if searchWith(subsetTimeout, p.unseen[i], p.unseen[j], p.unseen[k]) == porcupine.Ok {
-					return porcupine.Ok
+				if p.searchWith(subsetTimeout, p.unseen[i], p.unseen[j], p.unseen[k]) == porcupine.Ok {
+					return true
 				}
 			}
 		}
 	}
-	return searchWith(linearTimeout, p.unseen...)
+	return false
 }
 
-// explainedByRevisions reports whether the order of revisions explains all responses: each write is followed by the
-// reads at its revision. This usually succeeds, for any number of clients, and needs no search.
-func (p *partition) explainedByRevisions() bool {
+// pinnedByRevisions returns a partition whose operations follow each other in the order of revisions: each write is
+// followed by the reads at its revision. That order usually explains the responses, for any number of clients. Each
+// operation shrinks to an instant of its interval, so a valid order of the result is valid for p too. The unseen writes
+// keep their intervals. ok is false if the order of revisions contradicts the intervals.
+func (p *partition) pinnedByRevisions() (pinned partition, ok bool) {
 	type place struct {
 		op    porcupine.Operation
 		rev   int64
@@ -122,16 +135,31 @@ func (p *partition) explainedByRevisions() bool {
 	slices.SortStableFunc(order, func(a, b place) int {
 		return cmp.Or(cmp.Compare(a.rev, b.rev), compareBool(a.reads, b.reads), cmp.Compare(a.op.Call, b.op.Call))
 	})
-	m := models.KV()
-	state := m.Init()
-	lastCall := int64(0) // the latest invocation so far
-	for _, at := range order {
+	scale := int64(len(order) + 1) // makes room for all operations between two events
+	lastCall := int64(0)           // the latest invocation so far
+	for i, at := range order {
 		if at.op.Return < lastCall {
-			return false // the operation ended before an earlier one in this order started
+			return partition{}, false // the operation ended before an earlier one in this order started
 		}
 		lastCall = max(lastCall, at.op.Call)
+		at.op.Call = lastCall*scale + int64(i)
+		at.op.Return = at.op.Call
+		pinned.ops = append(pinned.ops, at.op)
+	}
+	for _, o := range p.unseen {
+		o.Call, o.Return = o.Call*scale, min(o.Return, math.MaxInt64/scale)*scale
+		pinned.unseen = append(pinned.unseen, o)
+	}
+	return pinned, true
+}
+
+// isValidOrder reports whether the operations, one after the other, explain their responses.
+func isValidOrder(ops []porcupine.Operation) bool {
+	m := models.KV()
+	state := m.Init()
+	for _, o := range ops {
 		var ok bool
-		if ok, state = m.Step(state, at.op.Input, nil); !ok {
+		if ok, state = m.Step(state, o.Input, nil); !ok {
 			return false
 		}
 	}
