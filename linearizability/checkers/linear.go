@@ -114,9 +114,9 @@ func (p *partition) explainedByFewUnseen() bool {
 }
 
 // pinnedByRevisions returns a partition whose operations follow each other in the order of revisions: each write is
-// followed by the reads at its revision. That order usually explains the responses, for any number of clients. Each
-// operation shrinks to an instant of its interval, so a valid order of the result is valid for p too. The unseen writes
-// keep their intervals. ok is false if the order of revisions contradicts the intervals.
+// followed by the reads at its revision. That order usually explains the responses, for any number of clients. An
+// unseen write may take effect anywhere after the operations that returned before its invocation, so a valid order of
+// the result is valid for p too. ok is false if the order of revisions contradicts the order in real time.
 func (p *partition) pinnedByRevisions() (pinned partition, ok bool) {
 	type place struct {
 		op    porcupine.Operation
@@ -135,19 +135,21 @@ func (p *partition) pinnedByRevisions() (pinned partition, ok bool) {
 	slices.SortStableFunc(order, func(a, b place) int {
 		return cmp.Or(cmp.Compare(a.rev, b.rev), compareBool(a.reads, b.reads), cmp.Compare(a.op.Call, b.op.Call))
 	})
-	scale := int64(len(order) + 1) // makes room for all operations between two events
-	lastCall := int64(0)           // the latest invocation so far
+	lastCall := int64(0) // the latest invocation so far
 	for i, at := range order {
 		if at.op.Return < lastCall {
 			return partition{}, false // the operation ended before an earlier one in this order started
 		}
 		lastCall = max(lastCall, at.op.Call)
-		at.op.Call = lastCall*scale + int64(i)
-		at.op.Return = at.op.Call
+		at.op.Call, at.op.Return = int64(i), int64(i)
 		pinned.ops = append(pinned.ops, at.op)
 	}
 	for _, o := range p.unseen {
-		o.Call, o.Return = o.Call*scale, min(o.Return, math.MaxInt64/scale)*scale
+		earliest := len(order)
+		for earliest > 0 && order[earliest-1].op.Return >= o.Call {
+			earliest--
+		}
+		o.Call = int64(earliest) // porcupine lets operations with equal times take effect in either order
 		pinned.unseen = append(pinned.unseen, o)
 	}
 	return pinned, true
