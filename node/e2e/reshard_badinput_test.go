@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -193,6 +194,32 @@ func TestReshardSurvivesCrashOfLeader(t *testing.T) {
 			c.procs[2].start()
 		}
 	}
+}
+
+// Yield may wait for a copy in the in-sync set. The crash of that copy must not cost more than it does without a cut.
+func TestReshardIsCancelledByCrashOfStandby(t *testing.T) {
+	c := startPartitioned(t, 3, "--partition key --replicas 2 --witnesses 1")
+	var leader, standby int
+	route := c.routes.Find("a")
+	for _, m := range route.Copies {
+		i := slices.IndexFunc(c.storages, func(s *faultyStorage) bool { return s.endpoint == m.Endpoint })
+		if m.Node == route.Leader.Node {
+			leader = i
+		} else {
+			standby = i
+		}
+	}
+	called, _ := c.storages[leader].block("Yield")
+	c.must("shard split orders/0")
+	<-called
+	c.procs[standby].kill()
+	crashed := time.Now()
+	mustDo(t, c.writeKey())
+	wantWithin(t, "write after the crash", time.Since(crashed), time.Second)
+	if out, _ := cairnAt(c.procs[leader], "shard", "why", "orders/0"); !strings.Contains(out, "has to leave") {
+		t.Errorf("got %q, want the reason why the split was cancelled", out)
+	}
+	c.wantAllKeys()
 }
 
 func TestReshardWithoutOneNode(t *testing.T) {

@@ -34,8 +34,9 @@ type resharded struct {
 // faultyStorage is the sample database with a replaceable fault.
 type faultyStorage struct {
 	*auditedStorage
-	fault atomic.Pointer[storageFault]
-	cuts  atomic.Int64 // successful calls of Cut
+	endpoint string
+	fault    atomic.Pointer[storageFault]
+	cuts     atomic.Int64 // successful calls of Cut
 }
 
 // storageFault changes one method of a storage.
@@ -145,7 +146,7 @@ func serveFaultyStorage(t *testing.T, socket, endpoint string) *faultyStorage {
 	l, err := net.Listen("tcp", endpoint)
 	mustDo(t, err)
 	go db.Serve(l)
-	s, served := &faultyStorage{auditedStorage: &auditedStorage{DB: db, t: t}}, make(chan error)
+	s, served := &faultyStorage{endpoint: endpoint, auditedStorage: &auditedStorage{DB: db, t: t}}, make(chan error)
 	ctx, stop := context.WithCancel(context.Background())
 	go func() { served <- agent.Serve(ctx, socket, s) }()
 	t.Cleanup(func() {

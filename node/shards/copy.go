@@ -74,9 +74,10 @@ type localCopy struct {
 	// These fields are for a shard with an in-sync set (insync.go).
 	ledSet      *metapb.RangeDescriptor // the descriptor, if this replica has opened the present epoch
 	reviewTimer *time.Timer
-	mayLeave    bool // the copy is a follower in the set, and min_copies does not need it
-	stopping    bool // the node or the database is shutting down
-	rebuilding  bool // the copy runs, but is not whole
+	cancelStop  context.CancelCauseFunc // ends the latest wait for Yield in a split or merge; may be nil
+	mayLeave    bool                    // the copy is a follower in the set, and min_copies does not need it
+	stopping    bool                    // the node or the database is shutting down
+	rebuilding  bool                    // the copy runs, but is not whole
 
 	// The remaining fields describe the current step.
 	action   leadership.Action

@@ -49,6 +49,9 @@ func (s *Shards) review(c *localCopy) {
 	if next.Action != leadership.Idle && (c.awaitsVoters() || blocked && c.action == leadership.Yield) {
 		c.cancel()
 	}
+	if blocked && c.cancelStop != nil {
+		c.cancelStop(errCopyFailed)
+	}
 	c.mu.Unlock()
 	if next.Action != leadership.Idle {
 		s.wake(c)

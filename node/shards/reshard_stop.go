@@ -35,7 +35,10 @@ type stopOrder struct {
 	position leadership.Position
 }
 
-var errOutcomeUnknown = errors.New("the outcome is unknown")
+var (
+	errOutcomeUnknown = errors.New("the outcome is unknown")
+	errCopyFailed     = errors.New("a copy has to leave the in-sync set first")
+)
 
 // stopAndCommit stops the sources, and proposes the cut. If proposed is set, the cut may succeed despite an error.
 func (s *Shards) stopAndCommit(ctx context.Context, a *attempt, prepared reshard.Prepared) (proposed bool, _ error) {
@@ -144,10 +147,15 @@ func (s *Shards) stopForCut(ctx context.Context, c *localCopy, f leadership.Fact
 	c.updateUnlessRestarted(func() { c.core.OnStoppedForCut(f, at, mayBeProposed) })
 }
 
-// yieldToAll stops the storage, and returns the position that enough copies have reached.
+// yieldToAll stops the storage, and returns the position that enough copies have reached. It gives up as soon as
+// a copy has to leave the in-sync set, because Yield may be waiting for that copy, and clients are waiting for Yield.
 func (s *Shards) yieldToAll(ctx context.Context, c *localCopy, o *stopOrder) (*leadership.Position, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	c.mu.Lock()
+	c.cancelStop = cancel
+	c.mu.Unlock()
+	s.review(c) // a copy may have failed since this step was chosen
 	type answer struct {
 		node base.NodeID
 		at   shard.Position
@@ -162,7 +170,7 @@ func (s *Shards) yieldToAll(ctx context.Context, c *localCopy, o *stopOrder) (*l
 			answers <- answer{n, at, err}
 		})
 	}
-	for {
+	for ctx.Err() == nil {
 		now := s.store.Now()
 		at, again, err := stop.Next(now, s.store.LentUntil(c.id))
 		if at != nil || err != nil {
@@ -179,9 +187,12 @@ func (s *Shards) yieldToAll(ctx context.Context, c *localCopy, o *stopOrder) (*l
 		case <-o.released: // the other source could not stop
 			return nil, context.Canceled
 		case <-ctx.Done():
-			return nil, errLeaderChanged
 		}
 	}
+	if errors.Is(context.Cause(ctx), errCopyFailed) {
+		return nil, errCopyFailed
+	}
+	return nil, errLeaderChanged
 }
 
 // commit proposes the cut of sources that have stopped.
