@@ -3,6 +3,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,10 +122,11 @@ func (c *Cluster) Running() []*Node {
 func (c *Cluster) AwaitReady(ctx context.Context) error {
 	ctx, giveUp := context.WithCancel(ctx)
 	defer giveUp()
-	return load.Poll(ctx, 100*time.Millisecond, readyTimeout, func(ctx context.Context) error {
-		if err := c.checkProcesses(); err != nil {
+	var exited error // Poll ignores the error of a check whose context has ended
+	err := load.Poll(ctx, 100*time.Millisecond, readyTimeout, func(ctx context.Context) error {
+		if exited = c.checkProcesses(); exited != nil {
 			giveUp()
-			return err
+			return exited
 		}
 		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 		defer cancel()
@@ -138,6 +140,7 @@ func (c *Cluster) AwaitReady(ctx context.Context) error {
 		}
 		return nil
 	})
+	return cmp.Or(exited, err)
 }
 
 // Leader waits for a leader, and returns it. In Cairn, this is the leader of the default keyspace.

@@ -1,7 +1,9 @@
 package cluster
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
 	"strings"
 	"testing"
 )
@@ -10,6 +12,23 @@ func TestStartFailsIfServerExits(t *testing.T) {
 	_, err := Start(t.Context(), Config{Name: "broken", Dir: t.TempDir(), System: Etcd{Binary: "false"}})
 	if err == nil || !strings.Contains(err.Error(), "exit status 1") || !strings.Contains(err.Error(), ".log") {
 		t.Errorf("got error %v, want the exit status and the log file", err)
+	}
+}
+
+// crashing is a server that ends during the first check of its readiness.
+type crashing struct{ Etcd }
+
+func (crashing) command(*Cluster, *Node) []string { return []string{"sleep", "600"} }
+
+func (crashing) prepare(_ context.Context, c *Cluster) error {
+	c.Nodes[0].Kill()
+	return errors.New("connection refused")
+}
+
+func TestStartReportsExitAfterFailedCheck(t *testing.T) {
+	_, err := Start(t.Context(), Config{Name: "broken", Dir: t.TempDir(), System: crashing{}})
+	if err == nil || !strings.Contains(err.Error(), "signal: killed") {
+		t.Errorf("got error %v, want the exit status", err)
 	}
 }
 
