@@ -38,8 +38,11 @@ const (
 	minFreeBytes = 64 << 20
 	// maxSamples limits the request durations that are kept between two calls of Latency.
 	maxSamples = 4096
-	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes.
+	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes on a fast network.
 	maxLeaderWait = 100 * time.Millisecond
+	// maxPause is how long a leader holds requests after it has yielded, or starts to lead. It covers a hand-over or
+	// a cut on a slow network, but is short beside a failover, because the node may have lost contact with Cairn.
+	maxPause = time.Second
 	// leasePoll is the first pause of a request that waits for the lease, which usually starts just after Lead.
 	leasePoll = 200 * time.Microsecond
 	// maxLag is how long a follower may take to acknowledge records and still count as caught up.

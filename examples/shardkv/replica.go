@@ -27,6 +27,7 @@ type replica struct {
 	unsynced   bool          // the log may have changed since the last sync
 	assignment shard.Copy    // the argument of Cairn's last call of Follow, Lead or Confirm
 	route      *kvpb.Route   // where to send clients; nil if unknown
+	holdUntil  time.Time     // the end of the leader's latest pause; see awaitServing
 	failure    string        // why the copy has stopped following; reported by Status
 	setAside   string        // where setTailAside has saved records; reported by Status
 

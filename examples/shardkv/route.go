@@ -19,8 +19,8 @@ import (
 var errNoRoutingKey = status.Error(codes.InvalidArgument,
 	"the shard group is partitioned, but the request has no routing key: use a client of release 0.3 or later")
 
-// lockServing locks the copy for a request, and reports whether the copy may serve it. It waits up to maxLeaderWait for
-// that, so that clients need not poll during a change of leader or a cut.
+// lockServing locks the copy for a request, and reports whether the copy may serve it. It waits for that, so that
+// clients need not poll during a change of leader or a cut.
 func (d *DB) lockServing(ctx context.Context, req *kvpb.DoRequest) (_ *replica, serves bool) {
 	start := time.Now()
 	if req.RoutingKey == nil {
@@ -41,19 +41,24 @@ func (d *DB) lockServing(ctx context.Context, req *kvpb.DoRequest) (_ *replica, 
 
 // awaitServing reports whether the copy may serve requests, and waits for that until maxLeaderWait after start. epoch
 // is the latest epoch that the client knows. The wait ends early if the copy can redirect the client to a newer leader.
+//
+// A leader that pauses for a hand-over or a cut waits longer, until holdUntil. No other copy serves meanwhile, and a
+// refused client would try them all. If one of them hangs, a write would wait there until its deadline.
 func (r *replica) awaitServing(ctx context.Context, epoch uint64, start time.Time) bool {
 	for poll := leasePoll; ; {
-		waited := time.Since(start)
-		pause := maxLeaderWait - waited
+		route, remaining := r.redirect(), maxLeaderWait-time.Since(start)
+		if route == nil {
+			remaining = max(remaining, time.Until(r.holdUntil))
+		}
+		pause := remaining
 		if r.leader != nil && r.leader.serving {
 			if r.assignment.Leads() {
 				return true
 			}
-			pause, poll = poll, poll*3/2 // nothing signals the start of the lease
+			pause, poll = poll, min(poll*3/2, maxLeaderWait/2) // nothing signals the start of the lease
 		}
-		route := r.redirect()
 		yielded := r.leader != nil && route != nil && route.Epoch == epoch
-		if waited >= maxLeaderWait || ctx.Err() != nil || r.meta.Epoch == 0 || yielded || route.GetEpoch() > epoch {
+		if remaining <= 0 || ctx.Err() != nil || r.meta.Epoch == 0 || yielded || route.GetEpoch() > epoch {
 			return false
 		}
 		limit, cancel := context.WithTimeout(ctx, pause)

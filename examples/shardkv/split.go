@@ -65,6 +65,7 @@ func (d *DB) Cut(_ context.Context, c shard.Cut) error {
 	}
 	for _, to := range c.To {
 		copies[to.ID].inherit(b, to, extents, chunks)
+		copies[to.ID].holdUntil = copies[c.From[0].ID].holdUntil // one node leads all sources
 	}
 	must(b.Commit(pebble.Sync))
 	d.index.replace(c.To...)

@@ -7,6 +7,7 @@ import (
 	mathrand "math/rand/v2"
 	"net"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -236,6 +237,66 @@ func TestWaitingRequestNoticesLeaseSoon(t *testing.T) {
 			t.Errorf("got %t after %s, want true within 2ms", serves, took)
 		}
 	})
+}
+
+// A refusal would send the client to the other copies, of which one may hang.
+func TestPausedLeaderHoldsRequests(t *testing.T) {
+	yield := func(s *solo) { s.shards[0].Position = value(s.db.Yield(s.Context(), 0, s.epoch, s.self)) }
+	fence := func(s *solo) { value(s.db.Fence(s.Context(), 0, s.epoch+1)) }
+	follow := func(s *solo) {
+		s.epoch++
+		must(s.db.Follow(s.Context(), s.copyOf(s.shards[0], shard.Member{Replica: 2, Endpoint: "unix:/missing"})))
+	}
+	leadWithoutQuorum := func(s *solo) {
+		s.epoch++
+		c := s.copyOf(s.shards[0], s.self)
+		c.Members = append(c.Members, shard.Member{Replica: 2, Voter: true})
+		go func() { _ = s.db.Lead(s.Context(), c) }()
+	}
+	cut := func(s *solo) {
+		from, end := s.shards, s.shards[0].Position
+		s.shards = []shard.Part{
+			{ID: 1, Span: shard.Span{End: "m"}, Position: end},
+			{ID: 2, Span: shard.Span{Start: "m"}, Position: end},
+		}
+		must(s.db.Cut(s.Context(), shard.Cut{From: from, To: s.shards}))
+	}
+	const interval = 2 * maxLeaderWait
+	type steps []func(*solo)
+	for name, tc := range map[string]struct {
+		steps  steps // the request arrives after the first step
+		served bool
+		took   time.Duration
+	}{
+		"cut":          {steps{yield, cut, (*solo).lead}, true, 2 * interval},
+		"hand-over":    {steps{yield, fence, follow}, false, 2 * interval},
+		"new leader":   {steps{leadWithoutQuorum, (*solo).lead}, true, interval},
+		"lost contact": {steps{yield}, false, maxPause},
+		"deposed":      {steps{fence}, false, maxLeaderWait},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := &solo{TB: t, db: value(Open(t.TempDir())), partition: shard.ByKey, shards: []shard.Part{{}}}
+			t.Cleanup(func() { must(s.db.Close()) })
+			s.self = shard.Member{Replica: 1, Endpoint: "self", Voter: true}
+			s.lead()
+			time.Sleep(maxPause)
+			tc.steps[0](s)
+			synctest.Wait()
+			var cairn sync.WaitGroup
+			defer cairn.Wait()
+			cairn.Go(func() {
+				for _, step := range tc.steps[1:] {
+					time.Sleep(interval)
+					step(s)
+				}
+			})
+			start := time.Now()
+			resp := value(s.db.Do(t.Context(), &kvpb.DoRequest{Epoch: 1, RoutingKey: []byte("k"), Txn: &kvpb.Txn{}}))
+			if served, took := resp.Result != nil, time.Since(start); served != tc.served || took != tc.took {
+				t.Errorf("%s: got served=%t after %s, want %t after %s", name, served, took, tc.served, tc.took)
+			}
+		})
+	}
 }
 
 // These keys have the layout of release 0.2, for a shard 0 whose items came from a snapshot.

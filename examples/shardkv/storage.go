@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -77,6 +78,7 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 			synced: r.meta.Last.Offset,
 			writes: map[uint64]chan *kvpb.Result{},
 		}
+		r.holdUntil = time.Now().Add(maxPause)
 	}
 	l := r.leader
 	r.advanceCommit()
@@ -112,7 +114,7 @@ func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 	if !r.leadsAt(uint64(e)) || ctx.Err() != nil { // a cancelled call may arrive after the next Lead
 		return shard.Position{}, errNotLeader
 	}
-	r.leader.serving = false
+	r.leader.serving, r.holdUntil = false, time.Now().Add(maxPause)
 	if err := r.await(ctx, func() bool {
 		return min(r.syncedOffset(to), r.meta.Applied) == r.meta.Last.Offset
 	}); err != nil {
