@@ -40,9 +40,13 @@ const (
 	maxSamples = 4096
 	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes on a fast network.
 	maxLeaderWait = 100 * time.Millisecond
-	// maxPause is how long a leader holds requests after it has yielded, or starts to lead. It covers a hand-over or
-	// a cut on a slow network, but is short beside a failover, because the node may have lost contact with Cairn.
+	// maxPause is how long a leader holds requests from the start of Yield or Lead. These calls wait for followers,
+	// so it covers the time that Cairn needs to remove a silent follower from the in-sync set.
 	maxPause = time.Second
+	// maxStepWait is how long a paused leader holds requests after each step of a hand-over or a cut. The next step
+	// takes up to two round trips. If it does not arrive, another copy may already serve, for example because Cut has
+	// failed on this node. So the wait must be shorter than a failover.
+	maxStepWait = 500 * time.Millisecond
 	// leasePoll is the first pause of a request that waits for the lease, which usually starts just after Lead.
 	leasePoll = 200 * time.Microsecond
 	// maxLag is how long a follower may take to acknowledge records and still count as caught up.

@@ -57,6 +57,7 @@ func (r *replica) acceptEpoch(e shard.Epoch) error {
 	}
 	if uint64(e) > r.meta.Epoch {
 		r.stop()
+		r.extendHold()
 		maps.DeleteFunc(r.followers, func(_ copyID, f *follower) bool { return f.fetch.Epoch < uint64(e) })
 	}
 	r.meta.Epoch, r.failure = uint64(e), ""

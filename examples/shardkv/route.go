@@ -67,6 +67,13 @@ func (r *replica) awaitServing(ctx context.Context, epoch uint64, start time.Tim
 	}
 }
 
+// extendHold lets a paused leader hold requests until the next step of its hand-over or cut is overdue.
+func (r *replica) extendHold() {
+	if now := time.Now(); now.Before(r.holdUntil) {
+		r.holdUntil = now.Add(maxStepWait)
+	}
+}
+
 // redirect returns the leader to which the copy sends clients, or nil. The leader of a partitioned shard also yields
 // for a cut, and then leads the new shards itself. So it names no successor.
 func (r *replica) redirect() *kvpb.Route {

@@ -66,6 +66,7 @@ func (d *DB) Cut(_ context.Context, c shard.Cut) error {
 	for _, to := range c.To {
 		copies[to.ID].inherit(b, to, extents, chunks)
 		copies[to.ID].holdUntil = copies[c.From[0].ID].holdUntil // one node leads all sources
+		copies[to.ID].extendHold()
 	}
 	must(b.Commit(pebble.Sync))
 	d.index.replace(c.To...)

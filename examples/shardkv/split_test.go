@@ -261,7 +261,7 @@ func TestPausedLeaderHoldsRequests(t *testing.T) {
 		}
 		must(s.db.Cut(s.Context(), shard.Cut{From: from, To: s.shards}))
 	}
-	const interval = 2 * maxLeaderWait
+	const interval = maxStepWait * 3 / 4
 	type steps []func(*solo)
 	for name, tc := range map[string]struct {
 		steps  steps // the request arrives after the first step
@@ -271,7 +271,9 @@ func TestPausedLeaderHoldsRequests(t *testing.T) {
 		"cut":          {steps{yield, cut, (*solo).lead}, true, 2 * interval},
 		"hand-over":    {steps{yield, fence, follow}, false, 2 * interval},
 		"new leader":   {steps{leadWithoutQuorum, (*solo).lead}, true, interval},
-		"lost contact": {steps{yield}, false, maxPause},
+		"no quorum":    {steps{leadWithoutQuorum}, false, maxPause},
+		"lost contact": {steps{yield}, false, maxStepWait},
+		"no successor": {steps{yield, fence}, false, interval + maxStepWait},
 		"deposed":      {steps{fence}, false, maxLeaderWait},
 	} {
 		synctest.Test(t, func(t *testing.T) {

@@ -121,6 +121,7 @@ func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 		return shard.Position{}, err
 	}
 	r.route = &kvpb.Route{Epoch: uint64(e), Endpoint: to.Endpoint} // redirect clients to the successor
+	r.holdUntil = time.Now().Add(maxStepWait)
 	r.wake()
 	return position(r.meta.Last), nil
 }
