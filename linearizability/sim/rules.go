@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"time"
@@ -66,7 +67,8 @@ func (r *rules) position(ks base.KeyspaceID, sum uint64) (int64, bool) {
 // replicaChange is the last change of a range's replicas.
 type replicaChange struct {
 	generation uint64
-	changedAt  time.Duration
+	changedAt  time.Duration           // when the first replica, or later the leader, applied the change
+	atLeader   *metapb.RangeDescriptor // the newest descriptor that a leader has applied
 }
 
 type rangeTerm struct {
@@ -118,9 +120,14 @@ func (r *rules) onStateChange(p *process, c *raftgroup.StateChange) {
 	if !c.Destroyed && c.Replica != 0 {
 		r.claimReplicaID(p.node.id, c.Range, c.Replica)
 	}
-	if g := c.Descriptor.GetGeneration(); g > r.replicaChanges[c.Range].generation {
-		r.replicaChanges[c.Range] = replicaChange{g, r.world.now}
+	last, generation := r.replicaChanges[c.Range], c.Descriptor.GetGeneration()
+	if generation > last.generation {
+		last.generation, last.changedAt = generation, r.world.now
 	}
+	if c.Role == raftgroup.Leader && generation > last.atLeader.GetGeneration() {
+		last.atLeader, last.changedAt = c.Descriptor, r.world.now
+	}
+	r.replicaChanges[c.Range] = last
 	if !c.Destroyed && c.Role == raftgroup.Candidate {
 		r.checkVoter(p, c.Range, "campaigns for")
 	}
@@ -395,12 +402,17 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 		return // replicas that were just removed or subsumed may have deleted their logs
 	}
 	st, ok := p.driver.Status(id)
-	if !ok || st.Descriptor == nil || desc.Joint(st.Descriptor) ||
-		st.Descriptor.Generation < r.replicaChanges[id].generation {
+	if !ok || st.Descriptor == nil || st.Descriptor.Generation < r.replicaChanges[id].generation {
 		return // a node that lags behind has an older descriptor
 	}
+	// In etcd's Raft, a change takes effect on each replica when it is applied there. A leader with a slow disk may
+	// therefore still commit with the former voters, whose majority overlaps every majority of the new ones.
+	inForce := cmp.Or(r.replicaChanges[id].atLeader, st.Descriptor)
+	if desc.Joint(inForce) {
+		return
+	}
 	voters, have := 0, 0
-	for _, rep := range st.Descriptor.Replicas {
+	for _, rep := range inForce.Replicas {
 		if rep.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
 			continue
 		}
