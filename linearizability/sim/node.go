@@ -95,6 +95,7 @@ type process struct {
 
 	loaded                  bool // the first pass has loaded the replicas
 	stepQueued, applyQueued bool // a pass of the loop, or an apply, is already queued
+	pausedSincePass         bool // the loop's clock, which only a pass advances, still shows a time before a pause
 	// appliesAll is set if the current pass applies all pending entries, because it installs a snapshot or destroys a
 	// replica.
 	appliesAll     bool
@@ -199,6 +200,7 @@ func (p *process) do(f func()) {
 		return
 	}
 	if p.node.pauses > 0 {
+		p.pausedSincePass = true
 		p.node.deferredEvents = append(p.node.deferredEvents, func() { p.do(f) })
 		return
 	}
@@ -230,8 +232,7 @@ func (p *process) afterEvent() {
 		return
 	}
 	if !p.stepQueued && p.driver.Due(p.store.Now()) {
-		p.stepQueued = true
-		p.later(passDelay, p.runPass)
+		p.queuePass()
 	}
 	if !p.supportQueued && p.driver.SupportDue() {
 		p.supportQueued = true
@@ -261,9 +262,17 @@ func (p *process) afterEvent() {
 	}
 }
 
+// queuePass schedules a pass of the store's loop, unless one is already queued.
+func (p *process) queuePass() {
+	if !p.stepQueued {
+		p.stepQueued = true
+		p.later(passDelay, p.runPass)
+	}
+}
+
 // runPass runs a pass of the store's loop.
 func (p *process) runPass() {
-	p.stepQueued = false
+	p.stepQueued, p.pausedSincePass = false, false
 	n := p.node
 	p.store.SetClusterVersion(n.clusterVersion())
 	wake, err := p.driver.Pass(p.inspectEffects)

@@ -88,6 +88,11 @@ func (m *rangeController) reconcile(r *rangeInfo) {
 	if m.process.driver == nil || m.busy[r.id] {
 		return
 	}
+	if m.process.pausedSincePass { // Store.Status answers after a pass, so it never reports the time before a pause
+		m.process.queuePass()
+		m.process.later(2*passDelay, func() { m.reconcile(r) })
+		return
+	}
 	st, ok := m.process.driver.Status(r.id)
 	if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 		return
