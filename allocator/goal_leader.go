@@ -81,10 +81,20 @@ func (s *Snapshot) isSurelyNearer(v *view, from, to slot) bool {
 func distance(a, b *node) time.Duration { return max(a.Distances[b.ID], b.Distances[a.ID]) }
 
 // mayBeDistant reports whether two nodes may be far from each other. A node measures round trips only to its peers, so
-// the distance between a and b may be unknown. Nodes report only long round trips. If either node has reported one,
-// only equal localities prove that they are close.
+// the distance between a and b may be unknown. If either node has a distant peer, only equal localities prove that they
+// are close.
 func mayBeDistant(a, b *node) bool {
-	return len(a.Distances)+len(b.Distances) > 0 && (len(a.Locality) == 0 || !slices.Equal(a.Locality, b.Locality))
+	return (a.hasDistantPeer() || b.hasDistantPeer()) && (len(a.Locality) == 0 || !slices.Equal(a.Locality, b.Locality))
+}
+
+// hasDistantPeer reports whether the node has a round trip that is long enough to affect the rank of a leader.
+func (n *node) hasDistantPeer() bool {
+	for _, d := range n.Distances {
+		if d > nearSlack {
+			return true
+		}
+	}
+	return false
 }
 
 // mayTakeLeader reports whether balancing may move a range's leader to a node.

@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/internal/base"
@@ -170,6 +171,21 @@ func TestHotShardDisplacesColdOnes(t *testing.T) {
 			if c.shards[i].Leader != steady[i].Leader {
 				t.Fatalf("noise has moved the hot shard %d", i)
 			}
+		}
+	}
+}
+
+// Zones of one region are a few milliseconds apart. That must not keep a hot spot on the nodes on which it has split.
+func TestHotShardsSpreadOnlyToNearNodes(t *testing.T) {
+	for trip, want := range map[time.Duration]float64{2 * time.Millisecond: 1, 80 * time.Millisecond: 2} {
+		c := newSpanCluster(t, 5, func(r *allocator.Range) { r.Load = 200 })
+		for id := range base.NodeID(2) {
+			distances := map[base.NodeID]time.Duration{1: trip, 2: trip, 3: trip}
+			c.SetNode(allocator.Node{ID: id + 4, State: allocator.Active, Distances: distances})
+		}
+		c.settle()
+		if _, load := c.skews(); load != want {
+			t.Errorf("round trip %s: got %.2f times the mean load, want %.2f", trip, load, want)
 		}
 	}
 }
