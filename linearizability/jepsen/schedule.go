@@ -95,11 +95,14 @@ func drawStage(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
 	return s
 }
 
-// drawPair returns two random nemeses of different classes, or a single nemesis if all have the same class.
+// drawPair returns two random nemeses of different classes, or a single nemesis if all have the same class. A nemesis
+// that must begin in a healthy cluster comes first.
 func drawPair(r *base.Rand, nemeses []Nemesis) []Nemesis {
 	order := shuffled(r, nemeses)
 	for _, other := range order[1:] {
-		if other.Class != order[0].Class {
+		if needsHealth(other) && !needsHealth(order[0]) {
+			return []Nemesis{other, order[0]}
+		} else if other.Class != order[0].Class {
 			return []Nemesis{order[0], other}
 		}
 	}

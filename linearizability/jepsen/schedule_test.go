@@ -63,6 +63,17 @@ func TestPlan(t *testing.T) {
 	}
 }
 
+// A rolling restart that began during a partition would wait in vain for the isolated node.
+func TestPairStartsWithNemesisThatNeedsHealth(t *testing.T) {
+	all := []Nemesis{{Name: "halves", Class: partitionClass}, {Name: "rolling", Class: membershipClass}}
+	stages, _ := planStages(all, 10*time.Minute, true /* mix */, 1 /* seed */)
+	for _, s := range stages[1:] {
+		if s.Name != "rolling+halves" {
+			t.Errorf("stage %d: got %s, want rolling+halves", s.Number, s.Name)
+		}
+	}
+}
+
 func planShape(stages []stage) string {
 	var b strings.Builder
 	for _, s := range stages {
