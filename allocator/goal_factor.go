@@ -92,19 +92,20 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 }
 
 // removeExtraVoter proposes to remove the voter that contributes least. It prefers a lost voter, then the voter whose
-// removal is best for constraints and diversity, and then the voter on the most loaded node.
+// removal is best for constraints and diversity, and then the voter on the most loaded node. If that node is
+// busy, the range waits, because the removal of another voter would have to be undone.
 func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	best, bestCost, bestDelta, blockedBy := none, worstCost(), 0.0, reasonUnsafe
 	for _, n := range v.voters.slice() {
 		if !v.isSurplus(n) {
 			continue
 		}
-		change, why := p.removeVoter(v, GoalFactor, n, "" /* cause */)
-		if change == nil {
+		if change, why := p.removeVoter(v, GoalFactor, n, "" /* cause */); change == nil && why != reasonSourceBusy {
 			blockedBy = why
 			continue
 		}
-		cost, delta := p.snap.costOf(v, change.voters), -p.targetLoad.deltaRemove(&p.snap.nodes[n], v.bytesOn(n))
+		cost := p.snap.costOf(v, v.voters.without(n))
+		delta := -p.targetLoad.deltaRemove(&p.snap.nodes[n], v.bytesOn(n))
 		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
 			cost.violations -= MaxConstraints * len(v.voters.slots) // a lost voter outweighs all constraints
 		}
