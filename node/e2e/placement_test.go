@@ -100,6 +100,23 @@ func (c *cluster) createWithRanges(name string, n int) {
 	wg.Wait()
 }
 
+// Concurrent splits of one range invalidate each other's proposals, so each must try until it wins.
+func TestConcurrentSplitsAllSucceed(t *testing.T) {
+	c := startCluster(t, 3)
+	c.waitReplicated(3)
+	c.cairn("keyspace", "create", "spread", "--sharded")
+	cl := c.goClient()
+	var splits sync.WaitGroup
+	for i := range 32 {
+		splits.Go(func() {
+			if _, _, err := cl.SplitRange(t.Context(), "spread", fmt.Sprintf("k%03d", i)); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	splits.Wait()
+}
+
 // writer writes to all ranges of a keyspace until it is stopped, and counts the outcomes.
 type writer struct {
 	stop         context.CancelFunc

@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// splitTries limits the proposals of a split when the range changes concurrently.
-const splitTries = 5
+// splitTries limits the proposals of a split when the range changes concurrently. Of several concurrent splits of a
+// range, only one wins each round, so the limit must be far above the number that a script may run at once.
+const splitTries = 100
 
 // Split splits a range so that key becomes the first key of the right part. With dryRun it only returns the expected
 // result.
