@@ -165,7 +165,7 @@ func (c *Client) callAnyNode(
 		t.lastAddr = n.addr
 		var from peer.Peer
 		err = f(metadata.AppendToOutgoingContext(ctx, base.RouteHeader, location{}.hint()),
-			clusterpb.NewClusterClient(n.grpcConn), grpc.Peer(&from))
+			clusterpb.NewClusterClient(n.grpcConn), grpc.Peer(&from), noReplay)
 		if err == nil {
 			return nil
 		}

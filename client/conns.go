@@ -84,8 +84,8 @@ func (c *conns) evict() {
 	}
 }
 
-// options returns the dial options of a new connection. They disable gRPC's retries, except the transparent ones for
-// requests that never reached a node: outcome.go alone decides what may be resent.
+// options returns the dial options of a new connection. Together with noReplay, they disable gRPC's retries of
+// requests that were sent: outcome.go alone decides what may be resent.
 func (c *conns) options() []grpc.DialOption {
 	options := slices.Clone(c.cfg.DialOptions)
 	if c.cfg.Batching == BatchingOn || c.cfg.Batching == BatchingAuto && len(options) == 0 {

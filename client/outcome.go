@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -22,11 +23,20 @@ const (
 	writes               // may be resent only if it certainly had no effect
 )
 
+// noReplay keeps gRPC from repeating a request that it has sent. Even with retries disabled, gRPC does that after the
+// error REFUSED_STREAM, which promises that the request had no effect (RFC 9113, section 8.7). But HAProxy 2.6 also
+// sends that error for requests that it has forwarded, so a write would take effect twice.
+var noReplay = grpc.MaxRetryRPCBufferSize(0)
+
+// errDraining equals gRPC's error for a request that came too late for a connection that the peer closes with GOAWAY.
+// The peer has ignored that request.
+var errDraining = status.Error(codes.Unavailable, "the connection is draining")
+
 // outcome converts the error of an RPC to one of this package's errors. The result depends on the origin of the error.
 // A node attaches a clusterpb.Failure, which says how the request ended there. Without one, the error comes from gRPC.
-// Then a request that never got a stream on a connection (sent is false) had no effect. The outcome of any other write
-// is unknown, even for codes that look harmless (Unavailable, Canceled, or ResourceExhausted for a response that was
-// too large).
+// Then a request that never got a stream on a connection (sent is false) had no effect, and neither had one that ends
+// with errDraining. The outcome of any other write is unknown, even for codes that look harmless (Unavailable,
+// Canceled, or ResourceExhausted for a response that was too large).
 //
 // The result is *Unavailable or *Throttled if the request may be resent, *Ambiguous if it must not be, or otherwise the
 // reason for its rejection.
@@ -40,7 +50,7 @@ func outcome(err error, sent bool, e effect) error {
 	cause := statusCause(st)
 	switch st.Code() {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
-		if !sent || e == reads {
+		if !sent || e == reads || errors.Is(err, errDraining) {
 			return &Unavailable{Cause: cause}
 		}
 	case codes.InvalidArgument, codes.OutOfRange, codes.NotFound, codes.AlreadyExists, codes.FailedPrecondition,

@@ -150,7 +150,8 @@ func newCall(ctx context.Context, method string, req any, opts []grpc.CallOption
 			c.bytesLeft = o.MaxRecvMsgSize
 		case grpc.MaxSendMsgSizeCallOption:
 			requestLimit = min(maxRequestBytes, o.MaxSendMsgSize)
-		case grpc.PeerCallOption, grpc.TrailerCallOption, grpc.StaticMethodCallOption, grpc.FailFastCallOption:
+		case grpc.PeerCallOption, grpc.TrailerCallOption, grpc.StaticMethodCallOption, grpc.FailFastCallOption,
+			grpc.MaxRetryRPCBufferSizeCallOption:
 		default:
 			return nil
 		}
