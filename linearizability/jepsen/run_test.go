@@ -73,7 +73,11 @@ func TestRun(t *testing.T) {
 		t.Errorf("got passed %v, %d stages, %d checked operations, bands %v",
 			rep.Passed, len(rep.Stages), rep.Checked, rep.Bands)
 	}
-	if !strings.HasPrefix(rep.Bands[1].What, "killed node") || rep.Changes.Splits == 0 || rep.Ranges < 5 {
+	minRanges := 4 // one for each keyspace in the index, if merges may have undone all splits
+	if rep.Changes.Splits > rep.Changes.Merges+rep.Changes.Unanswered {
+		minRanges++
+	}
+	if !strings.HasPrefix(rep.Bands[1].What, "killed node") || rep.Changes.Splits == 0 || rep.Ranges < minRanges {
 		t.Errorf("got bands %+v, changes %+v, %d ranges", rep.Bands, rep.Changes, rep.Ranges)
 	}
 	led := false
