@@ -158,6 +158,9 @@ func (m *Maintenance) SnapshotLocal(ctx context.Context, w io.Writer) error {
 }
 
 // Survey reports what this node's store holds, for the recovery of a cluster that has lost a majority.
+//
+// It syncs the store, because entries are applied without a sync. Otherwise a node that is killed after the survey
+// could return to an older descriptor, and refuse the plan.
 func (m *Maintenance) Survey(ctx context.Context) (*recoverypb.Survey, error) {
 	tails, err := m.store.Tails(ctx)
 	if err != nil {
@@ -165,5 +168,14 @@ func (m *Maintenance) Survey(ctx context.Context) (*recoverypb.Survey, error) {
 	}
 	snap := m.cfg.Engine.NewSnapshot()
 	defer snap.Close()
+	b := m.cfg.Engine.NewBatch()
+	defer b.Close()
+	wait, err := b.CommitSync()
+	if err != nil {
+		return nil, err
+	}
+	if err := wait(); err != nil {
+		return nil, err
+	}
 	return TakeSurvey(ctx, snap, tails, m.cfg.Identity, m.members.Nodes())
 }
