@@ -85,6 +85,8 @@ type Cluster struct {
 
 	clocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
 
+	clocksCorrected atomic.Pointer[time.Time] // time of the latest correction of machine clocks; nil if there was none
+
 	mu         sync.Mutex
 	operations operationCounts
 	turns      map[string]int // see inTurn

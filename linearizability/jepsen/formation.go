@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -76,6 +77,23 @@ func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error
 	return err
 }
 
+// createDespiteClockJump calls create, which creates the shard group with the Go client or with a command. No fault is
+// active then, so the first attempt must succeed, with one exception. For one period of gRPC's keep-alive after a clock
+// was set back, a node may close a healthy connection (docs/reference/known-problems.md), and report a time-out. Such
+// an attempt is repeated, which must resume the creation or find it complete.
+func (c *Cluster) createDespiteClockJump(create func() error) error {
+	for repeated := false; ; repeated = true {
+		corrected := c.clocksCorrected.Load()
+		mayBreak := corrected != nil && time.Since(*corrected) < base.PeerKeepAlive+base.PeerKeepAliveTimeout
+		switch err := create(); {
+		case err == nil, repeated && strings.Contains(err.Error(), "already exists"):
+			return nil
+		case !mayBreak || !strings.Contains(err.Error(), "timed out"):
+			return err
+		}
+	}
+}
+
 // createAndDropGroup creates the shard group with other settings while some nodes are cordoned, and drops it again. The
 // group that the workloads use later thus reuses the name of a dropped group.
 func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Client, r *base.Rand) error {
@@ -90,10 +108,7 @@ func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Clien
 		}
 	}
 	copies := min(oneOf(r, 1, 1, 3, base.MaxVoters), (c.Len()-len(cordoned)-1)|1)
-	group, err := client.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{
-		Shards:   4,
-		Replicas: uint32(copies),
-	})
+	group, err := c.createByClient(ctx, client, goclient.ShardGroupOptions{Shards: 4, Replicas: uint32(copies)})
 	if err != nil {
 		return fmt.Errorf("create a group with %d copies: %w", copies, err)
 	}
@@ -101,7 +116,7 @@ func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Clien
 	if err != nil {
 		return err
 	}
-	for _, d := range descriptorsOf(st, base.KeyspaceID(group.ID)) {
+	for _, d := range descriptorsOf(st, group) {
 		isCordoned := func(x *metapb.Replica) bool { return slices.Contains(cordoned, x.NodeId) }
 		if len(slices.DeleteFunc(slices.Clone(d.Replicas), isCordoned)) < copies {
 			c.recordViolation("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",

@@ -246,6 +246,7 @@ func setClocks(choose chooseNodes) beginFunc {
 			for _, i := range chosen {
 				c.machines[i].SetClock(0)
 			}
+			c.clocksCorrected.Store(new(time.Now()))
 			return nil
 		}, err
 	}
