@@ -84,8 +84,7 @@ type Cluster struct {
 	choresStarted, choresEnded atomic.Int64
 
 	clocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
-
-	clocksCorrected atomic.Pointer[time.Time] // time of the latest correction of machine clocks; nil if there was none
+	clockWentBack   atomic.Bool // a correction has set the clock of a machine back
 
 	mu         sync.Mutex
 	operations operationCounts

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -57,7 +56,14 @@ func (c *Cluster) formCluster(ctx context.Context) error {
 			return nil
 		})
 	}
-	return all.Wait()
+	err := all.Wait()
+	// The steps that follow make a single attempt each, so no fault may be active. A clock that was set back remains a
+	// fault for one period of gRPC's keep-alive, which may close a healthy connection until then
+	// (docs/reference/known-problems.md).
+	if c.clockWentBack.Load() {
+		sleep(ctx, base.PeerKeepAlive+base.PeerKeepAliveTimeout)
+	}
+	return err
 }
 
 func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error) {
@@ -77,23 +83,6 @@ func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error
 	return err
 }
 
-// createDespiteClockJump calls create, which creates the shard group with the Go client or with a command. No fault is
-// active then, so the first attempt must succeed, with one exception. For one period of gRPC's keep-alive after a clock
-// was set back, a node may close a healthy connection (docs/reference/known-problems.md), and report a time-out. Such
-// an attempt is repeated, which must resume the creation or find it complete.
-func (c *Cluster) createDespiteClockJump(create func() error) error {
-	for repeated := false; ; repeated = true {
-		corrected := c.clocksCorrected.Load()
-		mayBreak := corrected != nil && time.Since(*corrected) < base.PeerKeepAlive+base.PeerKeepAliveTimeout
-		switch err := create(); {
-		case err == nil, repeated && strings.Contains(err.Error(), "already exists"):
-			return nil
-		case !mayBreak || !strings.Contains(err.Error(), "timed out"):
-			return err
-		}
-	}
-}
-
 // createAndDropGroup creates the shard group with other settings while some nodes are cordoned, and drops it again. The
 // group that the workloads use later thus reuses the name of a dropped group.
 func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Client, r *base.Rand) error {
@@ -108,7 +97,10 @@ func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Clien
 		}
 	}
 	copies := min(oneOf(r, 1, 1, 3, base.MaxVoters), (c.Len()-len(cordoned)-1)|1)
-	group, err := c.createByClient(ctx, client, goclient.ShardGroupOptions{Shards: 4, Replicas: uint32(copies)})
+	group, err := client.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{
+		Shards:   4,
+		Replicas: uint32(copies),
+	})
 	if err != nil {
 		return fmt.Errorf("create a group with %d copies: %w", copies, err)
 	}
@@ -116,7 +108,7 @@ func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Clien
 	if err != nil {
 		return err
 	}
-	for _, d := range descriptorsOf(st, group) {
+	for _, d := range descriptorsOf(st, base.KeyspaceID(group.ID)) {
 		isCordoned := func(x *metapb.Replica) bool { return slices.Contains(cordoned, x.NodeId) }
 		if len(slices.DeleteFunc(slices.Clone(d.Replicas), isCordoned)) < copies {
 			c.recordViolation("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",

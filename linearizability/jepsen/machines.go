@@ -243,10 +243,12 @@ func setClocks(choose chooseNodes) beginFunc {
 		}
 		c.clocksWereWrong.Store(true)
 		return fmt.Sprintf("the clocks of %s are wrong by %v", c.names(chosen), wrongBy), func(context.Context) error {
-			for _, i := range chosen {
+			for k, i := range chosen {
 				c.machines[i].SetClock(0)
+				if wrongBy[k] > 0 {
+					c.clockWentBack.Store(true)
+				}
 			}
-			c.clocksCorrected.Store(new(time.Now()))
 			return nil
 		}, err
 	}

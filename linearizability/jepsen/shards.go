@@ -197,22 +197,8 @@ func (c *Cluster) createShards(ctx context.Context, g *shardGroup) (base.Keyspac
 			return 0, err
 		}
 	}
-	return c.createByClient(ctx, g.cairn, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
-}
-
-// createByClient creates the group with the Go client, and returns its ID.
-func (c *Cluster) createByClient(
-	ctx context.Context, client *goclient.Client, options goclient.ShardGroupOptions,
-) (base.KeyspaceID, error) {
-	var group goclient.KeyspaceInfo
-	err := c.createDespiteClockJump(func() (err error) {
-		group, err = client.CreateShardGroup(ctx, groupName, options)
-		return err
-	})
-	if err == nil && group.ID == 0 { // an attempt that timed out has succeeded
-		return c.findGroup(ctx, groupName)
-	}
-	return base.KeyspaceID(group.ID), err
+	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
+	return base.KeyspaceID(record.ID), err
 }
 
 func (c *Cluster) findGroup(ctx context.Context, name string) (id base.KeyspaceID, err error) {

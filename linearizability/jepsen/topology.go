@@ -109,11 +109,7 @@ func (c *Cluster) createByCommand(ctx context.Context, shards int) error {
 	if t.hasWitness() && !t.Convertible {
 		line += fmt.Sprintf(" --replicas %d --witnesses 1 --min-copies %d", t.Copies, t.MinCopies)
 	}
-	err := c.createDespiteClockJump(func() error {
-		_, err := c.runCLI(ctx, r, "%s", line)
-		return err
-	})
-	if err != nil || !t.Convertible {
+	if _, err := c.runCLI(ctx, r, "%s", line); err != nil || !t.Convertible {
 		return err
 	}
 	return c.setGroupPolicy(ctx, r, twoCopiesAndWitness)
