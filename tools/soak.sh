@@ -2,7 +2,7 @@
 # Runs the checks that are too long or too random for .ci/run, for about the given time, such as 90m or 3h.
 #
 # The long checks get up to two thirds of the time, in a random order, and a search with fresh seeds gets the rest.
-# All of them take about three hours on two cores, so further arguments can name the checks that come first.
+# A short run has no time for all of them, so further arguments can name the checks that come first.
 # A failure does not end the run. The last lines list what has passed, what has failed, and what did not fit.
 set -uo pipefail
 cd "$(dirname "$0")/.."
