@@ -42,7 +42,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: cairn}
       containers:
         - name: cairn
-          image: cairn:0.3.0-dev
+          image: cairn:0.3.0
           args:
             - start
             - --store=/data/cairn

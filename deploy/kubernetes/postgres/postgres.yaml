@@ -36,7 +36,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: postgres}
       containers:
         - name: cairn
-          image: &image cairn-postgres:0.3.0-dev
+          image: &image cairn-postgres:0.3.0
           args:
             - cairn
             - start
