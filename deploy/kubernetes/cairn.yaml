@@ -42,7 +42,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: cairn}
       containers:
         - name: cairn
-          image: cairn:0.3.0
+          image: cairn:0.4.0-dev
           args:
             - start
             - --store=/data/cairn

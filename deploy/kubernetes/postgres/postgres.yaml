@@ -36,7 +36,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: postgres}
       containers:
         - name: cairn
-          image: &image cairn-postgres:0.3.0
+          image: &image cairn-postgres:0.4.0-dev
           args:
             - cairn
             - start
