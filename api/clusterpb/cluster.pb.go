@@ -3809,6 +3809,7 @@ type NodeEntry struct {
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
 	UnixMicros    int64                  `protobuf:"varint,21,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // the node's wall clock when it responded; 0: unknown
 	Alarms        []string               `protobuf:"bytes,22,rep,name=alarms,proto3" json:"alarms,omitempty"`                            // the cluster's alarms, as known to the node: NOSPACE, CORRUPT
+	Warnings      []*Warning             `protobuf:"bytes,23,rep,name=warnings,proto3" json:"warnings,omitempty"`                        // nodes before version 0.4 report none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3895,6 +3896,13 @@ func (x *NodeEntry) GetUnixMicros() int64 {
 func (x *NodeEntry) GetAlarms() []string {
 	if x != nil {
 		return x.Alarms
+	}
+	return nil
+}
+
+func (x *NodeEntry) GetWarnings() []*Warning {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -4344,6 +4352,7 @@ type NodeStatusResponse struct {
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
 	UnixMicros    int64                  `protobuf:"varint,21,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // as in NodeEntry
 	Alarms        []string               `protobuf:"bytes,22,rep,name=alarms,proto3" json:"alarms,omitempty"`
+	Warnings      []*Warning             `protobuf:"bytes,23,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	Ahead         []*KeyspaceAhead       `protobuf:"bytes,30,rep,name=ahead,proto3" json:"ahead,omitempty"` // among the ranges that the node leads
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4466,6 +4475,13 @@ func (x *NodeStatusResponse) GetUnixMicros() int64 {
 func (x *NodeStatusResponse) GetAlarms() []string {
 	if x != nil {
 		return x.Alarms
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetWarnings() []*Warning {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -5346,7 +5362,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06ranges\x18\x03 \x01(\x04R\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x04 \x01(\x04R\arangeId\x12\x1f\n" +
 	"\vlead_micros\x18\x05 \x01(\x03R\n" +
-	"leadMicros\"\xce\x02\n" +
+	"leadMicros\"\x85\x03\n" +
 	"\tNodeEntry\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\x14\n" +
@@ -5356,7 +5372,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x12\x1f\n" +
 	"\vunix_micros\x18\x15 \x01(\x03R\n" +
 	"unixMicros\x12\x16\n" +
-	"\x06alarms\x18\x16 \x03(\tR\x06alarms\"\xd9\x01\n" +
+	"\x06alarms\x18\x16 \x03(\tR\x06alarms\x125\n" +
+	"\bwarnings\x18\x17 \x03(\v2\x19.cairn.cluster.v1.WarningR\bwarnings\"\xd9\x01\n" +
 	"\fSupportEntry\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1f\n" +
 	"\vleft_micros\x18\x02 \x01(\x03R\n" +
@@ -5401,7 +5418,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x03 \x01(\v2#.cairn.cluster.v1.ListShardsRequestR\x06shards\x12;\n" +
 	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\x12/\n" +
 	"\x04load\x18( \x01(\v2\x1b.cairn.cluster.v1.LoadQueryR\x04load\x12\x14\n" +
-	"\x05ahead\x18\x1e \x01(\bR\x05ahead\"\xe3\x05\n" +
+	"\x05ahead\x18\x1e \x01(\bR\x05ahead\"\x9a\x06\n" +
 	"\x12NodeStatusResponse\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.cairn.cluster.v1.ReplicaStatusR\breplicas\x124\n" +
@@ -5417,6 +5434,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\vunix_micros\x18\x15 \x01(\x03R\n" +
 	"unixMicros\x12\x16\n" +
 	"\x06alarms\x18\x16 \x03(\tR\x06alarms\x125\n" +
+	"\bwarnings\x18\x17 \x03(\v2\x19.cairn.cluster.v1.WarningR\bwarnings\x125\n" +
 	"\x05ahead\x18\x1e \x03(\v2\x1f.cairn.cluster.v1.KeyspaceAheadR\x05ahead\"\x8d\x05\n" +
 	"\fStoreMetrics\x12\x14\n" +
 	"\x05syncs\x18\x01 \x01(\x04R\x05syncs\x12#\n" +
@@ -5684,50 +5702,51 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*metapb.Lineage)(nil),            // 90: cairn.meta.v1.Lineage
 	(*ShardGroupStatus)(nil),          // 91: cairn.cluster.v1.ShardGroupStatus
 	(*metapb.NodeReport)(nil),         // 92: cairn.meta.v1.NodeReport
-	(metapb.ReplicaRole)(0),           // 93: cairn.meta.v1.ReplicaRole
-	(*ListShardsRequest)(nil),         // 94: cairn.cluster.v1.ListShardsRequest
-	(*ListEventsRequest)(nil),         // 95: cairn.cluster.v1.ListEventsRequest
-	(*LoadQuery)(nil),                 // 96: cairn.cluster.v1.LoadQuery
-	(*AgentStatus)(nil),               // 97: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),               // 98: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),              // 99: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),        // 100: cairn.cluster.v1.ListEventsResponse
-	(*LoadBand)(nil),                  // 101: cairn.cluster.v1.LoadBand
-	(*ReplaceShardDataRequest)(nil),   // 102: cairn.cluster.v1.ReplaceShardDataRequest
-	(*SplitShardRequest)(nil),         // 103: cairn.cluster.v1.SplitShardRequest
-	(*MergeShardsRequest)(nil),        // 104: cairn.cluster.v1.MergeShardsRequest
-	(*AwaitReshardRequest)(nil),       // 105: cairn.cluster.v1.AwaitReshardRequest
-	(*BackUpShardRequest)(nil),        // 106: cairn.cluster.v1.BackUpShardRequest
-	(*ListShardLoadRequest)(nil),      // 107: cairn.cluster.v1.ListShardLoadRequest
-	(*ListBackupsRequest)(nil),        // 108: cairn.cluster.v1.ListBackupsRequest
-	(*OwnRequest)(nil),                // 109: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 110: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 111: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 112: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 113: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 114: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 115: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 116: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 117: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 118: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 119: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 120: cairn.cluster.v1.ListShardsResponse
-	(*SplitShardResponse)(nil),        // 121: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsResponse)(nil),       // 122: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardResponse)(nil),      // 123: cairn.cluster.v1.AwaitReshardResponse
-	(*BackUpShardResponse)(nil),       // 124: cairn.cluster.v1.BackUpShardResponse
-	(*ListShardLoadResponse)(nil),     // 125: cairn.cluster.v1.ListShardLoadResponse
-	(*ListBackupsResponse)(nil),       // 126: cairn.cluster.v1.ListBackupsResponse
-	(*OwnResponse)(nil),               // 127: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 128: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 129: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 130: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 131: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 132: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 133: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 134: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 135: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 136: cairn.cluster.v1.BundleResponse
+	(*Warning)(nil),                   // 93: cairn.cluster.v1.Warning
+	(metapb.ReplicaRole)(0),           // 94: cairn.meta.v1.ReplicaRole
+	(*ListShardsRequest)(nil),         // 95: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),         // 96: cairn.cluster.v1.ListEventsRequest
+	(*LoadQuery)(nil),                 // 97: cairn.cluster.v1.LoadQuery
+	(*AgentStatus)(nil),               // 98: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),               // 99: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),              // 100: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),        // 101: cairn.cluster.v1.ListEventsResponse
+	(*LoadBand)(nil),                  // 102: cairn.cluster.v1.LoadBand
+	(*ReplaceShardDataRequest)(nil),   // 103: cairn.cluster.v1.ReplaceShardDataRequest
+	(*SplitShardRequest)(nil),         // 104: cairn.cluster.v1.SplitShardRequest
+	(*MergeShardsRequest)(nil),        // 105: cairn.cluster.v1.MergeShardsRequest
+	(*AwaitReshardRequest)(nil),       // 106: cairn.cluster.v1.AwaitReshardRequest
+	(*BackUpShardRequest)(nil),        // 107: cairn.cluster.v1.BackUpShardRequest
+	(*ListShardLoadRequest)(nil),      // 108: cairn.cluster.v1.ListShardLoadRequest
+	(*ListBackupsRequest)(nil),        // 109: cairn.cluster.v1.ListBackupsRequest
+	(*OwnRequest)(nil),                // 110: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 111: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 112: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 113: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 114: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 115: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 116: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 117: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 118: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 119: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 120: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 121: cairn.cluster.v1.ListShardsResponse
+	(*SplitShardResponse)(nil),        // 122: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 123: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 124: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 125: cairn.cluster.v1.BackUpShardResponse
+	(*ListShardLoadResponse)(nil),     // 126: cairn.cluster.v1.ListShardLoadResponse
+	(*ListBackupsResponse)(nil),       // 127: cairn.cluster.v1.ListBackupsResponse
+	(*OwnResponse)(nil),               // 128: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 129: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 130: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 131: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 132: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 133: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 134: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 135: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 136: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 137: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5781,130 +5800,132 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	3,   // 48: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
 	66,  // 49: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
 	92,  // 50: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
-	86,  // 51: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69,  // 52: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	68,  // 53: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	93,  // 54: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	94,  // 55: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
-	95,  // 56: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	96,  // 57: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
-	79,  // 58: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	73,  // 59: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	72,  // 60: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	66,  // 61: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	97,  // 62: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	98,  // 63: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	3,   // 64: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
-	99,  // 65: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	100, // 66: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	101, // 67: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
-	92,  // 68: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
-	64,  // 69: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
-	86,  // 70: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	74,  // 71: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	68,  // 72: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	86,  // 73: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	76,  // 74: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	4,   // 75: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	86,  // 76: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	89,  // 77: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
-	52,  // 78: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	54,  // 79: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	56,  // 80: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	58,  // 81: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	60,  // 82: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	62,  // 83: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	70,  // 84: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	35,  // 85: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	39,  // 86: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	41,  // 87: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
-	43,  // 88: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	45,  // 89: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	48,  // 90: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	29,  // 91: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	49,  // 92: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	36,  // 93: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	5,   // 94: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	8,   // 95: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	10,  // 96: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	102, // 97: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
-	12,  // 98: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	14,  // 99: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	16,  // 100: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	18,  // 101: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	20,  // 102: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	22,  // 103: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	25,  // 104: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	27,  // 105: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	94,  // 106: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	103, // 107: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
-	104, // 108: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
-	105, // 109: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
-	106, // 110: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
-	107, // 111: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
-	108, // 112: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	109, // 113: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	95,  // 114: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	110, // 115: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	111, // 116: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	112, // 117: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	113, // 118: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	114, // 119: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	115, // 120: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	116, // 121: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	117, // 122: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	118, // 123: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 124: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 125: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 126: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 127: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 128: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 129: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 130: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 131: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 132: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 133: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 134: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 135: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 136: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 137: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 138: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 139: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 140: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 141: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 142: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	119, // 143: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 144: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 145: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 146: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 147: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 148: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 149: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 150: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 151: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	120, // 152: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	121, // 153: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
-	122, // 154: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
-	123, // 155: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
-	124, // 156: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	125, // 157: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
-	126, // 158: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	127, // 159: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	100, // 160: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	128, // 161: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	129, // 162: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	130, // 163: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	131, // 164: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	132, // 165: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	133, // 166: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	134, // 167: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	135, // 168: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	136, // 169: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	124, // [124:170] is the sub-list for method output_type
-	78,  // [78:124] is the sub-list for method input_type
-	78,  // [78:78] is the sub-list for extension type_name
-	78,  // [78:78] is the sub-list for extension extendee
-	0,   // [0:78] is the sub-list for field type_name
+	93,  // 51: cairn.cluster.v1.NodeEntry.warnings:type_name -> cairn.cluster.v1.Warning
+	86,  // 52: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	69,  // 53: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	68,  // 54: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	94,  // 55: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	95,  // 56: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	96,  // 57: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	97,  // 58: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
+	79,  // 59: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	73,  // 60: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	72,  // 61: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	66,  // 62: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	98,  // 63: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	99,  // 64: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,   // 65: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	100, // 66: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	101, // 67: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	102, // 68: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
+	92,  // 69: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
+	93,  // 70: cairn.cluster.v1.NodeStatusResponse.warnings:type_name -> cairn.cluster.v1.Warning
+	64,  // 71: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	86,  // 72: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	74,  // 73: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	68,  // 74: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	86,  // 75: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	76,  // 76: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,   // 77: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	86,  // 78: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	89,  // 79: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
+	52,  // 80: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	54,  // 81: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	56,  // 82: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	58,  // 83: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	60,  // 84: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	62,  // 85: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	70,  // 86: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35,  // 87: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39,  // 88: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41,  // 89: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
+	43,  // 90: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	45,  // 91: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	48,  // 92: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29,  // 93: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	49,  // 94: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36,  // 95: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,   // 96: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,   // 97: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10,  // 98: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	103, // 99: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
+	12,  // 100: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14,  // 101: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16,  // 102: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18,  // 103: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20,  // 104: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22,  // 105: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25,  // 106: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27,  // 107: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	95,  // 108: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	104, // 109: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
+	105, // 110: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
+	106, // 111: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
+	107, // 112: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
+	108, // 113: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
+	109, // 114: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
+	110, // 115: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	96,  // 116: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	111, // 117: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	112, // 118: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	113, // 119: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	114, // 120: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	115, // 121: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	116, // 122: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	117, // 123: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	118, // 124: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	119, // 125: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 126: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 127: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 128: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 129: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 130: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 131: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 132: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 133: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 134: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 135: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 136: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 137: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 138: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 139: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 140: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 141: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 142: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 143: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 144: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	120, // 145: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 146: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 147: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 148: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 149: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 150: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 151: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 152: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 153: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	121, // 154: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	122, // 155: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	123, // 156: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	124, // 157: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	125, // 158: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	126, // 159: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
+	127, // 160: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	128, // 161: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	101, // 162: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	129, // 163: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	130, // 164: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	131, // 165: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	132, // 166: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	133, // 167: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	134, // 168: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	135, // 169: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	136, // 170: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	137, // 171: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	126, // [126:172] is the sub-list for method output_type
+	80,  // [80:126] is the sub-list for method input_type
+	80,  // [80:80] is the sub-list for extension type_name
+	80,  // [80:80] is the sub-list for extension extendee
+	0,   // [0:80] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }

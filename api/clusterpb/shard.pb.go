@@ -337,6 +337,7 @@ type AgentStatus struct {
 	Blocked        uint32           `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                                    // writes wait, because fewer than min_copies copies acknowledge them
 	SharedZone     uint32           `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"`            // a witness is in the zone of a copy
 	BackupProblems []*BackupProblem `protobuf:"bytes,20,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"` // at most one of each kind
+	Warnings       []*Warning       `protobuf:"bytes,21,rep,name=warnings,proto3" json:"warnings,omitempty"`                                   // about this node's copies; the last one may only count those that were left out
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -476,6 +477,82 @@ func (x *AgentStatus) GetBackupProblems() []*BackupProblem {
 	return nil
 }
 
+func (x *AgentStatus) GetWarnings() []*Warning {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+// Warning is a problem that a node has found, and that needs an operator. The texts are for people, and may change.
+type Warning struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`       // a constant for programs, such as "certificate"
+	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"` // the range or shard that has the problem; empty: the node itself
+	Cause         string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"`     // what is wrong, without the name of the node
+	Next          string                 `protobuf:"bytes,4,opt,name=next,proto3" json:"next,omitempty"`       // what the operator should do
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Warning) Reset() {
+	*x = Warning{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Warning) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Warning) ProtoMessage() {}
+
+func (x *Warning) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Warning.ProtoReflect.Descriptor instead.
+func (*Warning) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Warning) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Warning) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *Warning) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *Warning) GetNext() string {
+	if x != nil {
+		return x.Next
+	}
+	return ""
+}
+
 type ShardStatus struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Shard         uint32                  `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -487,7 +564,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[4]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -499,7 +576,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[4]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -512,7 +589,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{4}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardStatus) GetShard() uint32 {
@@ -563,7 +640,7 @@ type CopyStatus struct {
 
 func (x *CopyStatus) Reset() {
 	*x = CopyStatus{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[5]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -575,7 +652,7 @@ func (x *CopyStatus) String() string {
 func (*CopyStatus) ProtoMessage() {}
 
 func (x *CopyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[5]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -588,7 +665,7 @@ func (x *CopyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyStatus.ProtoReflect.Descriptor instead.
 func (*CopyStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{5}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CopyStatus) GetNodeId() uint64 {
@@ -730,7 +807,7 @@ type FollowerStatus struct {
 
 func (x *FollowerStatus) Reset() {
 	*x = FollowerStatus{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[6]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -742,7 +819,7 @@ func (x *FollowerStatus) String() string {
 func (*FollowerStatus) ProtoMessage() {}
 
 func (x *FollowerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[6]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -755,7 +832,7 @@ func (x *FollowerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowerStatus.ProtoReflect.Descriptor instead.
 func (*FollowerStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{6}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *FollowerStatus) GetReplicaId() uint64 {
@@ -809,7 +886,7 @@ type BackupStatus struct {
 
 func (x *BackupStatus) Reset() {
 	*x = BackupStatus{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -821,7 +898,7 @@ func (x *BackupStatus) String() string {
 func (*BackupStatus) ProtoMessage() {}
 
 func (x *BackupStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -834,7 +911,7 @@ func (x *BackupStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatus.ProtoReflect.Descriptor instead.
 func (*BackupStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{7}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *BackupStatus) GetListedUnixMicros() int64 {
@@ -899,7 +976,7 @@ type BackupProblem struct {
 
 func (x *BackupProblem) Reset() {
 	*x = BackupProblem{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +988,7 @@ func (x *BackupProblem) String() string {
 func (*BackupProblem) ProtoMessage() {}
 
 func (x *BackupProblem) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +1001,7 @@ func (x *BackupProblem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupProblem.ProtoReflect.Descriptor instead.
 func (*BackupProblem) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *BackupProblem) GetKind() BackupProblemKind {
@@ -967,7 +1044,7 @@ type SplitShardRequest struct {
 
 func (x *SplitShardRequest) Reset() {
 	*x = SplitShardRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -979,7 +1056,7 @@ func (x *SplitShardRequest) String() string {
 func (*SplitShardRequest) ProtoMessage() {}
 
 func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -992,7 +1069,7 @@ func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
 func (*SplitShardRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SplitShardRequest) GetGroup() string {
@@ -1032,7 +1109,7 @@ type SplitShardResponse struct {
 
 func (x *SplitShardResponse) Reset() {
 	*x = SplitShardResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1121,7 @@ func (x *SplitShardResponse) String() string {
 func (*SplitShardResponse) ProtoMessage() {}
 
 func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1057,7 +1134,7 @@ func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
 func (*SplitShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SplitShardResponse) GetReshard() *Reshard {
@@ -1078,7 +1155,7 @@ type MergeShardsRequest struct {
 
 func (x *MergeShardsRequest) Reset() {
 	*x = MergeShardsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1090,7 +1167,7 @@ func (x *MergeShardsRequest) String() string {
 func (*MergeShardsRequest) ProtoMessage() {}
 
 func (x *MergeShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1103,7 +1180,7 @@ func (x *MergeShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeShardsRequest.ProtoReflect.Descriptor instead.
 func (*MergeShardsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *MergeShardsRequest) GetGroup() string {
@@ -1136,7 +1213,7 @@ type MergeShardsResponse struct {
 
 func (x *MergeShardsResponse) Reset() {
 	*x = MergeShardsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1148,7 +1225,7 @@ func (x *MergeShardsResponse) String() string {
 func (*MergeShardsResponse) ProtoMessage() {}
 
 func (x *MergeShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1161,7 +1238,7 @@ func (x *MergeShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeShardsResponse.ProtoReflect.Descriptor instead.
 func (*MergeShardsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{12}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *MergeShardsResponse) GetReshard() *Reshard {
@@ -1180,7 +1257,7 @@ type AwaitReshardRequest struct {
 
 func (x *AwaitReshardRequest) Reset() {
 	*x = AwaitReshardRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1269,7 @@ func (x *AwaitReshardRequest) String() string {
 func (*AwaitReshardRequest) ProtoMessage() {}
 
 func (x *AwaitReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1282,7 @@ func (x *AwaitReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitReshardRequest.ProtoReflect.Descriptor instead.
 func (*AwaitReshardRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{13}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AwaitReshardRequest) GetReshard() *Reshard {
@@ -1224,7 +1301,7 @@ type AwaitReshardResponse struct {
 
 func (x *AwaitReshardResponse) Reset() {
 	*x = AwaitReshardResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1313,7 @@ func (x *AwaitReshardResponse) String() string {
 func (*AwaitReshardResponse) ProtoMessage() {}
 
 func (x *AwaitReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1326,7 @@ func (x *AwaitReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitReshardResponse.ProtoReflect.Descriptor instead.
 func (*AwaitReshardResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AwaitReshardResponse) GetReshard() *Reshard {
@@ -1280,7 +1357,7 @@ type Reshard struct {
 
 func (x *Reshard) Reset() {
 	*x = Reshard{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1292,7 +1369,7 @@ func (x *Reshard) String() string {
 func (*Reshard) ProtoMessage() {}
 
 func (x *Reshard) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1305,7 +1382,7 @@ func (x *Reshard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reshard.ProtoReflect.Descriptor instead.
 func (*Reshard) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Reshard) GetGroup() string {
@@ -1398,7 +1475,7 @@ type BackUpShardRequest struct {
 
 func (x *BackUpShardRequest) Reset() {
 	*x = BackUpShardRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1410,7 +1487,7 @@ func (x *BackUpShardRequest) String() string {
 func (*BackUpShardRequest) ProtoMessage() {}
 
 func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1423,7 +1500,7 @@ func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardRequest.ProtoReflect.Descriptor instead.
 func (*BackUpShardRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BackUpShardRequest) GetGroup() string {
@@ -1476,7 +1553,7 @@ type BackUpShardResponse struct {
 
 func (x *BackUpShardResponse) Reset() {
 	*x = BackUpShardResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1565,7 @@ func (x *BackUpShardResponse) String() string {
 func (*BackUpShardResponse) ProtoMessage() {}
 
 func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1578,7 @@ func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardResponse.ProtoReflect.Descriptor instead.
 func (*BackUpShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BackUpShardResponse) GetSinceUnixMicros() int64 {
@@ -1556,7 +1633,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1645,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1658,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{18}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListBackupsRequest) GetGroup() string {
@@ -1607,7 +1684,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1619,7 +1696,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1632,7 +1709,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{19}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -1653,7 +1730,7 @@ type ShardCopying struct {
 
 func (x *ShardCopying) Reset() {
 	*x = ShardCopying{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1665,7 +1742,7 @@ func (x *ShardCopying) String() string {
 func (*ShardCopying) ProtoMessage() {}
 
 func (x *ShardCopying) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1678,7 +1755,7 @@ func (x *ShardCopying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopying.ProtoReflect.Descriptor instead.
 func (*ShardCopying) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{20}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ShardCopying) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1708,7 +1785,7 @@ type ReplaceShardDataRequest struct {
 
 func (x *ReplaceShardDataRequest) Reset() {
 	*x = ReplaceShardDataRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1720,7 +1797,7 @@ func (x *ReplaceShardDataRequest) String() string {
 func (*ReplaceShardDataRequest) ProtoMessage() {}
 
 func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1733,7 +1810,7 @@ func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{21}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReplaceShardDataRequest) GetGroup() string {
@@ -1781,7 +1858,7 @@ type ReplaceShardDataResponse struct {
 
 func (x *ReplaceShardDataResponse) Reset() {
 	*x = ReplaceShardDataResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1793,7 +1870,7 @@ func (x *ReplaceShardDataResponse) String() string {
 func (*ReplaceShardDataResponse) ProtoMessage() {}
 
 func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1806,7 +1883,7 @@ func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{22}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReplaceShardDataResponse) GetOperation() *metapb.Operation {
@@ -1838,7 +1915,7 @@ type OwnRequest struct {
 
 func (x *OwnRequest) Reset() {
 	*x = OwnRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +1927,7 @@ func (x *OwnRequest) String() string {
 func (*OwnRequest) ProtoMessage() {}
 
 func (x *OwnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +1940,7 @@ func (x *OwnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRequest.ProtoReflect.Descriptor instead.
 func (*OwnRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{23}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *OwnRequest) GetGroup() string {
@@ -1922,7 +1999,7 @@ type OwnResponse struct {
 
 func (x *OwnResponse) Reset() {
 	*x = OwnResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1934,7 +2011,7 @@ func (x *OwnResponse) String() string {
 func (*OwnResponse) ProtoMessage() {}
 
 func (x *OwnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1947,7 +2024,7 @@ func (x *OwnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnResponse.ProtoReflect.Descriptor instead.
 func (*OwnResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{24}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *OwnResponse) GetCursor() uint64 {
@@ -1996,7 +2073,7 @@ type OwnedSpan struct {
 
 func (x *OwnedSpan) Reset() {
 	*x = OwnedSpan{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2008,7 +2085,7 @@ func (x *OwnedSpan) String() string {
 func (*OwnedSpan) ProtoMessage() {}
 
 func (x *OwnedSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2021,7 +2098,7 @@ func (x *OwnedSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnedSpan.ProtoReflect.Descriptor instead.
 func (*OwnedSpan) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *OwnedSpan) GetStart() []byte {
@@ -2048,7 +2125,7 @@ type ListShardLoadRequest struct {
 
 func (x *ListShardLoadRequest) Reset() {
 	*x = ListShardLoadRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2060,7 +2137,7 @@ func (x *ListShardLoadRequest) String() string {
 func (*ListShardLoadRequest) ProtoMessage() {}
 
 func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2073,7 +2150,7 @@ func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadRequest.ProtoReflect.Descriptor instead.
 func (*ListShardLoadRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListShardLoadRequest) GetGroup() string {
@@ -2102,7 +2179,7 @@ type ListShardLoadResponse struct {
 
 func (x *ListShardLoadResponse) Reset() {
 	*x = ListShardLoadResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2114,7 +2191,7 @@ func (x *ListShardLoadResponse) String() string {
 func (*ListShardLoadResponse) ProtoMessage() {}
 
 func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2127,7 +2204,7 @@ func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadResponse.ProtoReflect.Descriptor instead.
 func (*ListShardLoadResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListShardLoadResponse) GetBands() []*LoadBand {
@@ -2174,7 +2251,7 @@ type LoadBand struct {
 
 func (x *LoadBand) Reset() {
 	*x = LoadBand{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2263,7 @@ func (x *LoadBand) String() string {
 func (*LoadBand) ProtoMessage() {}
 
 func (x *LoadBand) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2276,7 @@ func (x *LoadBand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadBand.ProtoReflect.Descriptor instead.
 func (*LoadBand) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LoadBand) GetShard() uint32 {
@@ -2263,7 +2340,7 @@ type LoadQuery struct {
 
 func (x *LoadQuery) Reset() {
 	*x = LoadQuery{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2275,7 +2352,7 @@ func (x *LoadQuery) String() string {
 func (*LoadQuery) ProtoMessage() {}
 
 func (x *LoadQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2288,7 +2365,7 @@ func (x *LoadQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadQuery.ProtoReflect.Descriptor instead.
 func (*LoadQuery) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LoadQuery) GetKeyspaceId() uint64 {
@@ -2323,7 +2400,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2335,7 +2412,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2348,7 +2425,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
@@ -2384,7 +2461,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2396,7 +2473,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2409,7 +2486,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
@@ -2456,7 +2533,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
 	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x12\x16\n" +
-	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xc6\x03\n" +
+	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xfd\x03\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -2475,7 +2552,13 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\ablocked\x18\f \x01(\rR\ablocked\x12\x1f\n" +
 	"\vshared_zone\x18\r \x01(\rR\n" +
 	"sharedZone\x12H\n" +
-	"\x0fbackup_problems\x18\x14 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\"\x99\x01\n" +
+	"\x0fbackup_problems\x18\x14 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\x125\n" +
+	"\bwarnings\x18\x15 \x03(\v2\x19.cairn.cluster.v1.WarningR\bwarnings\"a\n" +
+	"\aWarning\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
+	"\asubject\x18\x02 \x01(\tR\asubject\x12\x14\n" +
+	"\x05cause\x18\x03 \x01(\tR\x05cause\x12\x12\n" +
+	"\x04next\x18\x04 \x01(\tR\x04next\"\x99\x01\n" +
 	"\vShardStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12>\n" +
 	"\n" +
@@ -2697,7 +2780,7 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_api_clusterpb_shard_proto_goTypes = []any{
 	(BackupProblemKind)(0),           // 0: cairn.cluster.v1.BackupProblemKind
 	(ReshardState)(0),                // 1: cairn.cluster.v1.ReshardState
@@ -2705,97 +2788,99 @@ var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*ListShardsResponse)(nil),       // 3: cairn.cluster.v1.ListShardsResponse
 	(*ShardGroupStatus)(nil),         // 4: cairn.cluster.v1.ShardGroupStatus
 	(*AgentStatus)(nil),              // 5: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),              // 6: cairn.cluster.v1.ShardStatus
-	(*CopyStatus)(nil),               // 7: cairn.cluster.v1.CopyStatus
-	(*FollowerStatus)(nil),           // 8: cairn.cluster.v1.FollowerStatus
-	(*BackupStatus)(nil),             // 9: cairn.cluster.v1.BackupStatus
-	(*BackupProblem)(nil),            // 10: cairn.cluster.v1.BackupProblem
-	(*SplitShardRequest)(nil),        // 11: cairn.cluster.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),       // 12: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsRequest)(nil),       // 13: cairn.cluster.v1.MergeShardsRequest
-	(*MergeShardsResponse)(nil),      // 14: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardRequest)(nil),      // 15: cairn.cluster.v1.AwaitReshardRequest
-	(*AwaitReshardResponse)(nil),     // 16: cairn.cluster.v1.AwaitReshardResponse
-	(*Reshard)(nil),                  // 17: cairn.cluster.v1.Reshard
-	(*BackUpShardRequest)(nil),       // 18: cairn.cluster.v1.BackUpShardRequest
-	(*BackUpShardResponse)(nil),      // 19: cairn.cluster.v1.BackUpShardResponse
-	(*ListBackupsRequest)(nil),       // 20: cairn.cluster.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),      // 21: cairn.cluster.v1.ListBackupsResponse
-	(*ShardCopying)(nil),             // 22: cairn.cluster.v1.ShardCopying
-	(*ReplaceShardDataRequest)(nil),  // 23: cairn.cluster.v1.ReplaceShardDataRequest
-	(*ReplaceShardDataResponse)(nil), // 24: cairn.cluster.v1.ReplaceShardDataResponse
-	(*OwnRequest)(nil),               // 25: cairn.cluster.v1.OwnRequest
-	(*OwnResponse)(nil),              // 26: cairn.cluster.v1.OwnResponse
-	(*OwnedSpan)(nil),                // 27: cairn.cluster.v1.OwnedSpan
-	(*ListShardLoadRequest)(nil),     // 28: cairn.cluster.v1.ListShardLoadRequest
-	(*ListShardLoadResponse)(nil),    // 29: cairn.cluster.v1.ListShardLoadResponse
-	(*LoadBand)(nil),                 // 30: cairn.cluster.v1.LoadBand
-	(*LoadQuery)(nil),                // 31: cairn.cluster.v1.LoadQuery
-	(*ListEventsRequest)(nil),        // 32: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),       // 33: cairn.cluster.v1.ListEventsResponse
-	nil,                              // 34: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	nil,                              // 35: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                              // 36: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                              // 37: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                              // 38: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                              // 39: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                              // 40: cairn.cluster.v1.OwnResponse.SpansEntry
-	nil,                              // 41: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                              // 42: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),    // 43: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),   // 44: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),     // 45: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),      // 46: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),       // 47: cairn.meta.v1.ShardBackup
-	(*metapb.ShardCut)(nil),          // 48: cairn.meta.v1.ShardCut
-	(*metapb.Operation)(nil),         // 49: cairn.meta.v1.Operation
-	(*eventpb.Filter)(nil),           // 50: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),            // 51: cairn.event.v1.Event
+	(*Warning)(nil),                  // 6: cairn.cluster.v1.Warning
+	(*ShardStatus)(nil),              // 7: cairn.cluster.v1.ShardStatus
+	(*CopyStatus)(nil),               // 8: cairn.cluster.v1.CopyStatus
+	(*FollowerStatus)(nil),           // 9: cairn.cluster.v1.FollowerStatus
+	(*BackupStatus)(nil),             // 10: cairn.cluster.v1.BackupStatus
+	(*BackupProblem)(nil),            // 11: cairn.cluster.v1.BackupProblem
+	(*SplitShardRequest)(nil),        // 12: cairn.cluster.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),       // 13: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsRequest)(nil),       // 14: cairn.cluster.v1.MergeShardsRequest
+	(*MergeShardsResponse)(nil),      // 15: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardRequest)(nil),      // 16: cairn.cluster.v1.AwaitReshardRequest
+	(*AwaitReshardResponse)(nil),     // 17: cairn.cluster.v1.AwaitReshardResponse
+	(*Reshard)(nil),                  // 18: cairn.cluster.v1.Reshard
+	(*BackUpShardRequest)(nil),       // 19: cairn.cluster.v1.BackUpShardRequest
+	(*BackUpShardResponse)(nil),      // 20: cairn.cluster.v1.BackUpShardResponse
+	(*ListBackupsRequest)(nil),       // 21: cairn.cluster.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),      // 22: cairn.cluster.v1.ListBackupsResponse
+	(*ShardCopying)(nil),             // 23: cairn.cluster.v1.ShardCopying
+	(*ReplaceShardDataRequest)(nil),  // 24: cairn.cluster.v1.ReplaceShardDataRequest
+	(*ReplaceShardDataResponse)(nil), // 25: cairn.cluster.v1.ReplaceShardDataResponse
+	(*OwnRequest)(nil),               // 26: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),              // 27: cairn.cluster.v1.OwnResponse
+	(*OwnedSpan)(nil),                // 28: cairn.cluster.v1.OwnedSpan
+	(*ListShardLoadRequest)(nil),     // 29: cairn.cluster.v1.ListShardLoadRequest
+	(*ListShardLoadResponse)(nil),    // 30: cairn.cluster.v1.ListShardLoadResponse
+	(*LoadBand)(nil),                 // 31: cairn.cluster.v1.LoadBand
+	(*LoadQuery)(nil),                // 32: cairn.cluster.v1.LoadQuery
+	(*ListEventsRequest)(nil),        // 33: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),       // 34: cairn.cluster.v1.ListEventsResponse
+	nil,                              // 35: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                              // 36: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                              // 37: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                              // 38: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                              // 39: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                              // 40: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                              // 41: cairn.cluster.v1.OwnResponse.SpansEntry
+	nil,                              // 42: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                              // 43: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),    // 44: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),   // 45: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),     // 46: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),      // 47: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),       // 48: cairn.meta.v1.ShardBackup
+	(*metapb.ShardCut)(nil),          // 49: cairn.meta.v1.ShardCut
+	(*metapb.Operation)(nil),         // 50: cairn.meta.v1.Operation
+	(*eventpb.Filter)(nil),           // 51: cairn.event.v1.Filter
+	(*eventpb.Event)(nil),            // 52: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
-	6,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	43, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	7,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	44, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
 	5,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
-	10, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	44, // 5: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	7,  // 6: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	45, // 7: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
-	8,  // 8: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
-	17, // 9: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
-	46, // 10: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	9,  // 11: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
-	10, // 12: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	47, // 13: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
-	0,  // 14: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
-	17, // 15: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	17, // 16: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	17, // 17: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
-	17, // 18: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	48, // 19: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
-	1,  // 20: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
-	47, // 21: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	47, // 22: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	44, // 23: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	34, // 24: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	49, // 25: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
-	35, // 26: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	36, // 27: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	37, // 28: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	38, // 29: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	39, // 30: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	40, // 31: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
-	30, // 32: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
-	50, // 33: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	41, // 34: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	51, // 35: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	42, // 36: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	27, // 37: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	11, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	6,  // 5: cairn.cluster.v1.AgentStatus.warnings:type_name -> cairn.cluster.v1.Warning
+	45, // 6: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 7: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
+	46, // 8: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	9,  // 9: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
+	18, // 10: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
+	47, // 11: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	10, // 12: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
+	11, // 13: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	48, // 14: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	0,  // 15: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
+	18, // 16: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	18, // 17: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	18, // 18: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
+	18, // 19: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	49, // 20: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
+	1,  // 21: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
+	48, // 22: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	48, // 23: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	45, // 24: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	35, // 25: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	50, // 26: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	36, // 27: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	37, // 28: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	38, // 29: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	39, // 30: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	40, // 31: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	41, // 32: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
+	31, // 33: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
+	51, // 34: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	42, // 35: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	52, // 36: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	43, // 37: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	28, // 38: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -2809,7 +2894,7 @@ func file_api_clusterpb_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   41,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -3071,6 +3071,7 @@ type ChangeShard struct {
 	PromotedAt    *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`     // also clears `upstream`; ignored if the shard follows no foreign primary
 	SettleEpoch   uint64                 `protobuf:"varint,4,opt,name=settle_epoch,json=settleEpoch,proto3" json:"settle_epoch,omitempty"` // marks a new shard as settled, if this epoch is open
 	Shard         *uint32                `protobuf:"varint,5,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                          // if set, the command has no effect on a shard with another id
+	Fork          bool                   `protobuf:"varint,6,opt,name=fork,proto3" json:"fork,omitempty"`                                  // with accept_loss: count a recovery, so that the storages keep what it supersedes
 	Replacement   *MarkReplacement       `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`                    // excludes the other fields
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3139,6 +3140,13 @@ func (x *ChangeShard) GetShard() uint32 {
 		return *x.Shard
 	}
 	return 0
+}
+
+func (x *ChangeShard) GetFork() bool {
+	if x != nil {
+		return x.Fork
+	}
+	return false
 }
 
 func (x *ChangeShard) GetReplacement() *MarkReplacement {
@@ -4361,7 +4369,7 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"min_copies\x18\x04 \x01(\rH\x00R\tminCopies\x88\x01\x01\x121\n" +
 	"\x04acks\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksH\x01R\x04acks\x88\x01\x01B\r\n" +
 	"\v_min_copiesB\a\n" +
-	"\x05_acks\"\xb2\x02\n" +
+	"\x05_acks\"\xc6\x02\n" +
 	"\vChangeShard\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
@@ -4369,7 +4377,8 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\vpromoted_at\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\n" +
 	"promotedAt\x12!\n" +
 	"\fsettle_epoch\x18\x04 \x01(\x04R\vsettleEpoch\x12\x19\n" +
-	"\x05shard\x18\x05 \x01(\rH\x02R\x05shard\x88\x01\x01\x12>\n" +
+	"\x05shard\x18\x05 \x01(\rH\x02R\x05shard\x88\x01\x01\x12\x12\n" +
+	"\x04fork\x18\x06 \x01(\bR\x04fork\x12>\n" +
 	"\vreplacement\x18\n" +
 	" \x01(\v2\x1c.cairn.kv.v1.MarkReplacementR\vreplacementB\t\n" +
 	"\a_pausedB\x0e\n" +

@@ -916,6 +916,7 @@ type ShardSettings struct {
 	Election   ShardElection          `protobuf:"varint,3,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
 	Paused     bool                   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`                           // no copy moves, and no other copy becomes the leader
 	AcceptLoss bool                   `protobuf:"varint,5,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"` // the next leader is chosen as if the lost copies had been empty; cleared when its epoch begins
+	Forked     bool                   `protobuf:"varint,27,opt,name=forked,proto3" json:"forked,omitempty"`                          // accept_loss is set, and has raised RangeDescriptor.recovery; cleared together with it
 	MinCopies  uint32                 `protobuf:"varint,6,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"`    // writes never wait for fewer copies than this; 0: one
 	Upstream   string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`                        // foreign primary that all copies follow; the shard has no leader while it is set
 	Dataless   bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
@@ -998,6 +999,13 @@ func (x *ShardSettings) GetPaused() bool {
 func (x *ShardSettings) GetAcceptLoss() bool {
 	if x != nil {
 		return x.AcceptLoss
+	}
+	return false
+}
+
+func (x *ShardSettings) GetForked() bool {
+	if x != nil {
+		return x.Forked
 	}
 	return false
 }
@@ -1255,6 +1263,7 @@ type ShardCopy struct {
 	ReplicaId   uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
 	Lineage     uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // to which the storage has switched
 	Replacement *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`               // for which the storage may have built data that it has neither switched to nor discarded
+	Recovery    uint64                 `protobuf:"varint,12,opt,name=recovery,proto3" json:"recovery,omitempty"`                   // latest RangeDescriptor.recovery under which the copy has led or followed
 	// Only for a shard of a partitioned group (see meta/claims):
 	KeyspaceId    uint64 `protobuf:"varint,7,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	Start         []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
@@ -1335,6 +1344,13 @@ func (x *ShardCopy) GetReplacement() *ReplacementMark {
 		return x.Replacement
 	}
 	return nil
+}
+
+func (x *ShardCopy) GetRecovery() uint64 {
+	if x != nil {
+		return x.Recovery
+	}
+	return 0
 }
 
 func (x *ShardCopy) GetKeyspaceId() uint64 {
@@ -4314,14 +4330,15 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xf2\x05\n" +
+	"conversion\"\x8a\x06\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
 	"\belection\x18\x03 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\x12\x16\n" +
 	"\x06paused\x18\x04 \x01(\bR\x06paused\x12\x1f\n" +
 	"\vaccept_loss\x18\x05 \x01(\bR\n" +
-	"acceptLoss\x12\x1d\n" +
+	"acceptLoss\x12\x16\n" +
+	"\x06forked\x18\x1b \x01(\bR\x06forked\x12\x1d\n" +
 	"\n" +
 	"min_copies\x18\x06 \x01(\rR\tminCopies\x12\x1a\n" +
 	"\bupstream\x18\a \x01(\tR\bupstream\x12\x1a\n" +
@@ -4353,7 +4370,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x128\n" +
 	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x19\n" +
-	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xca\x02\n" +
+	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xe6\x02\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -4361,7 +4378,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x04 \x01(\x04R\treplicaId\x12\x18\n" +
 	"\alineage\x18\x05 \x01(\x04R\alineage\x12@\n" +
-	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x12\x1f\n" +
+	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x12\x1a\n" +
+	"\brecovery\x18\f \x01(\x04R\brecovery\x12\x1f\n" +
 	"\vkeyspace_id\x18\a \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +
 	"\x05start\x18\b \x01(\fR\x05start\x12\x10\n" +

@@ -1839,6 +1839,7 @@ type FenceResponse struct {
 	History         uint64                 `protobuf:"varint,3,opt,name=history,proto3" json:"history,omitempty"`                                          // highest history that the copy knows
 	Heard           *metapb.ShardPosition  `protobuf:"bytes,4,opt,name=heard,proto3" json:"heard,omitempty"`                                               // latest position of its leader that the copy knows
 	LeadDelayMicros int64                  `protobuf:"varint,5,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"` // estimate of the time that the copy needs before it can serve
+	Failure         string                 `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`                                           // why the storage has not answered, if an operator has accepted a loss; the other fields are unset
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1906,6 +1907,13 @@ func (x *FenceResponse) GetLeadDelayMicros() int64 {
 		return x.LeadDelayMicros
 	}
 	return 0
+}
+
+func (x *FenceResponse) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
 }
 
 type ReplaceRequest struct {
@@ -2129,13 +2137,14 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
 	"\alineage\x18\x04 \x01(\x04R\alineage\x12\x14\n" +
-	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xd9\x01\n" +
+	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xf3\x01\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\ahistory\x18\x03 \x01(\x04R\ahistory\x122\n" +
 	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\x12*\n" +
-	"\x11lead_delay_micros\x18\x05 \x01(\x03R\x0fleadDelayMicros\"\x88\x01\n" +
+	"\x11lead_delay_micros\x18\x05 \x01(\x03R\x0fleadDelayMicros\x12\x18\n" +
+	"\afailure\x18\x06 \x01(\tR\afailure\"\x88\x01\n" +
 	"\x0eReplaceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +

@@ -53,6 +53,7 @@ func (d diagnosis) diagnose() []problemView {
 	d.checkQuorum()
 	d.checkAlarms()
 	d.checkNodes()
+	d.checkWarnings()
 	d.checkDatabases()
 	d.checkHealth()
 	d.checkLinks()
@@ -132,6 +133,23 @@ func (d *diagnosis) checkNodes() {
 			next = "check the machine's load and disk. If ps shows the process in state T, continue it with kill -CONT"
 		}
 		d.add(next, "cannot reach %s: %s", d.names.list(byReason[reason]), d.names.withNames(reason))
+	}
+}
+
+// checkWarnings reports the problems that the nodes have found themselves.
+func (d *diagnosis) checkWarnings() {
+	for _, n := range d.status.Nodes {
+		d.addWarnings(n.Node.NodeId, n.Warnings)
+	}
+}
+
+func (d *diagnosis) addWarnings(node uint64, warnings []*clusterpb.Warning) {
+	for _, w := range warnings {
+		subject := d.names.name(node)
+		if w.Subject != "" {
+			subject = w.Subject + " on " + subject
+		}
+		d.add(w.Next, "%s: %s", subject, w.Cause)
 	}
 }
 

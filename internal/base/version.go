@@ -39,6 +39,9 @@ var (
 	// VersionRoles enables witnesses, observers, groups without data, and groups that follow a foreign primary. An
 	// older node would treat each of their replicas as an ordinary copy, and could let a stale copy lead.
 	VersionRoles = Version{0, 3}
+	// VersionForks lets cairn shard recover count as a recovery of the shard. An older replica would keep the previous
+	// count, and diverge.
+	VersionForks = Version{0, 4}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

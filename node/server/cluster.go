@@ -86,6 +86,9 @@ func (c *services) nodeStatus(
 			resp.Alarms = append(resp.Alarms, name)
 		}
 	}
+	for _, source := range c.node().Warnings {
+		resp.Warnings = append(resp.Warnings, source()...)
+	}
 	if s := req.Shards; s != nil {
 		resp.Agents, resp.Shards = c.node().Shards.Inspect(ctx, &clusterpb.ListShardsRequest{
 			Group: s.Group,

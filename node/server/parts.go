@@ -43,6 +43,8 @@ type Parts struct {
 	Events      *events.Log
 	Delivery    Delivery
 	Console     *console.Console
+	// Warnings are the sources of the warnings in the node's status. They must not block.
+	Warnings []func() []*clusterpb.Warning
 	// RoundTrip returns the usual round trip to other nodes. It may be nil.
 	RoundTrip func() time.Duration
 	// Bundle calls add for each file of a debug bundle that only the node itself can produce. It omits records older

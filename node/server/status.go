@@ -134,6 +134,7 @@ func merge(cluster uint64, answers []nodeAnswer) *clusterpb.StatusResponse {
 			Security:   a.status.GetSecurity(),
 			UnixMicros: a.status.GetUnixMicros(),
 			Alarms:     a.status.GetAlarms(),
+			Warnings:   a.status.GetWarnings(),
 		}
 		if a.err != nil {
 			e.Error = status.Convert(a.err).Message()
