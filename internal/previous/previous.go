@@ -11,9 +11,9 @@ import (
 )
 
 // Release is the newest release of the previous minor version.
-const Release = "0.2.1"
+const Release = "0.3.0"
 
-const commit = "a63893099d78106abf2560abe85d7f673ba7ea69"
+const commit = "32a36d1a3536131e9d752833b9d578921da38eea"
 
 // Build compiles programs of Release, such as "cairn", into dir, which is an absolute path. It skips the test if git's
 // history lacks the release.

@@ -120,27 +120,6 @@ func TestKilledLeaderLeavesBatchedWritesAmbiguous(t *testing.T) {
 	}
 }
 
-// The client uses unary calls with a node of version 0.2, batches after its upgrade, and unary calls on the way back.
-func TestReleasedNodeGetsNoBatches(t *testing.T) {
-	needRelease(t)
-	old := previousPrograms(t).cairn
-	addr := freeAddrs(t, 1)[0]
-	p := newProc(t, "n1", addr, "--join", addr, "--bootstrap-expect", "1")
-	cl := (&cluster{t: t, procs: []*proc{p}}).cairnClient(client.Config{RequestTimeout: time.Minute})
-	for i, exe := range []string{old, binary, old} {
-		p.exe = exe
-		p.start()
-		before, l := cl.Stats().Batched, startLedger(t, cl, fmt.Sprint(i, "/"), 20*time.Millisecond)
-		if l.awaitMore(l.succeeded.Load); exe == binary {
-			l.awaitMore(l.batched)
-		}
-		if l.check(false /* mayFail */); exe == old && cl.Stats().Batched != before {
-			t.Errorf("got %d batched puts, want none", cl.Stats().Batched-before)
-		}
-		p.term()
-	}
-}
-
 // The streams of batches have their own backend, so that the test can end only them.
 const haproxyConfig = `
 global

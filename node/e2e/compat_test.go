@@ -19,7 +19,6 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/shard"
 )
 
 // The tests of this file check the promises of docs/reference/compatibility.md.
@@ -356,7 +355,7 @@ func TestReleasedClusterKeepsWorking(t *testing.T) {
 	}
 }
 
-const needsVersion = "needs cluster version 0.3"
+const needsVersion = "needs cluster version 0.4"
 
 // wantAwaitsVersion checks that a command of this build is refused, if it is sent to the given node.
 func (c *releasedCluster) wantAwaitsVersion(via *proc, command string) {
@@ -372,71 +371,23 @@ func (c *releasedCluster) wantAwaitsVersion(via *proc, command string) {
 	})
 }
 
-func (c *releasedCluster) wantClientAwaitsVersion() {
-	creds, err := client.LoadCredentials(c.certs)
-	mustDo(c.t, err)
-	cl, err := client.New(client.Config{Endpoints: c.endpoints(), Credentials: creds})
-	mustDo(c.t, err)
-	defer cl.Close()
-	for _, o := range []client.ShardGroupOptions{{Shards: 1, Witnesses: 1}, {Shards: 1, Partition: shard.ByKey}} {
-		if _, err = cl.CreateShardGroup(c.t.Context(), "other", o); !strings.Contains(fmt.Sprint(err), needsVersion) {
-			c.t.Errorf("CreateShardGroup with %+v: got %v, want %q", o, err, needsVersion)
-		}
-	}
-}
-
-// wantPartitionRefusesRelease creates the group again with a partition. The release's client must not use it.
-func (c *releasedCluster) wantPartitionRefusesRelease() {
-	c.await(binary, "shard-group drop orders --yes-delete-all-of orders", "")
-	c.await(binary, "shard-group create orders --partition hash --shards 4 --wait", "")
-	put := fmt.Sprintf("put --group orders --cairn %s --certs %s key value", c.procs[0].addr, c.certs)
-	const want = "this client would misroute keys: use a client of release 0.3 or later"
-	if _, err := execute(c.shardKV, put); !strings.Contains(fmt.Sprint(err), want) {
-		c.t.Errorf("the release's client: got %v, want %q", err, want)
-	}
-	_, err := execute(shardKV(), put)
-	mustDo(c.t, err)
-}
-
-// A witness waits for the cluster version, and then for the last agent. The clients need no upgrade. A partitioned
-// group also waits for the cluster version, but needs new clients.
+// The new formats wait for the cluster version. Afterwards, the agents and clients of the release still work.
 //
-// This tests the gates of version 0.3, so it starts from the previous minor version, whichever release is the last.
-func TestReleasedGroupGetsWitness(t *testing.T) {
+// This tests the gates of version 0.4, so it starts from the previous minor version, whichever release is the last.
+func TestReleasedClusterIsFinalized(t *testing.T) {
 	needRelease(t)
 	t.Parallel()
-	current := currentPrograms(t)
 	c := startReleased(t, previousPrograms(t))
-	const convert = "policy set --keyspace orders replicas=2 witnesses=1"
-	const partition = "shard-group create other --partition hash --shards 2"
-	c.wantClientAwaitsVersion()
 	for _, p := range c.procs {
-		c.wantAwaitsVersion(p, convert)
-		c.wantAwaitsVersion(p, "policy set failover_after=5s")
-		c.wantAwaitsVersion(p, "shard-group create other --shards 1 --follow old:5432")
-		c.wantAwaitsVersion(p, "shard promote orders/0 --accept-data-loss --dry-run")
-		c.wantAwaitsVersion(p, partition)
 		c.replace(p, binary)
-		c.wantAwaitsVersion(p, convert)
-		c.wantAwaitsVersion(p, partition)
+		c.wantAwaitsVersion(p, recoverShard)
 	}
 	c.await(binary, "upgrade finalize", "finalized")
-	c.await(binary, convert, "")
-	for _, p := range c.agents {
-		c.await(binary, "shard show orders/0", `lacks the feature "in-sync"`)
-		c.write()
-		c.replace(p, current.shardKV)
-	}
-	c.await(binary, "shard ls orders", `(?s)(\(witness\).*){4}`)
 	for _, p := range c.procs {
 		c.replace(p, binary)
 	}
+	c.await(binary, "debug check", "no inconsistencies")
 	c.checkDatabase()
 	c.checkKeys(c.etcd)
 	c.checkOutput()
-
-	// The release does not know the new keys, and must not reset them.
-	c.await(c.cairn, "policy set --keyspace orders leaders=~zone=a", "")
-	c.await(binary, "policy show --keyspace orders", `witnesses +1`)
-	c.wantPartitionRefusesRelease()
 }

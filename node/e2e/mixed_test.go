@@ -146,10 +146,10 @@ func (c *cluster) upgradeUnderLoad(old, current programs) {
 		if c.replacePrograms(p, p, current); i == 1 {
 			c.useWholeAPI("up")
 			c.wantOutput("exit 0", "debug bundle "+filepath.Join(c.t.TempDir(), "bundle.zip"))
-			c.wantOutput(`db\d last ran 0\.2\.1.*\nexit 1`, "upgrade finalize")
+			c.wantOutput(`db\d last ran 0\.3\.0.*\nexit 1`, "upgrade finalize")
 		}
 	}
-	c.awaitOutput(`cluster version 0\.2; all nodes run .*going back is possible`, "upgrade status")
+	c.awaitOutput(`cluster version 0\.3; all nodes run .*going back is possible`, "upgrade status")
 	for i, p := range c.procs {
 		if c.replacePrograms(p, c.procs[0], old); i == 1 {
 			c.useWholeAPI("down")
@@ -159,7 +159,7 @@ func (c *cluster) upgradeUnderLoad(old, current programs) {
 	for _, p := range c.procs {
 		c.replacePrograms(p, p, current)
 	}
-	c.awaitOutput(`cluster version 0\.3 finalized`, "upgrade finalize")
+	c.awaitOutput(`cluster version 0\.4 finalized`, "upgrade finalize")
 	c.setConfig("orders", "commit_delay: 1ms")
 	// After this rollout, each node has also learned the version.
 	c.roll(fmt.Sprintf("%d of %[1]d nodes changed", len(c.procs)), "config rollout orders --stages 1"+quick)

@@ -6,8 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 )
 
 // startTopology starts one node for each description, such as "db1 zone=a" or "w1 region=eu,zone=c". A node whose name
@@ -144,54 +142,4 @@ func TestMissingObserverBlocksNothing(t *testing.T) {
 	c.awaitMetric(c.procs[0], "out_of_sync_shards", 0)
 	c.procs[3].start()
 	c.awaitMetric(c.procs[0], "disconnected_observers", 0)
-}
-
-func TestRolesWaitForClusterVersion(t *testing.T) {
-	t.Parallel()
-	if out, err := buildShardKV(); err != nil {
-		t.Fatalf("build shardkv: %v\n%s", err, out)
-	}
-	addrs := freeAddrs(t, 5)
-	first := newProc(t, "old", addrs[0])
-	unpack(t, "testdata/store-0.2.1.tar.gz", first.store)
-	first.start()
-	c := &cluster{t: t, procs: []*proc{first}}
-	for i := 1; i <= 2; i++ {
-		c.background(shardKV(), fmt.Sprintf("serve --dir %s --group orders --cairn %s --listen %s --join %s",
-			dataDir(t), addrs[i], addrs[2+i], first.addr))
-	}
-	c.awaitOutput(`(?s)(active.*){3}`, "status")
-	const create = "shard-group create orders --shards 1 "
-	for _, flags := range []string{
-		"--witnesses 1",
-		"--replicas 2 --acks in-sync",
-		"--replicas 1 --observers 1",
-		"--replicas 2 --follow primary:5432",
-		"--replicas 2 --storage none",
-	} {
-		c.awaitOutput(`needs cluster version 0\.3.*upgrade finalize`, create+flags)
-	}
-	c.awaitOutput("exit 0|exists", create+"--replicas 1")
-	const addObserver = "policy set --keyspace orders observers=1"
-	c.awaitOutput(`needs cluster version 0\.3`, addObserver)
-
-	// The commands check the version themselves. The nodes must refuse other callers too.
-	admin := clusterpb.NewClusterClient(dialRaw(t, first.addr))
-	observed := &metapb.PlacementPolicy{Replicas: 1, Observers: 1}
-	_, createErr := admin.CreateKeyspace(t.Context(), &clusterpb.CreateKeyspaceRequest{
-		Name:       "orders",
-		ShardGroup: &metapb.ShardGroup{Shards: 1},
-		Placement:  observed,
-	})
-	_, setErr := admin.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{
-		Keyspace: "orders",
-		Policy:   &metapb.PolicyRecord{Placement: observed},
-	})
-	for _, err := range []error{createErr, setErr} {
-		if !strings.Contains(fmt.Sprint(err), needsVersion) {
-			t.Errorf("got %v, want %q", err, needsVersion)
-		}
-	}
-	c.awaitOutput("exit 0", "upgrade finalize")
-	c.awaitOutput("exit 0", addObserver)
 }

@@ -58,14 +58,14 @@ func unpack(t *testing.T, file, dir string) {
 	}
 }
 
-// testdata/store-0.2.1.tar.gz is the store of a cluster with one node. Version 0.1 wrote it: 50 keys in each of two
-// keyspaces, one of them sharded and split; then deletions, a compaction, leases and a policy. Release 0.2.1 then
-// opened it, and finalized the upgrade.
+// testdata/store-0.3.0.tar.gz is the store of a cluster with one node. Version 0.1 wrote it: 50 keys in each of two
+// keyspaces, one of them sharded and split; then deletions, a compaction, leases and a policy. Releases 0.2.1 and
+// 0.3.0 then opened it, and each finalized its upgrade.
 func TestStoreOfPreviousVersionOpens(t *testing.T) {
 	t.Parallel()
 	addrs := freeAddrs(t, 2)
 	p := newProc(t, addrs[0], addrs[0], "--listen-keyspace", "shards="+addrs[1])
-	unpack(t, "testdata/store-0.2.1.tar.gz", p.store)
+	unpack(t, "testdata/store-0.3.0.tar.gz", p.store)
 	p.start()
 	c := &cluster{t: t, procs: []*proc{p}}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
