@@ -12,7 +12,8 @@ const (
 	Upstream Capability = "upstream"
 	// Recovery means that the storage can follow a leader with data from before a recovery (see Epoch.Recoveries).
 	// That data may contain acknowledged writes that the leader lacks, so the storage sets them aside, and reports
-	// them in Status.SetAside. Without this capability, Cairn drops the copies that a recovery has not chosen.
+	// them in Status.SetAside. It does so even if Drop comes right after Follow. Without this capability, the copies
+	// that a recovery has not chosen are dropped or overwritten.
 	Recovery Capability = "recovery"
 	// Dataless means that the storage stores nothing, like that of Owner. Groups without data need it, and all other
 	// groups refuse it.

@@ -14,8 +14,8 @@ type ID uint32
 // Epoch numbers the leaders of a shard. Each epoch has one leader, and a later leader has a higher epoch.
 type Epoch uint64
 
-// Recoveries returns how often the shard had been recovered without a quorum (cairn recover) when the epoch began. A
-// leader may lack acknowledged writes of epochs with fewer recoveries, and may use their Copy.History again.
+// Recoveries returns how often the shard had been recovered (cairn recover or cairn shard recover) when the epoch
+// began. A leader may lack acknowledged writes of epochs with fewer recoveries, and may use their Copy.History again.
 func (e Epoch) Recoveries() uint64 {
 	const termBits = 40 // the lower bits are a term of Raft
 	return uint64(e) >> termBits

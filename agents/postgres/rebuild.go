@@ -109,20 +109,29 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	return inProgress("starting the clone")
 }
 
-// retireSuperseded stops the server on data from before a recovery, so that the next step clones the leader. The copy
-// is a new member of the shard, which has acknowledged nothing.
-func (s *standby) retireSuperseded(ctx context.Context) error {
-	if err := s.stop(ctx, "the shard was recovered from another copy"); err != nil {
+// replaceSuperseded replaces data from before a recovery by a clone. The copy stays whole until the clone is complete,
+// so that another recovery can use it if the leader is lost meanwhile.
+func (s *standby) replaceSuperseded(ctx context.Context) error {
+	const reason = "the shard was recovered from another copy"
+	if s.server.running() {
+		if err := s.stop(ctx, reason); err != nil {
+			return err
+		}
+	}
+	if err := s.inspectSource(ctx); err != nil {
 		return err
 	}
-	err := s.update(func(s *state) { s.Phase, s.Floor = partial, shard.Position{} })
-	return errors.Join(inProgress("cloning"), err)
+	return s.clone(ctx, reason)
 }
 
 // freezeFloor returns the value for state.Floor: a position that covers everything that the copy has acknowledged. It
 // also stops a whole copy from acknowledging more.
 func (s *standby) freezeFloor(ctx context.Context) (shard.Position, error) {
-	switch st := s.state.Load(); st.Phase {
+	st := s.state.Load()
+	if st.hasData() && st.Superseded { // it has acknowledged nothing since the recovery
+		return shard.Position{}, nil
+	}
+	switch st.Phase {
 	case lost:
 		return shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}, nil
 	case whole:

@@ -128,7 +128,7 @@ func (s *standby) step(ctx context.Context) error {
 	}
 	st := s.state.Load()
 	if st.hasData() && st.Superseded {
-		return s.retireSuperseded(ctx)
+		return s.replaceSuperseded(ctx)
 	}
 	if st.hasData() {
 		if err := s.runServer(ctx, st); err != nil {

@@ -33,8 +33,11 @@ func newShardRecover(e env) *cobra.Command {
 			Use:   "recover SHARD",
 			Short: "Let a shard continue after most of its copies have lost their data",
 			Long: `Let a shard continue after most of its copies have lost their data. The most advanced complete copy
-that answers becomes the leader. It may lack acknowledged writes, so first start every node that still has the
-data, and check the copies with cairn shard show.
+that answers becomes the leader, even if it is an observer or a learner. It may lack acknowledged writes, so first
+start every node and database that still has the data, and check the copies with cairn shard show.
+
+The other copies set their data aside, also if they return later, and copy the new leader. They need disk space for
+both. cairn events --kind possible-loss,copy-unknown shows what was kept.
 
 In a group with witnesses, use this command when all copies that were in sync are lost.
 

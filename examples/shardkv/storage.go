@@ -130,6 +130,9 @@ func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 func (d *DB) Drop(_ context.Context, id shard.ID) error {
 	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
+	if r.meta.Exists && r.predatesRecovery() {
+		r.setTailAside(0)
+	}
 	b := d.pebble.NewBatch()
 	eraseExtents(b, r.extents()...)
 	r.retire(b)

@@ -83,6 +83,8 @@ func (p *pass) changeCopies(c *kvpb.ChangeCopies) (cmdResult, error) {
 func (p *pass) checkChangeOfSet(next *metapb.RangeDescriptor) error {
 	switch leader := p.desc.ShardLeader; {
 	case !desc.HasInSyncSet(p.desc) || leader == nil:
+	case p.desc.Shard.Forked && len(next.Replicas) == len(p.desc.Replicas) && !desc.Joint(next):
+		// A recovery promotes the copy that holds most, and removes no replica.
 	case !p.proposedInOpenEpoch():
 		return fmt.Errorf("%s: the replicas cannot change while the shard has no leader", p.id)
 	case desc.Replica(next, base.ReplicaID(leader.ReplicaId)) == nil:
@@ -131,13 +133,17 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 		next.Upstream, next.PromotedAt = "", c.PromotedAt
 	}
 	// Data loss can be accepted only while the current epoch has no leader. Otherwise the setting would apply to some
-	// future failover.
-	if c.AcceptLoss != nil {
+	// future failover. A fork cannot be taken back, because the storages may have seen its epoch.
+	if c.AcceptLoss != nil && !next.Forked {
 		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) && next.Upstream == "" &&
 			!desc.IsStopped(p.desc) && p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
 	}
 	if !proto.Equal(next, p.desc.Shard) {
 		p.desc = desc.WithShardSettings(p.desc, next)
+	}
+	hasHistory := p.desc.ShardLeader != nil || next.PromotedAt != nil
+	if c.Fork && next.AcceptLoss && !next.Forked && hasHistory {
+		p.desc = desc.Fork(p.desc)
 	}
 	return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
 }

@@ -33,7 +33,7 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 	next.Generation += RecoveryStep
 	next.Recovery++
 	next.Frozen, next.Absorbing = nil, 0
-	id := d.GetNextReplicaId() + RecoveryStep
+	id := firstIDAfterRecovery(d)
 	next.Replicas = []*metapb.Replica{{ReplicaId: id, NodeId: uint64(node), Role: voter}}
 	next.NextReplicaId = id + 1
 	if HasInSyncSet(next) && next.ShardLeader != nil {
@@ -41,7 +41,7 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 	}
 	if next.Shard != nil {
 		next.Shard.PromotedAt, next.Shard.MinCopies = nil, 0 // the surviving copy must lead, alone and with what it has
-		next.Shard.Unsettled = false
+		next.Shard.Unsettled, next.Shard.Forked = false, false
 	}
 	if mark := next.Shard.GetReplacement(); mark != nil && mark.State != Switched {
 		mark.State = Discarded
@@ -50,6 +50,17 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 		l.Prepared = []uint64{id} // the storage may not have switched yet
 	}
 	return next, nil
+}
+
+// Fork counts a recovery of a shard whose range has kept its quorum, and whose operator has accepted a loss. The next
+// leader may lack acknowledged writes. A storage sees that in the epoch, and the node of a removed replica in its
+// tombstone (RecoveriesBefore), so both keep the data that the recovery supersedes.
+func Fork(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
+	next := successor(d)
+	next.Recovery++
+	next.NextReplicaId = firstIDAfterRecovery(d)
+	next.Shard.Forked = true
+	return next
 }
 
 // RecoveriesBefore returns how often the range of a shard had been recovered when it assigned a replica ID.
@@ -72,4 +83,10 @@ func HasQuorum(d *metapb.RangeDescriptor, alive func(base.NodeID) bool) bool {
 		}
 	}
 	return 2*votes[0] > all[0] && 2*votes[1] > all[1]
+}
+
+// firstIDAfterRecovery returns a replica ID from which RecoveriesBefore can tell the new count of recoveries. A merge
+// may have raised that count without raising the IDs.
+func firstIDAfterRecovery(d *metapb.RangeDescriptor) uint64 {
+	return max(d.GetNextReplicaId(), d.GetRecovery()*RecoveryStep) + RecoveryStep
 }

@@ -90,3 +90,11 @@ func TestHasQuorum(t *testing.T) {
 		}
 	}
 }
+
+// A merge with a recovered shard raises the count of recoveries, but not the IDs.
+func TestIDsShowRecoveryAfterMerge(t *testing.T) {
+	d := desc.Fork(&metapb.RangeDescriptor{Recovery: 1, NextReplicaId: 4, Shard: &metapb.ShardSettings{}})
+	if got := desc.RecoveriesBefore(base.ReplicaID(d.NextReplicaId)); got != 2 {
+		t.Errorf("got %d recoveries before replica %d, want 2", got, d.NextReplicaId)
+	}
+}

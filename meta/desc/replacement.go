@@ -58,6 +58,7 @@ func Switch(
 ) *metapb.RangeDescriptor {
 	next := WithMark(d, &metapb.ReplacementMark{Id: l.Id, State: Switched})
 	next.Shard.Lineage, next.Shard.PromotedAt, next.Shard.AcceptLoss = l, nil, false
+	next.Shard.Forked = false
 	next.ShardLeader = &metapb.ShardLeader{
 		Epoch:     l.FirstEpoch - 1,
 		ReplicaId: source.ReplicaId,

@@ -55,6 +55,9 @@ func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.R
 	if BeginsLineage(d) { // no majority may have the new data yet, and a copy with only a part of it must not lead
 		next.Shard.PromotedAt = l.Position
 	}
+	if d.Shard.GetForked() { // the other copies set their data aside, so they no longer vouch for any position
+		next.Shard.Forked, next.Shard.PromotedAt = false, l.Position
+	}
 	if ConvertingAcks(d) { // the new leader must not wait for its predecessor
 		for _, r := range next.Replicas {
 			r.Sync = Out

@@ -1,8 +1,6 @@
 package leadership
 
 import (
-	"slices"
-
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -35,14 +33,4 @@ func (c *Copy) disqualifyUncut(d *metapb.RangeDescriptor) {
 			}
 		}
 	}
-}
-
-// awaitsLateCut reports whether an empty copy must not lead yet, although an operator has accepted a loss. A live node
-// that has not answered may be cutting the last data from its copy of the previous shard.
-func (c *Copy) awaitsLateCut(f Facts, best Held) bool {
-	settings := f.Descriptor.GetShard()
-	return settings.GetAcceptLoss() && settings.Origin != nil && best.Position == (Position{}) &&
-		slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
-			return isVoter(r) && f.reaches(idOf(r)) && !c.voterHasAnswered(f, idOf(r))
-		})
 }

@@ -69,6 +69,10 @@ type Held struct {
 	Heard   Position // latest position of its leader that the copy knows
 
 	LeadDelay time.Duration // estimate of the time that the copy needs before it can serve
+
+	// Failure says why the storage has not answered. It is set only after an accepted loss, when such a copy may have
+	// to count as empty. The other fields are then zero.
+	Failure string
 }
 
 // Check returns an error if h is impossible, given the descriptor of the range's leader. The caller must then ignore
@@ -136,6 +140,7 @@ const (
 	Resign                 // make any replica the Successor that could take over; until there is one, Reason applies
 	Stop                   // stop the local copy for a split or merge, then call OnStoppedForCut
 	Settle                 // propose that the new shard has settled in Epoch
+	Promote                // propose Descriptor, in which a learner or an observer is one step closer to voting
 )
 
 // Step is the next step of a copy.
@@ -150,6 +155,8 @@ type Step struct {
 	// Reason says what the copy waits for in an Idle or Fence step, and why leadership moves in a Transfer step.
 	// In other steps, it explains a change of the in-sync set.
 	Reason string
+
+	Descriptor *metapb.RangeDescriptor // only in a Promote step
 }
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
@@ -165,6 +172,7 @@ type Copy struct {
 	failedGeneration    uint64                  // the latest generation whose Confirm has failed
 	avoidBannedUntil    base.Instant            // see banPatience
 	compareUntil        base.Instant            // see comparePatience
+	retryFailedUntil    base.Instant            // see lossPatience
 	yieldedAt           *Position               // where the copy stopped for a hand-over, or nil
 	transfers           int                     // transfer attempts since the epoch ended
 	peers               map[base.ReplicaID]*peerHistory
@@ -227,17 +235,10 @@ func (c *Copy) Next(f Facts) Step {
 		return c.fenceAsCandidate(f)
 	case !f.Leads:
 		return c.follow(f, last)
-	case last == nil && f.Descriptor.GetShard().GetPromotedAt() != nil:
-		return c.succeedUpstream(f)
-	case last.GetEpoch() < epoch && pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
-		return c.transfer(f, pinnedLeader(f.Descriptor), desc.ShardPaused)
-	case last.GetEpoch() < epoch && c.shouldReturn(f, last):
-		c.returnedAfter = last.Epoch
-		return c.transfer(f, base.ReplicaID(last.ReplicaId), "it led before the shard was stopped")
-	case last.GetEpoch() < epoch && desc.HasInSyncSet(f.Descriptor):
-		return c.takeOverSet(f)
+	case last.GetEpoch() < epoch && c.acceptLoss && !f.Descriptor.Shard.Dataless:
+		return c.electAfterLoss(f, last)
 	case last.GetEpoch() < epoch:
-		return c.takeOver(f, last)
+		return c.elect(f, last)
 	case last.Closed:
 		return c.handOver(f, "planned hand-over")
 	case epoch <= c.endedEpoch:
@@ -261,6 +262,22 @@ func (c *Copy) Next(f Facts) Step {
 		return Step{Action: Stop, Epoch: epoch}
 	}
 	return c.followPolicy(f)
+}
+
+// elect returns the next step of a range's leader whose epoch has not been opened yet.
+func (c *Copy) elect(f Facts, last *metapb.ShardLeader) Step {
+	switch {
+	case last == nil && f.Descriptor.GetShard().GetPromotedAt() != nil:
+		return c.succeedUpstream(f)
+	case pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
+		return c.transfer(f, pinnedLeader(f.Descriptor), desc.ShardPaused)
+	case c.shouldReturn(f, last):
+		c.returnedAfter = last.Epoch
+		return c.transfer(f, base.ReplicaID(last.ReplicaId), "it led before the shard was stopped")
+	case desc.HasInSyncSet(f.Descriptor):
+		return c.takeOverSet(f)
+	}
+	return c.takeOver(f, last)
 }
 
 // follow makes the copy follow the shard's leader, but only a leader of the current term. The copy may have promised to
@@ -299,9 +316,6 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	best := c.prefer(f, mostAdvanced)
 	if reason := c.adoptionBlocker(f); reason != "" {
 		best, wait = 0, reason
-	}
-	if best != 0 && c.awaitsLateCut(f, c.answers[best]) {
-		best, wait = 0, "the best copy is empty, and a running node has not reported what it holds"
 	}
 	if step, ok := c.avoidBanned(f, best); ok {
 		return step
@@ -551,35 +565,6 @@ func (c *Copy) Serves(f Facts) bool {
 func (c *Copy) Confirmed(f Facts) bool {
 	return (c.Serves(f) || c.isElected(f)) && c.confirmedGeneration >= f.Descriptor.Generation &&
 		!desc.ConvertingAcks(f.Descriptor)
-}
-
-// PossibleLoss describes the acknowledged writes that the new leader l may lack, or returns "" if it has all of them.
-// before is the descriptor that still names the previous leader.
-func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string {
-	last, position, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
-	var cause string
-	switch {
-	case last == nil || DatabaseElects(before) || desc.BeginsLineage(before):
-		return ""
-	case last.Epoch>>termBits < before.Recovery:
-		cause = "the range was recovered without a quorum"
-	case yielded(last) && position == PositionOf(last.Position):
-		return ""
-	case desc.Replica(before, base.ReplicaID(l.ReplicaId)).GetSync() == desc.InSync:
-		return ""
-	case before.Shard.GetAcceptLoss():
-		cause = "an operator accepted the loss of copies"
-	case before.Shard.GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC:
-		cause = "failover with asynchronous replication"
-	default:
-		return ""
-	}
-	if heard.Compare(position) > 0 {
-		return fmt.Sprintf("%s: the new leader is at offset %d, and its predecessor had reached at least %d",
-			cause, position.Offset, heard.Offset)
-	}
-	return fmt.Sprintf("%s: the new leader is at offset %d, and the position of its predecessor is unknown",
-		cause, position.Offset)
 }
 
 // PositionOf decodes a position.

@@ -18,6 +18,9 @@ const (
 	// comparePatience is how long a restarted copy waits for the positions of the other copies that are in sync. It
 	// allows for several attempts, and prolongs the outage if the database of such a copy is down while its node is up.
 	comparePatience = time.Second
+	// lossPatience is how long an election after an accepted loss keeps asking a storage that returns errors, before it
+	// continues without that copy. It outlasts the restart of a storage agent.
+	lossPatience = 10 * time.Second
 	// lostLeaders is how many numbers of ShardLeader.History a recovery skips. The lost nodes may have elected leaders
 	// that no survivor has heard of, and an archive still has their logs. It is small, because PostgreSQL needs a file
 	// for each skipped timeline.

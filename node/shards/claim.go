@@ -118,6 +118,7 @@ func (s *Shards) reserve(c *localCopy, replica, generation uint64) (*metapb.Shar
 	s.owners[c.shardName] = c
 	r := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
 	r.Lineage, r.Replacement = c.record.GetLineage(), c.record.GetReplacement()
+	r.Recovery = c.record.GetRecovery()
 	if c.isPartitioned() {
 		if owner == nil {
 			c.slot.Store(table.FreeSlot())

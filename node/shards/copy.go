@@ -252,6 +252,8 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		return false, nil
 	case leadership.Settle:
 		return false, s.settle(ctx, c, f, next)
+	case leadership.Promote:
+		return false, s.promote(ctx, c, f, next)
 	case leadership.Transfer:
 		s.transfer(ctx, c, next)
 		return false, nil

@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -25,6 +26,17 @@ type fenceAnswer struct {
 	err     error
 }
 
+// problem returns why the replica may have to be asked again, or "".
+func (a fenceAnswer) problem(d *metapb.RangeDescriptor) string {
+	switch {
+	case a.err != nil:
+		return reasonOf(a.err)
+	case d.Shard.AcceptLoss && !a.held.Whole:
+		return cmp.Or(a.held.Failure, "it has no complete copy")
+	}
+	return ""
+}
+
 // fence makes several copies reject the former leader, and asks each how much data it holds. It returns when the
 // answers suffice to choose the next leader. If an operator has accepted the loss of copies, any majority may lack
 // writes, so fence waits for all replicas.
@@ -46,12 +58,14 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 		case a := <-answers:
 			id := base.ReplicaID(a.replica.ReplicaId)
 			pending = slices.DeleteFunc(pending, func(other base.ReplicaID) bool { return other == id })
-			if a.err != nil {
-				problems = append(problems, fmt.Sprintf("%s: %s", base.NodeID(a.replica.NodeId), reasonOf(a.err)))
+			if problem := a.problem(f.Descriptor); problem != "" {
+				problems = append(problems, fmt.Sprintf("%s: %s", base.NodeID(a.replica.NodeId), problem))
 			}
 			c.updateUnlessRestarted(func() {
 				if a.err == nil {
 					c.core.OnHeld(step.Epoch, id, a.held)
+				} else if f.Descriptor.Shard.AcceptLoss && !f.Descriptor.Shard.Dataless {
+					c.core.OnNoAnswer(step.Epoch, id)
 				} else if id == f.Replica {
 					c.core.OnOwnFenceFailed(step.Epoch)
 				}
@@ -105,6 +119,7 @@ func (s *Shards) fenceReplica(c *localCopy, f leadership.Facts, r *metapb.Replic
 		Whole:    resp.Whole,
 		History:  resp.History,
 		Heard:    leadership.PositionOf(resp.Heard),
+		Failure:  resp.Failure,
 	}
 	held.LeadDelay = max(0, time.Duration(resp.LeadDelayMicros)*time.Microsecond)
 	return fenceAnswer{r, held, held.Check(f.Descriptor)}
@@ -157,6 +172,10 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 		held.Whole = false
 	}
 	switch {
+	case err != nil && ctx.Err() != nil: // the storage is still working on its answer
+		return nil, err
+	case view.Descriptor.Shard.AcceptLoss && err != nil && !errors.Is(err, errLost):
+		return &nodepb.FenceResponse{Failure: reasonOf(err)}, nil
 	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole):
 		// The operator accepted the loss of this copy, so it counts as empty.
 		return &nodepb.FenceResponse{}, nil

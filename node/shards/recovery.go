@@ -7,13 +7,18 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/meta/claims"
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -48,16 +53,45 @@ func (s *Shards) SurveyCopies(ctx context.Context, survey *recoverypb.Survey) {
 	}
 }
 
+// promote commits one step of making a learner or an observer a voter, after an accepted loss.
+func (s *Shards) promote(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	cmd, change, err := apply.Change(f.Descriptor, step.Descriptor)
+	if err != nil {
+		return err
+	}
+	data, err := proto.Marshal(cmd)
+	if err != nil {
+		return err
+	}
+	s.cfg.Logger.Info("promoting a copy for a recovery", "shard", c.shardName, "reason", step.Reason)
+	_, err = s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Change: change, Term: f.Term})
+	return err
+}
+
+// markRecovered records that the storage has led or followed since the shard's latest recovery. From then on, the
+// storage is responsible for the superseded data, so a later move deletes the copy as usual.
+func (s *Shards) markRecovered(ctx context.Context, c *localCopy, d *metapb.RangeDescriptor) error {
+	if d.Recovery == 0 || !c.storesClaim() {
+		return nil
+	}
+	return c.withRecord(ctx, func() error {
+		if c.record == nil { // a cut has released the claim
+			return nil
+		}
+		return s.rewriteClaim(c, func(claim *metapb.ShardCopy) { claim.Recovery = d.Recovery })
+	})
+}
+
 // keepIfSuperseded releases the claim on a removed copy without deleting its data, if a recovery has removed it. Such a
 // copy may have writes that the recovered shard lacks. c.recordLock is held.
 func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
 	if c.group == nil || c.record.GetReplicaId() == 0 {
 		return nil
 	}
-	tombstone, err := s.store.Tombstone(c.id)
-	recoveries := desc.RecoveriesBefore(tombstone)
-	if err != nil || tombstone == store.MergedTombstone ||
-		recoveries <= desc.RecoveriesBefore(base.ReplicaID(c.record.ReplicaId)) {
+	recoveries, err := s.knownRecoveries(c)
+	if err != nil || recoveries <= max(c.record.Recovery, desc.RecoveriesBefore(base.ReplicaID(c.record.ReplicaId))) {
 		return err
 	}
 	if err := c.require(shard.Recovery); errors.Is(err, errDetached) {
@@ -80,6 +114,24 @@ func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
 		Message: "the shard was recovered from another copy; this one is kept",
 	})
 	return nil
+}
+
+// knownRecoveries returns how often the shard of a removed copy has been recovered. The replica's tombstone shows that,
+// unless the shard has split or merged since. Then the descriptors of its successors do.
+func (s *Shards) knownRecoveries(c *localCopy) (recoveries uint64, _ error) {
+	tombstone, err := s.store.Tombstone(c.id)
+	if tombstone != store.MergedTombstone {
+		recoveries = desc.RecoveriesBefore(tombstone)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.outdated != nil && c.outdated.step.Action == claims.Drop {
+		facts := claims.Facts{Claim: c.record, Descriptors: c.outdated.basis}
+		for _, d := range facts.Cover() {
+			recoveries = max(recoveries, d.Recovery)
+		}
+	}
+	return recoveries, err
 }
 
 // checkObserversReached returns an error if the node has just started, and has not heard from the observers of a shard.

@@ -129,7 +129,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 			Message: "the storage no longer has the data, and copies it again",
 		})
 	}
-	return nil
+	return s.markRecovered(ctx, c, f.Descriptor)
 }
 
 // lead opens the copy for clients. If the storage fails, the epoch ends, and another copy gets the chance to lead.
@@ -156,6 +156,9 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	}
 	// Mark the copy only after Lead has succeeded. Otherwise a copy that was never created would count as lost.
 	if _, err := s.markMayAck(ctx, c, f.Replica); err != nil {
+		return err
+	}
+	if err := s.markRecovered(ctx, c, f.Descriptor); err != nil {
 		return err
 	}
 	s.monitors[c.group].resizer.onLeading(c, f.Descriptor)
