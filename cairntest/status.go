@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/dial"
 )
 
 // statusTimeout limits a request for the state of all nodes.
@@ -22,7 +23,7 @@ func (c *Cluster) status(ctx context.Context) (*clusterpb.StatusResponse, error)
 	defer cancel()
 	failed := []error{errors.New("no running node returned the cluster status")}
 	for _, a := range c.runningAddresses() {
-		conn, err := grpc.NewClient(a, grpc.WithTransportCredentials(c.credentials()), grpc.WithNoProxy())
+		conn, err := dial.Direct(a, grpc.WithTransportCredentials(c.credentials()))
 		if err != nil {
 			return nil, err
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -165,7 +166,7 @@ func (c *Client) callAnyNode(
 		t.lastAddr = n.addr
 		var from peer.Peer
 		err = f(metadata.AppendToOutgoingContext(ctx, base.RouteHeader, location{}.hint()),
-			clusterpb.NewClusterClient(n.grpcConn), grpc.Peer(&from), noReplay)
+			clusterpb.NewClusterClient(n.grpcConn), grpc.Peer(&from), dial.NoReplay)
 		if err == nil {
 			return nil
 		}

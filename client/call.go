@@ -18,6 +18,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/meta/route"
 )
 
@@ -118,7 +119,7 @@ func (c *Client) attempt(ctx context.Context, r *call, t *retryState) error {
 		from    peer.Peer // set once the request has a stream on a connection, and may take effect
 	)
 	ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, r.keyspace, base.RouteHeader, loc.hint())
-	err = r.invoke(ctx, n.grpcConn, grpc.Trailer(&trailer), grpc.Peer(&from), noReplay)
+	err = r.invoke(ctx, n.grpcConn, grpc.Trailer(&trailer), grpc.Peer(&from), dial.NoReplay)
 	reported := c.updateRoutes(r.keyspace, loc, trailer)
 	if from.Addr != nil {
 		c.stats.sent.Add(1)

@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/keepalive"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
+	"github.com/cairndb/cairn/internal/dial"
 )
 
 // conns holds one connection per node address, opened on first use. gRPC idles unused connections. If there are too
@@ -51,7 +51,7 @@ func (c *conns) acquire(addr string) (*conn, error) {
 		if len(c.byAddr) >= maxNodes {
 			c.evict()
 		}
-		cc, err := grpc.NewClient(addr, c.options()...)
+		cc, err := dial.Monitored(addr, dial.Config{Credentials: c.cfg.Credentials}, c.options()...)
 		if err != nil {
 			return nil, err
 		}
@@ -84,7 +84,7 @@ func (c *conns) evict() {
 	}
 }
 
-// options returns the dial options of a new connection. Together with noReplay, they disable gRPC's retries of
+// options returns the dial options of a new connection. Together with dial.NoReplay, they disable gRPC's retries of
 // requests that were sent: outcome.go alone decides what may be resent.
 func (c *conns) options() []grpc.DialOption {
 	options := slices.Clone(c.cfg.DialOptions)
@@ -93,10 +93,7 @@ func (c *conns) options() []grpc.DialOption {
 		options = append(options, grpc.WithChainUnaryInterceptor(sender.Intercept))
 	}
 	return append(options,
-		grpc.WithTransportCredentials(c.cfg.Credentials),
-		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),
-		grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
 				BaseDelay:  base.ReconnectMin,
@@ -105,10 +102,6 @@ func (c *conns) options() []grpc.DialOption {
 				MaxDelay:   base.ReconnectMax,
 			},
 			MinConnectTimeout: c.cfg.DialTimeout,
-		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{
-			Time:    base.PeerKeepAlive,
-			Timeout: base.PeerKeepAliveTimeout,
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes),
 			grpc.MaxCallSendMsgSize(base.MaxFrameBytes)),

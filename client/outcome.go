@@ -5,7 +5,6 @@ import (
 	"errors"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -22,11 +21,6 @@ const (
 	reads  effect = iota // no effect: may be resent at any time
 	writes               // may be resent only if it certainly had no effect
 )
-
-// noReplay keeps gRPC from repeating a request that it has sent. Even with retries disabled, gRPC does that after the
-// error REFUSED_STREAM, which promises that the request had no effect (RFC 9113, section 8.7). But HAProxy 2.6 also
-// sends that error for requests that it has forwarded, so a write would take effect twice.
-var noReplay = grpc.MaxRetryRPCBufferSize(0)
 
 // errDraining equals gRPC's error for a request that came too late for a connection that the peer closes with GOAWAY.
 // The peer has ignored that request.

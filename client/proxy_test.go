@@ -28,13 +28,18 @@ func serveFrames(conn net.Conn, answer func(f *http2.Framer, stream uint32) erro
 	}
 }
 
-// A write is sent again after a GOAWAY that excludes it, but not after REFUSED_STREAM. See noReplay.
+// A write is sent again after a GOAWAY that excludes it, but not after REFUSED_STREAM. See dial.NoReplay.
 func TestRefusedStreamIsAmbiguous(t *testing.T) {
 	const goAways = 2 // gRPC by itself repeats only the first attempt
 	for name, write := range map[string]func(*Client) error{
 		"put": func(c *Client) error {
 			_, err := c.Put(t.Context(), "key", nil /* value */)
 			return err
+		},
+		"routed put": func(c *Client) error {
+			_, conn := dialCopies(t, c.cfg.Endpoints...)
+			defer conn.Close()
+			return putKey(t.Context(), conn)
 		},
 		"split": func(c *Client) error {
 			_, _, err := c.SplitRange(t.Context(), "orders", "key")

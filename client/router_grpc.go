@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
 
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -37,7 +38,8 @@ const (
 // or Canceled, its error is [*Ambiguous].
 //
 // A stream needs [Router.WithRequest]. It goes to the leader in the map, and is not retried. A call or stream that uses
-// the context of an attempt of [Router.Do] goes to the target of that attempt, once.
+// the context of an attempt of [Router.Do] goes to the target of that attempt, once. Behind an HTTP/2 proxy, open a
+// stream that writes with grpc.MaxRetryRPCBufferSize(0), or gRPC itself may send its messages again.
 //
 // The connection dials each copy on first use. TLS verifies the host name in the copy's endpoint.
 func (r *Router) DialOption() grpc.DialOption { return grpc.WithChainUnaryInterceptor(r.invoke) }
@@ -115,7 +117,7 @@ func (r *Router) invoke(
 	}
 	send := func(ctx context.Context, _ Target) error {
 		var to peer.Peer // gRPC fills it in if the call has got a stream on a connection
-		err := invoker(ctx, method, message, reply, conn, append(slices.Clip(opts), grpc.Peer(&to))...)
+		err := invoker(ctx, method, message, reply, conn, append(slices.Clip(opts), grpc.Peer(&to), dial.NoReplay)...)
 		return attemptError(ctx, err, to.Addr != nil)
 	}
 	if to, ok := ctx.Value(targetKey{}).(routedTarget); ok && to.router == r {
@@ -180,7 +182,7 @@ func attemptError(ctx context.Context, err error, sent bool) error {
 	switch code := st.Code(); {
 	case code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled:
 		return err
-	case sent:
+	case sent && !errors.Is(err, errDraining):
 		return &Ambiguous{Cause: err}
 	case code == codes.Canceled && ctx.Err() == nil: // the connection was closed
 		return err

@@ -13,12 +13,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/dial"
 )
 
 var errNoAddress = errors.New("unknown address")
@@ -190,11 +190,11 @@ func (p *peer) connectAndSend(q *queue) error {
 	if !ok {
 		return errNoAddress
 	}
-	var options []grpc.DialOption
+	var onError func(error)
 	if q.class == Support && p.transport.cfg.OnRefused != nil {
-		options = p.reportRefusals()
+		onError = p.reportRefusal
 	}
-	conn, err := p.transport.dial(address, options...)
+	conn, err := p.transport.dial(address, onError)
 	if err != nil {
 		return err
 	}
@@ -249,23 +249,22 @@ func (p *peer) connectAndSend(q *queue) error {
 }
 
 // dial returns a connection, which is established when its first stream is opened. gRPC's reconnect backoff is short,
-// because peer.run adds its own backoff.
-func (t *GRPC) dial(address string, overrides ...grpc.DialOption) (*grpc.ClientConn, error) {
+// because peer.run adds its own backoff. onError, if set, receives the errors of the socket.
+func (t *GRPC) dial(address string, onError func(error)) (*grpc.ClientConn, error) {
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(t.cfg.Credentials),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: base.ReconnectMin, Multiplier: 2, MaxDelay: base.ReconnectMax},
 			MinConnectTimeout: base.ConnectTimeout,
-		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{
-			Time:    base.PeerKeepAlive,
-			Timeout: base.PeerKeepAliveTimeout,
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(base.MaxFrameBytes+RequestOverheadBytes),
 			grpc.MaxCallSendMsgSize(base.MaxFrameBytes+RequestOverheadBytes)),
 		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
 	}
-	return grpc.NewClient("passthrough:///"+address, append(options, overrides...)...)
+	if onError != nil {
+		options = append(options, withDialErrors(onError))
+	}
+	cfg := dial.Config{Credentials: t.cfg.Credentials, OnReadError: onError}
+	return dial.Monitored("passthrough:///"+address, cfg, options...)
 }
 
 func (p *peer) takeAll(q *queue) [][]byte {
@@ -320,7 +319,7 @@ func (p *peer) connection(kind StreamKind) (*grpc.ClientConn, error) {
 	if c.ClientConn != nil && c.address == address {
 		return c.ClientConn, nil
 	}
-	conn, err := p.transport.dial(address)
+	conn, err := p.transport.dial(address, nil /* onError */)
 	if err != nil {
 		return nil, err
 	}

@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/shard"
 )
@@ -188,7 +189,12 @@ func call[T any](
 ) (resp T, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{r.ClientURL}, Context: ctx, Logger: zap.NewNop()})
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints:   []string{r.ClientURL},
+		Context:     ctx,
+		Logger:      zap.NewNop(),
+		DialOptions: []grpc.DialOption{grpc.WithNoProxy()},
+	})
 	if err != nil {
 		return resp, err
 	}

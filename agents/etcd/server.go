@@ -178,6 +178,7 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 		// The strict check refuses a learner while a voter is down; view.remove checks the quorum instead.
 		"--strict-reconfig-check=false",
 	}, flags)...)
+	cmd.Env = append(os.Environ(), "NO_PROXY=*") // the members must reach each other directly
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, stopTimeout
 	cmd.SysProcAttr = platform.DependentChild() // no server outlives its agent

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
 )
@@ -117,6 +118,7 @@ func (h *hostFlag) dial() (*grpc.ClientConn, error) {
 			grpc.WithStreamInterceptor(h.notice.stream),
 		}
 	}
+	opts = append(opts, grpc.WithDefaultCallOptions(dial.NoReplay)) // --host may be a proxy
 	connect := membership.DialWith
 	if h.isStore() {
 		connect = node.DialAdmin

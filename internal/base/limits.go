@@ -40,9 +40,6 @@ const (
 	ReconnectMax = 2 * time.Second
 	// ConnectTimeout limits one connection attempt. A lost SYN is retransmitted after 1 s.
 	ConnectTimeout = 3 * time.Second
-	// PeerKeepAlive and PeerKeepAliveTimeout detect dead connections. gRPC permits at most one ping per 10 s.
-	PeerKeepAlive        = 10 * time.Second
-	PeerKeepAliveTimeout = 3 * time.Second
 
 	// DepartureTimeout is how long a decommissioned node may take to finish its clients' requests, and how long the
 	// other nodes keep its connections open. It allows one heartbeat, by which the node learns that it has left, plus

@@ -38,6 +38,7 @@ var clockAllowed = map[string]string{
 	"client/pause.go":           "backoff between retries, with jitter against synchronized clients",
 	"internal/batch/sender.go":  "a client renews its streams, and pauses after one has broken",
 	"internal/batch/stream.go":  "a call carries the time until its deadline",
+	"internal/dial/monitor.go":  "pings a peer that has been silent",
 	"shard/owner.go":            "runs the functions of a service, with a watchdog and backoff",
 	"shard/ownership.go":        "an owner waits for its lease",
 	"transport/peer.go":         "backoff before a reconnect, with jitter against synchronized nodes",
@@ -111,6 +112,21 @@ func ruleSleep(t *tree) (found []finding) {
 			}
 		}
 	}
+	return found
+}
+
+// ownDialers may build gRPC connections. Except for internal/dial, they stand for the programs of Cairn's users.
+var ownDialers = []string{"internal/dial", "examples", "bench", "linearizability"}
+
+// ruleDial: one package builds all gRPC connections, so that none lacks an option.
+func ruleDial(t *tree) (found []finding) {
+	banned := []string{"NewClient", "Dial", "DialContext", "WithKeepaliveParams", "KeepaliveParams"}
+	t.written(func(s *source) {
+		if !underAny(s.dir, ownDialers) {
+			found = append(found, t.calls(s, "google.golang.org/grpc", banned,
+				"use internal/dial, which ignores HTTPS_PROXY and the wall clock")...)
+		}
+	})
 	return found
 }
 

@@ -17,7 +17,7 @@ var layers = []struct {
 }{
 	{layer: 0, packages: []string{"api"}},
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/invariants", "internal/tidy"}},
-	{layer: 0, packages: []string{"internal/previous"}},
+	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
 	{layer: 0, packages: []string{"internal/base"}},
 	{layer: 0, packages: []string{"internal/openfiles", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},

@@ -19,6 +19,7 @@ var rules = []struct {
 	{"core", textOnly(ruleCore)},
 	{"clock", textOnly(ruleClock)},
 	{"sleep", textOnly(ruleSleep)},
+	{"dial", textOnly(ruleDial)},
 	{"error text", textOnly(ruleErrorText)},
 	{"init", textOnly(ruleInit)},
 	{"unfinished", textOnly(ruleUnfinished)},

@@ -66,6 +66,9 @@ func TestRules(t *testing.T) {
 		{"clock", src("transport/a.go", "transport", "import \"math/rand/v2\"\nvar r = rand.New(nil)"), ""},
 		{"clock", src("node/a.go", "node", "import \"time\"\nvar t = time.Now()"), ""},
 
+		{"dial", src("node/a.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), "HTTPS_PROXY"},
+		{"dial", src("node/a_test.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), ""},
+
 		{"sleep", src("node/a_test.go", "node", "import \"time\"\nfunc f() { time.Sleep(1) }"), "wait for the event"},
 		{"sleep", src("node/a.go", "node", "import t \"time\"\nfunc f() { t.Sleep(1) }"), "wait for the event"},
 		{"sleep",

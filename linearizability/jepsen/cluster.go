@@ -84,7 +84,6 @@ type Cluster struct {
 	choresStarted, choresEnded atomic.Int64
 
 	clocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
-	clockWentBack   atomic.Bool // a correction has set the clock of a machine back
 
 	mu         sync.Mutex
 	operations operationCounts

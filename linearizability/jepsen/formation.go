@@ -56,14 +56,7 @@ func (c *Cluster) formCluster(ctx context.Context) error {
 			return nil
 		})
 	}
-	err := all.Wait()
-	// The steps that follow make a single attempt each, so no fault may be active. A clock that was set back remains a
-	// fault for one period of gRPC's keep-alive, which may close a healthy connection until then
-	// (docs/reference/known-problems.md).
-	if c.clockWentBack.Load() {
-		sleep(ctx, base.PeerKeepAlive+base.PeerKeepAliveTimeout)
-	}
-	return err
+	return all.Wait()
 }
 
 func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error) {

@@ -243,11 +243,8 @@ func setClocks(choose chooseNodes) beginFunc {
 		}
 		c.clocksWereWrong.Store(true)
 		return fmt.Sprintf("the clocks of %s are wrong by %v", c.names(chosen), wrongBy), func(context.Context) error {
-			for k, i := range chosen {
+			for _, i := range chosen {
 				c.machines[i].SetClock(0)
-				if wrongBy[k] > 0 {
-					c.clockWentBack.Store(true)
-				}
 			}
 			return nil
 		}, err

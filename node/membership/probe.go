@@ -9,17 +9,16 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/dial"
 )
 
 // Dialer opens a connection to a node without waiting until it is established.
 type Dialer func(address string) (*grpc.ClientConn, error)
 
-// Dial is the Dialer of a cluster without TLS. It ignores the proxy settings of the environment, because the nodes of a
-// cluster must reach each other directly.
+// Dial is the Dialer of a cluster without TLS.
 func Dial(address string) (*grpc.ClientConn, error) { return DialWith(address) }
 
 // DialerWith returns the Dialer that uses the given credentials.
@@ -32,13 +31,8 @@ func DialerWith(creds credentials.TransportCredentials) Dialer {
 
 // DialWith is like Dial, with additional options, which may replace the credentials.
 func DialWith(address string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
-	defaults := []grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithNoProxy(),
-		grpc.WithDisableServiceConfig(), // its TXT lookup would wait for DNS even if the name is in /etc/hosts
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes)),
-	}
-	return grpc.NewClient(address, append(defaults, opts...)...)
+	limit := grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes))
+	return dial.Direct(address, append([]grpc.DialOption{limit}, opts...)...)
 }
 
 // uuidLen is the length of a store's uuid in bytes.

@@ -12,10 +12,10 @@ import (
 	"sync/atomic"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -39,9 +39,8 @@ type web struct {
 // the server. SetHTTPHandler must be called before Serve, at most once.
 func (s *Server) SetHTTPHandler(newHandler func(*grpc.ClientConn) (http.Handler, error)) error {
 	inner := bufconn.Listen(gatewayPipeBytes)
-	conn, err := grpc.NewClient("passthrough:///this-node", append(forwardingCaller(),
+	conn, err := dial.Direct("passthrough:///this-node", append(forwardingCaller(),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return inner.DialContext(ctx) }),
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(gatewayWindowBytes), grpc.WithStaticConnWindowSize(base.ServerWindowBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32)),
 	)...)

@@ -22,9 +22,6 @@ const (
 	streamWorkers = 256
 	// clientKeepAliveMin is the minimum interval of a client's pings. etcd's default (--grpc-keepalive-min-time).
 	clientKeepAliveMin = 5 * time.Second
-	// clientKeepAliveEvery and clientKeepAliveWait detect dead client connections. etcd's defaults.
-	clientKeepAliveEvery = 2 * time.Hour
-	clientKeepAliveWait  = 20 * time.Second
 	// firstBytesTimeout limits how long a new connection may stay silent. Clients send at once, and lost packets are
 	// retransmitted within seconds. undecidedConnections limits the silent connections, some KiB each; further ones are
 	// closed.

@@ -35,6 +35,7 @@ import (
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
@@ -167,11 +168,7 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.InitialWindowSize(base.ServerWindowBytes),
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
-		grpc.KeepaliveParams(keepalive.ServerParameters{
-			Time:             clientKeepAliveEvery,
-			Timeout:          clientKeepAliveWait,
-			MaxConnectionAge: cfg.ConnectionAge,
-		}),
+		dial.ServerKeepalive(cfg.ConnectionAge),
 		grpc.ForceServerCodecV2(batch.Codec{CodecV2: newCodec(&s.traffic)}),
 		grpc.InTapHandle(s.checkBeforeRead),
 		grpc.UnaryInterceptor(s.interceptUnary),

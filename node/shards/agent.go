@@ -13,12 +13,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
@@ -60,7 +60,7 @@ func newAgent(g *Group, s *store.Store) (a *agent, err error) {
 		configuring: semaphore.NewWeighted(1),
 	}
 	retry := backoff.Config{BaseDelay: base.RetryMin, Multiplier: 2, Jitter: 0.2, MaxDelay: base.RetryMax}
-	a.conn, err = grpc.NewClient("unix:"+g.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
+	a.conn, err = dial.Direct("unix:"+g.Socket,
 		grpc.WithUnaryInterceptor(a.inSession),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.Timeout}))

@@ -22,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/shard"
 )
@@ -84,7 +85,11 @@ func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (
 		return errors.Join(err, l.Close())
 	}
 	a := &server{storage: s, file: file, requests: map[*atomic.Uint64]shard.ID{}, notified: map[uint32]bool{}}
-	rpc := grpc.NewServer(grpc.UnaryInterceptor(a.inSession), grpc.WaitForHandlers(true))
+	rpc := grpc.NewServer(
+		grpc.UnaryInterceptor(a.inSession),
+		grpc.WaitForHandlers(true),
+		dial.ServerKeepalive(0 /* maxAge */),
+	)
 	defer rpc.Stop()
 	agentpb.RegisterAgentServer(rpc, a)
 	failed := make(chan error, 1)

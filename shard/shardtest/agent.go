@@ -13,11 +13,11 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -75,7 +75,7 @@ func throughAgent(open func(string, string, net.Listener) (Agent, error)) func(s
 
 func (r *remote) attach(socket string) (err error) {
 	retry := backoff.Config{BaseDelay: pollInterval, Multiplier: 1, MaxDelay: pollInterval}
-	r.conn, err = grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
+	r.conn, err = dial.Direct("unix:"+socket,
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: checkTimeout}))
 	if err != nil {
 		return err
