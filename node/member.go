@@ -4,6 +4,7 @@ import (
 	"path/filepath"
 
 	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
@@ -275,6 +276,9 @@ func (n *Node) startMember(m *member) error {
 		Console:     m.console,
 		RoundTrip:   m.store.RoundTrip,
 		Bundle:      n.bundleFiles(m),
+		Warnings: []func() []*clusterpb.Warning{
+			n.creds.Warnings,
+		},
 	})
 	m.ops.Start() // after Provide, because it asks the server for the status of the cluster
 	m.console.Start()

@@ -220,6 +220,7 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 		EtcdVersion: server.EtcdVersion,
 		Calls:       n.server.CallCounts(),
 		Keyspaces:   n.server.KeyspaceCounts(),
+		Expiries:    n.creds.Expiries(),
 	}
 	r.LogLinesDropped, r.ClockOffset = n.log.Dropped(), n.clock.Offset()
 	r.Healthy, r.Unhealthy = n.http.HealthChecks()

@@ -19,6 +19,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/server"
 )
 
@@ -208,7 +209,7 @@ func exitCodeReference(root *cobra.Command) string {
 
 // metricSections assigns each metric to the first section whose pattern matches its name.
 var metricSections = []struct{ title, pattern string }{
-	{"This node", `^cairn_(build|node|clock|cpu|timer|log|events)_`},
+	{"This node", `^cairn_(build|node|certificates?|clock|cpu|timer|log|events)_`},
 	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases)`},
 	{"Shards of your database", `^cairn_shard_`},
 	{"Requests and client leases", `^cairn_(keyspace|put|requests|client)_|^grpc_`},
@@ -223,6 +224,7 @@ func metricReference(t *testing.T) string {
 	reading := &server.MetricsSnapshot{
 		Calls:     []server.CallCount{{Kind: "unary"}},
 		Keyspaces: []server.KeyspaceCount{{}},
+		Expiries:  []authn.Expiry{{Kind: "node"}},
 		Member: &server.Member{
 			Load:        &metapb.NodeLoad{},
 			Quota:       1,

@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/wrong-clock.md
+      - alert: CairnCertificateExpiring
+        expr: cairn_certificates_expiring > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} or of its clients expires soon. cairn status names it."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/certificate-expires.md
       - alert: CairnLogLinesDropped
         expr: increase(cairn_log_lines_dropped_total[10m]) > 0
         labels: {severity: warning}

@@ -13,6 +13,8 @@ tests:
       - {series: 'cairn_nodes_slow{job="cairn-bad"}', values: 1x40}
       - {series: 'cairn_clock_error_seconds{job="cairn-ok"}', values: 0x40}
       - {series: 'cairn_clock_error_seconds{job="cairn-bad"}', values: 60x40}
+      - {series: 'cairn_certificates_expiring{job="cairn-ok"}', values: 0x40}
+      - {series: 'cairn_certificates_expiring{job="cairn-bad"}', values: 1x40}
       - {series: 'cairn_log_lines_dropped_total{job="cairn-ok"}', values: 7x40}
       - {series: 'cairn_log_lines_dropped_total{job="cairn-bad"}', values: 0+5x40}
       - {series: 'cairn_sync_p99_seconds{job="cairn-ok"}', values: 0.09x40}
@@ -105,6 +107,7 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnSlowDisk"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnSlowWrites"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnClockWrong"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnCertificateExpiring"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnLogLinesDropped"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnProcessStarved"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnDiskAlmostFull"}', value: 1}

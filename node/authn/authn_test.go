@@ -488,7 +488,7 @@ func TestConnectionsLeaveFiles(t *testing.T) {
 		t.Errorf("three hosts, three users and a node have opened %v connections, want %v", got, want)
 	}
 	for raw := range n.conns.open {
-		n.conns.forget(raw)
+		n.forget(raw)
 	}
 	if len(n.conns.count) > 0 {
 		t.Errorf("without connections, the counts are %v", n.conns.count)

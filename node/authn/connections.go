@@ -92,6 +92,7 @@ func (c *Credentials) track(raw net.Conn, id identity) error {
 		s.count[a.name]++
 	}
 	id.connectedAt = c.cfg.Now()
+	c.clients.onOpened(id, id.connectedAt)
 	s.open[raw] = id
 	if id.Kind == caller.Node {
 		s.nodeHosts[hostOf(raw)] = true
@@ -117,7 +118,7 @@ func (c *Credentials) closeInvalid() {
 				c.cfg.Logger.Info("closed a connection", "host", hostOf(raw), "reason", err)
 			}
 		}
-		s.forget(raw)
+		c.forget(raw)
 	}
 }
 
@@ -166,7 +167,8 @@ func (c *Credentials) closeUnrecorded(ctx context.Context, sys sysrecords.KV) er
 	return nil
 }
 
-func (s *connections) forget(raw net.Conn) {
+func (c *Credentials) forget(raw net.Conn) {
+	s := &c.conns
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	id, ok := s.open[raw]
@@ -174,6 +176,7 @@ func (s *connections) forget(raw net.Conn) {
 		return
 	}
 	delete(s.open, raw)
+	c.clients.onClosed(id, c.cfg.Now())
 	for _, a := range id.accounts(raw, s.maxFiles) {
 		if s.count[a.name]--; s.count[a.name] == 0 {
 			delete(s.count, a.name)

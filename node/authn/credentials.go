@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -40,6 +41,7 @@ type Credentials struct {
 	changed       chan struct{} // capacity 1; wakes Run
 
 	conns      connections
+	clients    clientCertificates
 	slots      handshakeSlots
 	logLimiter logLimiter
 }
@@ -59,6 +61,7 @@ type view struct {
 	certificate tls.Certificate
 	authorities *x509.CertPool  // of the cluster
 	userRoots   map[string]bool // the CAs that vouch for users, in DER
+	caExpiry    time.Time       // the end of the newest CA of the cluster; zero if there is none
 	forClients  *tls.Config
 }
 
@@ -235,6 +238,9 @@ func (c *Credentials) derive(v *view) error {
 		root, err := x509.ParseCertificate(a.Certificate)
 		if err != nil {
 			return err
+		}
+		if root.NotAfter.After(v.caExpiry) {
+			v.caExpiry = root.NotAfter
 		}
 		v.authorities.AddCert(root)
 		v.userRoots[string(root.Raw)] = true

@@ -17,6 +17,7 @@ import (
 type files struct {
 	contents    [3]string        // the contents of CertFile, KeyFile and ClientCAFile
 	certificate *tls.Certificate // nil: none
+	validity    validity         // of certificate
 	clientCAs   []*x509.Certificate
 }
 
@@ -54,7 +55,11 @@ func readFiles(o *Options) (f files, err error) {
 		if err != nil {
 			return f, base.Settings{"cert", "key"}.Errorf("{cert} %s and {key} %s: %w", o.CertFile, o.KeyFile, err)
 		}
-		f.certificate = &pair
+		chain, err := x509.ParseCertificates(bytes.Join(pair.Certificate, nil))
+		if err != nil {
+			return f, base.Settings{"cert"}.Errorf("{cert} %s: %w", o.CertFile, err)
+		}
+		f.certificate, f.validity = &pair, validityOf(chain)
 	}
 	if o.ClientCAFile != "" {
 		if f.clientCAs, err = parseCertificates([]byte(f.contents[2])); err != nil {
@@ -108,6 +113,7 @@ func (c *Credentials) reloadFiles() {
 	}
 	f, err := readFiles(&c.cfg.Options)
 	if err == nil {
+		f.validity.renewed = f.validity.renews(c.view.Load().files.validity, c.cfg.Now())
 		err = c.updateView(func(v *view) error { v.files = f; return nil })
 	}
 	if err != nil {

@@ -28,6 +28,15 @@ const (
 	// maxMessageBytes limits the messages of the handshake between nodes, which are read before the peer is known.
 	maxMessageBytes = 16 << 10
 
+	// expiryNotice is how long before its end a certificate is reported, unless something renews it.
+	expiryNotice = 30 * 24 * time.Hour
+	// clientMemory is how long a client's certificate counts as in use after its last connection. It covers daily jobs.
+	clientMemory = 25 * time.Hour
+	// maxClientCertificates limits the remembered certificates to about 1 MB, except for those of open connections.
+	maxClientCertificates = 4096
+	// maxExpiryWarnings limits a node's warnings, because the certificates of all clients may end on one day.
+	maxExpiryWarnings = 10
+
 	// handshakeTimeout limits a handshake, including the wait for a slot: several round trips with lost packets.
 	handshakeTimeout = 5 * time.Second
 	// maxHandshakes limits concurrent handshakes, and maxHostHandshakes those of one remote host. Each needs up to a

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/triggers"
+	"github.com/cairndb/cairn/node/authn"
 )
 
 // This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a
@@ -31,6 +32,7 @@ type MetricsSnapshot struct {
 	Healthy, Unhealthy   uint64 // answers of /health
 	Received, Sent       uint64 // bytes of messages from and to clients
 	LogLinesDropped      uint64
+	Expiries             []authn.Expiry // of the certificates in use, the earliest first
 	// ClockOffset is how far the machine's clock is ahead. It is 0 unless the error is so large that the node ignores
 	// that clock.
 	ClockOffset time.Duration

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/node/authn"
 )
 
 // This file defines the series. Names are only added, never changed or removed; deploy/monitoring has the alerts and
@@ -33,6 +34,24 @@ func (s *sink) node(r *MetricsSnapshot) {
 	s.counter("etcd_network_client_grpc_sent_bytes_total", "Uncompressed bytes sent to gRPC clients.", r.Sent)
 	s.gauge("etcd_server_version", "Always 1; the label is the etcd version of the served API.",
 		1, "server_version", r.EtcdVersion)
+	s.certificates(r.Expiries)
+}
+
+func (s *sink) certificates(expiries []authn.Expiry) {
+	due, exported := 0, map[string]bool{}
+	for _, e := range expiries {
+		if e.Due {
+			due++
+		}
+		if !exported[e.Kind] {
+			exported[e.Kind] = true
+			s.gauge("cairn_certificate_expiry_timestamp_seconds",
+				"Unix time at which the first certificate in use expires, by kind: node, ca, server (--cert) or client.",
+				float64(e.At.Unix()), "kind", e.Kind)
+		}
+	}
+	s.gauge("cairn_certificates_expiring",
+		"Certificates in use that have expired, or that expire within 30 days and are not being renewed.", float64(due))
 }
 
 func (s *sink) calls(calls []CallCount) {
