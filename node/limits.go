@@ -4,6 +4,9 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// symptomDelay is how long a range may lack a leader, or a link may be down, before the node's status reports it.
+	// Elections and reconnections end well within that time.
+	symptomDelay = 10 * time.Second
 	// plannerPassesBytes limits the files with the planner's inputs. One record may take a quarter of this size, which
 	// is enough for the largest input that a scheduler records.
 	plannerPassesBytes = 32 << 20

@@ -212,7 +212,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 func (n *Node) startMember(m *member) error {
 	// Publish m last, so that Stop does not stop parts that are still being started.
 	defer n.member.Store(m)
-	observer := newEventObserver(m.events)
+	observer, symptoms := newEventObserver(m.events), newSymptoms(n, m)
 	// Callbacks from lower layers to higher ones. They are registered here, because all parts must exist first.
 	m.transport.Handle(&transport.Handlers{
 		Raft:      m.store.HandleRaft,
@@ -220,12 +220,12 @@ func (n *Node) startMember(m *member) error {
 		Snapshots: m.store.HandleSnapshot,
 		Requests:  m.router.ServeRequests,
 		Address:   n.registry.LearnAddress,
-		Peers:     []transport.PeerObserver{m.store, m.ranges, observer},
+		Peers:     []transport.PeerObserver{m.store, m.ranges, observer, symptoms},
 		Logger:    n.cfg.Logger,
 	})
 	m.store.Observe(store.Observers{
 		Replicas: []store.ReplicaObserver{
-			m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer,
+			m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer, symptoms,
 		},
 		Applies: []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
 		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router, Silence: m.shards,
@@ -278,6 +278,7 @@ func (n *Node) startMember(m *member) error {
 		Bundle:      n.bundleFiles(m),
 		Warnings: []func() []*clusterpb.Warning{
 			n.creds.Warnings,
+			symptoms.warnings,
 		},
 	})
 	m.ops.Start() // after Provide, because it asks the server for the status of the cluster

@@ -17,7 +17,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -99,10 +98,8 @@ func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool)
 func listSmallGroups(
 	ctx context.Context, cl clusterpb.ClusterClient, status *clusterpb.StatusResponse,
 ) (lists []*clusterpb.ListShardsResponse) {
-	for _, n := range status.GetNodes() {
-		if !n.Reachable && !liveness.IsFinal(n.Node.GetState()) {
-			return nil
-		}
+	if hasUnreachableMember(status) {
+		return nil
 	}
 	left := uint32(maxInspectedShards)
 	for _, g := range status.GetShardGroups() {

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -20,8 +22,8 @@ const (
 	fullDiskPercent = 80
 	// shownProblems limits the problems in the table. The JSON output lists all problems.
 	shownProblems = 10
-	// maxInspectedShards limits the number of shards for which cairn status fetches warnings. It skips the groups that
-	// exceed the limit; cairn shard show prints their warnings.
+	// maxInspectedShards limits the number of shards for which cairn status asks the databases for their warnings. For
+	// the groups that exceed the limit, it shows the warnings that the nodes have read last.
 	maxInspectedShards = 32
 )
 
@@ -59,6 +61,7 @@ func (d diagnosis) diagnose() []problemView {
 	d.checkLinks()
 	d.checkClocks()
 	d.checkCopies()
+	d.checkSymptoms()
 	return d.problems
 }
 
@@ -139,18 +142,20 @@ func (d *diagnosis) checkNodes() {
 // checkWarnings reports the problems that the nodes have found themselves.
 func (d *diagnosis) checkWarnings() {
 	for _, n := range d.status.Nodes {
-		d.addWarnings(n.Node.NodeId, n.Warnings)
+		for _, w := range n.Warnings {
+			if w.Kind != base.WarningSymptom {
+				d.addWarning(n.Node.NodeId, w)
+			}
+		}
 	}
 }
 
-func (d *diagnosis) addWarnings(node uint64, warnings []*clusterpb.Warning) {
-	for _, w := range warnings {
-		subject := d.names.name(node)
-		if w.Subject != "" {
-			subject = w.Subject + " on " + subject
-		}
-		d.add(w.Next, "%s: %s", subject, w.Cause)
+func (d *diagnosis) addWarning(node uint64, w *clusterpb.Warning) {
+	subject := d.names.name(node)
+	if w.Subject != "" {
+		subject = w.Subject + " on " + subject
 	}
+	d.add(w.Next, "%s: %s", subject, w.Cause)
 }
 
 func (d *diagnosis) checkDatabases() {
@@ -311,7 +316,9 @@ func (d *diagnosis) checkClocks() {
 
 // checkCopies reports the warnings of the databases, for example that a database's own disk is full.
 func (d *diagnosis) checkCopies() {
+	listed := map[string]bool{}
 	for _, list := range d.shards {
+		listed[list.Group.GetRecord().GetName()] = true
 		for _, st := range list.GetShards() {
 			name := fmt.Sprintf("%s/%d", list.Group.GetRecord().GetName(), st.Shard)
 			for _, c := range st.Copies {
@@ -321,6 +328,42 @@ func (d *diagnosis) checkCopies() {
 			}
 		}
 	}
+	for _, g := range d.status.ShardGroups {
+		for _, a := range g.Agents {
+			for _, w := range a.Warnings {
+				if w.Kind != base.WarningStorage || !listed[a.Group] {
+					d.addWarning(a.NodeId, w)
+				}
+			}
+		}
+	}
+}
+
+// checkSymptoms is the last rule. It reports whatever is visibly wrong or could not be checked, without a cause.
+func (d *diagnosis) checkSymptoms() {
+	explained := hasUnreachableMember(d.status) // that breaks links and elections, and checkNodes has reported it
+	if d.members == nil {
+		d.add("ask again, or ask another node with --host", "the health of the nodes and their disks is unknown")
+	}
+	for _, n := range d.status.Nodes {
+		name, state := d.names.name(n.Node.NodeId), n.Node.State
+		inService := state == metapb.NodeState_NODE_STATE_ACTIVE || state == metapb.NodeState_NODE_STATE_LEAVING
+		if n.Reachable && !inService {
+			d.add("if it has just started, ask again; otherwise see cairn node ls, and read its log",
+				"%s answers, but its state is %s", name, enumString("NODE_STATE_", state.String()))
+		}
+		for _, w := range n.Warnings {
+			if w.Kind == base.WarningSymptom && !explained {
+				d.addWarning(n.Node.NodeId, w)
+			}
+		}
+	}
+}
+
+func hasUnreachableMember(status *clusterpb.StatusResponse) bool {
+	return slices.ContainsFunc(status.GetNodes(), func(n *clusterpb.NodeEntry) bool {
+		return !n.Reachable && !liveness.IsFinal(n.Node.GetState())
+	})
 }
 
 func (p printer) problems(problems []problemView) error {

@@ -58,6 +58,19 @@ func TestStatusNamesCause(t *testing.T) {
 			"no quorum for 1 of 1 ranges and shards without db2,db3; cannot reach db2,db3: refused"},
 		{func(d *diagnosis) { d.status.Nodes[2].Reachable = false },
 			"the node at --host cannot reach db3, which is heard by db2"},
+		{func(d *diagnosis) { d.status.Nodes[1].Node.State = metapb.NodeState_NODE_STATE_SUSPECT },
+			"db2 answers, but its state is suspect"},
+		{func(d *diagnosis) { d.members = nil }, "the health of the nodes and their disks is unknown"},
+		{func(d *diagnosis) {
+			d.status.Nodes[0].Warnings = []*clusterpb.Warning{{Kind: "symptom", Cause: "no leader"}, {Cause: "expired"}}
+		}, "db1: expired; db1: no leader"},
+		{func(d *diagnosis) {
+			stop(d, 2)
+			d.status.Nodes[0].Warnings = []*clusterpb.Warning{{Kind: "symptom", Cause: "no link to db3"}}
+			d.status.ShardGroups[0].Agents[1].Warnings = []*clusterpb.Warning{
+				{Kind: "storage", Subject: "orders/1", Cause: "the disk is almost full"},
+			}
+		}, "cannot reach db3: refused; orders/1 on db2: the disk is almost full"},
 		{func(d *diagnosis) { d.members.ToldBy = 0 },
 			"the node at --host has no recent health data, so STATE may be out of date"},
 		{func(d *diagnosis) { d.status.Nodes[1].Alarms = []string{"NOSPACE"} },

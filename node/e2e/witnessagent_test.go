@@ -55,13 +55,18 @@ func TestWitnessedShardRecoversWithoutItsLostAgent(t *testing.T) {
 
 // serveOldAgent runs the sample database as an agent without any capability, until the test ends.
 func serveOldAgent(t *testing.T, socket, endpoint string) {
+	serveAgent(t, socket, endpoint, func(s shard.Storage) shard.Storage { return struct{ shard.Storage }{s} })
+}
+
+// serveAgent runs a variation of the sample database as an agent, until the test ends.
+func serveAgent(t *testing.T, socket, endpoint string, wrap func(shard.Storage) shard.Storage) {
 	db, err := shardkv.Open(dataDir(t))
 	mustDo(t, err)
 	l, err := net.Listen("tcp", endpoint)
 	mustDo(t, err)
 	go func() { _ = db.Serve(l) }()
 	stopped := make(chan error)
-	go func() { stopped <- agent.Serve(t.Context(), socket, struct{ shard.Storage }{db}) }()
+	go func() { stopped <- agent.Serve(t.Context(), socket, wrap(db)) }()
 	t.Cleanup(func() { mustDo(t, errors.Join(<-stopped, db.Close())) })
 }
 

@@ -47,13 +47,23 @@ func (s *clusterService) Announce(
 // Status requests the status of every node and merges the responses.
 func (s *clusterService) Status(ctx context.Context, req *clusterpb.StatusRequest) (*clusterpb.StatusResponse, error) {
 	var groups []*clusterpb.ShardGroupStatus
+	var groupsErr error
 	var wg sync.WaitGroup
 	if req.ShardGroups {
-		wg.Go(func() { groups = s.services.groupStatuses(ctx) })
+		wg.Go(func() { groups, groupsErr = s.services.groupStatuses(ctx) })
 	}
 	resp := s.services.collectStatus(ctx, req.Ranges)
 	wg.Wait()
 	resp.ShardGroups = groups
+	for _, n := range resp.Nodes {
+		if groupsErr != nil && base.NodeID(n.Node.NodeId) == s.services.Identity().NodeID {
+			n.Warnings = append(n.Warnings, &clusterpb.Warning{
+				Kind:  "unchecked",
+				Cause: "it cannot read the shard groups, so the databases were not checked: " + groupsErr.Error(),
+				Next:  "ask another node with --host",
+			})
+		}
+	}
 	return resp, ctx.Err()
 }
 

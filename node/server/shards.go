@@ -215,21 +215,19 @@ func (c *services) indexedShards(
 }
 
 // groupStatuses returns the status of all shard groups. It sends no requests if no node has a storage agent.
-func (c *services) groupStatuses(ctx context.Context) (out []*clusterpb.ShardGroupStatus) {
+func (c *services) groupStatuses(ctx context.Context) (out []*clusterpb.ShardGroupStatus, _ error) {
 	if !slices.ContainsFunc(c.node().Members.Nodes(), func(n *metapb.NodeRecord) bool { return len(n.Agents) > 0 }) {
-		return nil
+		return nil, nil
 	}
 	var answers []nodeAnswer
 	var wg sync.WaitGroup
 	wg.Go(func() { answers = c.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: &clusterpb.ListShardsRequest{}}) })
 	records, err := c.shardGroups(ctx)
-	if wg.Wait(); err != nil {
-		c.Logger.Debug("cannot read the shard groups", "error", err)
-	}
+	wg.Wait()
 	for _, rec := range records {
 		out = append(out, c.groupStatus(ctx, rec, answers))
 	}
-	return out
+	return out, err
 }
 
 func (c *services) groupStatus(
@@ -275,8 +273,12 @@ func (c *services) countShards(ctx context.Context, g *clusterpb.ShardGroupStatu
 
 // checkUnused returns an error if name is a shard group that has recently served clients.
 func (c *services) checkUnused(ctx context.Context, name string) error {
+	groups, err := c.groupStatuses(ctx)
+	if err != nil {
+		return err
+	}
 	rate := 0.0
-	for _, g := range c.groupStatuses(ctx) {
+	for _, g := range groups {
 		for _, a := range g.Agents {
 			if a.Group == name && g.Record.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
 				rate += a.Rate

@@ -3,11 +3,13 @@ package shards
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
 )
@@ -31,6 +33,7 @@ func (s *Shards) Inspect(
 			a.Problem = reasonOf(v.unavailable())
 		}
 		var counts GroupCounts
+		var warnings []*clusterpb.Warning
 		for _, c := range s.copiesOfGroup(g) {
 			s.countRoles(&counts, c)
 			if !s.store.Has(c.id) || s.kindOf(c) == desc.Witness {
@@ -39,6 +42,7 @@ func (s *Shards) Inspect(
 			st := s.inspectCopy(c, requested[c.shard], a.Problem)
 			a.Copies, a.Bytes, a.Rate = a.Copies+1, a.Bytes+st.Bytes, a.Rate+st.Rate
 			counts.Backups.Add(st)
+			warnings = append(warnings, c.warnings(requested[c.shard])...)
 			if st.Serves {
 				a.Leaders++
 			}
@@ -55,9 +59,47 @@ func (s *Shards) Inspect(
 		a.Blocked, a.SharedZone = counts.Blocked, counts.SharedZone
 		a.HotShards = s.monitors[g].resizer.summary().Hot
 		a.BackupProblems = counts.Backups.Problems
+		if a.Problem == "" { // otherwise the warnings are out of date
+			a.Warnings = limitWarnings(g.Name, warnings)
+		}
 		agents = append(agents, a)
 	}
 	return agents, append(shards, s.inspectWitnesses(selected)...)
+}
+
+// warnings returns the failure and the warnings that the storage reports for the copy. If fresh is nil, it uses the
+// status that the monitor has read last.
+func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	status := cmp.Or(fresh, &c.status)
+	add := func(kind, cause string) {
+		name := c.shardName.String()
+		all = append(all, &clusterpb.Warning{Kind: kind, Subject: name, Cause: cause, Next: "cairn shard show " + name})
+	}
+	if status.Failure != "" {
+		add("copy-failed", "the copy has failed: "+status.Failure)
+	}
+	for _, warning := range status.Warnings {
+		add(base.WarningStorage, warning)
+	}
+	return all
+}
+
+// limitWarnings sorts the warnings about a group's copies, and replaces those beyond maxCopyWarnings by their number.
+func limitWarnings(group string, all []*clusterpb.Warning) []*clusterpb.Warning {
+	slices.SortStableFunc(all, func(a, b *clusterpb.Warning) int {
+		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Subject, b.Subject))
+	})
+	if len(all) <= maxCopyWarnings {
+		return all
+	}
+	return append(all[:maxCopyWarnings], &clusterpb.Warning{
+		Kind:    all[maxCopyWarnings].Kind,
+		Subject: group,
+		Cause:   fmt.Sprintf("%d more warnings", len(all)-maxCopyWarnings),
+		Next:    "cairn shard ls " + group + ", then cairn shard show",
+	})
 }
 
 // inspectWitnesses describes the node's witnesses of the requested shards. The node needs no agent for their groups.

@@ -37,6 +37,8 @@ const (
 	// agentRestartTime is how long a new copy waits for a detached agent before the node refuses the copy. It is
 	// generous because a refusal discards what was copied, and excludes the node for minutes.
 	agentRestartTime = 20 * time.Second
+	// maxCopyWarnings limits the warnings about one group in a node's status, because all copies may share a fault.
+	maxCopyWarnings = 10
 	// monitorInterval is the interval for reading the latency of a storage in use. The status of its active copies is
 	// read every sweepTicks intervals, together with that of sweepCopies idle ones, so that the cost of idle shards
 	// does not depend on their number.

@@ -1,0 +1,9 @@
+package base
+
+// The values of clusterpb.Warning.Kind that readers treat specially.
+const (
+	// WarningSymptom reports that something does not work, without a cause. A node that is down may explain it.
+	WarningSymptom = "symptom"
+	// WarningStorage repeats one of CopyStatus.Warnings, as the node last read it from the storage.
+	WarningStorage = "storage"
+)
