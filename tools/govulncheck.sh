@@ -5,7 +5,7 @@ cd "$(dirname "$0")/.."
 database=${GOVULNDB:-https://vuln.go.dev}
 
 if ! reason=$(curl -fsS --max-time 20 -o /dev/null "$database/index/db.json" 2>&1); then
-	echo "SKIPPED govulncheck: cannot reach the database at $database: $reason"
-	exit 0
+	echo "govulncheck: cannot reach the database at $database, so nothing was checked: $reason" >&2
+	exit 1
 fi
 go tool -modfile=tools/vuln/go.mod govulncheck -db "$database" ./...

@@ -36,7 +36,7 @@ type measurement struct {
 	// is Never while its condition does not hold.
 	overSince, underSince base.Instant
 	slowSince             base.Instant // when the node became slow; 0 if it is not slow
-	value, median         int64        // the last values, in microseconds
+	value, median         int64        // the last values that reached half of the threshold, in microseconds
 }
 
 // reason returns why the node counts as slow, or "".
@@ -47,8 +47,12 @@ func (s *slowness) reason(now base.Instant) string {
 			continue
 		}
 		text := fmt.Sprintf(measures[i].format, formatMicros(w.value))
-		if w.median > 0 && w.value >= 2*w.median { // it may be recovering
+		if w.median > 0 {
 			text += fmt.Sprintf(", %d times the median of %s", w.value/w.median, formatMicros(w.median))
+		}
+		if w.underSince != base.Never { // the node has recovered, or has no work by which to tell
+			parts = append(parts, fmt.Sprintf("not at present, but recently (%s)", text))
+			continue
 		}
 		parts = append(parts, fmt.Sprintf("%s, for %s", text, formatDuration(now.Sub(w.slowSince))))
 	}
@@ -100,7 +104,9 @@ func medianOfOthers(sorted []int64, value int64) int64 {
 // observe records a new value. Recovering takes longer than becoming slow, so that leaders do not move back and forth.
 func (w *measurement) observe(now base.Instant, value, median int64, floor time.Duration) {
 	bound := max(floor.Microseconds(), slowFactor*median)
-	w.value, w.median = value, median
+	if value >= bound/2 {
+		w.value, w.median = value, median
+	}
 	w.overSince = heldSince(w.overSince, now, value >= bound)
 	w.underSince = heldSince(w.underSince, now, value < bound/2)
 	switch {

@@ -106,7 +106,9 @@ func (s *sample) isReachable(node uint64) bool {
 
 func (n *nodeEntry) addStatus(status *clusterpb.NodeStatusResponse) {
 	n.Problem = status.GetReport().GetProblem()
+	n.addWarnings(status.GetWarnings())
 	for _, agent := range status.GetAgents() {
+		n.addWarnings(agent.Warnings)
 		if agent.Problem != "" {
 			n.Problem = fmt.Sprintf("the agent of %s does not answer: %s", agent.Group, agent.Problem)
 		}
@@ -118,6 +120,15 @@ func (n *nodeEntry) addStatus(status *clusterpb.NodeStatusResponse) {
 			Differences: d.Differences,
 			Problem:     cmp.Or(d.Refusal, d.Pending),
 		})
+	}
+}
+
+// addWarnings leaves out the symptoms, because the page derives broken links and missing leaders from the view.
+func (n *nodeEntry) addWarnings(all []*clusterpb.Warning) {
+	for _, w := range all {
+		if w.Kind != base.WarningSymptom {
+			n.Warnings = append(n.Warnings, warning{Subject: w.Subject, Cause: w.Cause, Next: w.Next})
+		}
 	}
 }
 

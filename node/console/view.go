@@ -47,6 +47,14 @@ type nodeEntry struct {
 
 	Problem   string          `json:"problem,omitempty"` // what is wrong with its database
 	Documents []documentState `json:"documents,omitempty"`
+	Warnings  []warning       `json:"warnings,omitempty"`
+}
+
+// warning is a clusterpb.Warning.
+type warning struct {
+	Subject string `json:"subject,omitempty"`
+	Cause   string `json:"cause"`
+	Next    string `json:"next"`
 }
 
 // documentState is the version of a document that a node has.

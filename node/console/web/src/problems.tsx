@@ -1,6 +1,6 @@
 // What needs a person. Each problem says since when, why, what Cairn does next, and where to look.
 import type { ComponentChildren } from 'preact'
-import { cluster, held, isAlone, lacksCopies, loadOf, noun, outOfSync, type Node, type Range } from './cluster'
+import { cluster, held, holders, isAlone, lacksCopies, loadOf, noun, outOfSync, roleOf, type Node, type Range } from './cluster'
 import { clock, count, duration, number, sentence, sum } from './format'
 import { Action } from './parts/Action'
 import { Command } from './parts/common'
@@ -31,7 +31,7 @@ export function problems(): Problem[] {
   const { nodes, info } = cluster()
   if (!info?.reporter && nodes.some(n => n.down)) return [noMajority()]
   return [...unserved(), ...alarms(), ...exposed(), ...downNodes(), ...nodes.flatMap(sickNode),
-    ...cutLinks(), ...misplaced(), ...operations(), ...drift(), ...wrongClocks()]
+    ...nodes.flatMap(warnings), ...cutLinks(), ...misplaced(), ...operations(), ...drift(), ...wrongClocks()]
 }
 
 function noMajority(): Problem {
@@ -110,15 +110,24 @@ function clues(node: Node) {
   ].filter(Boolean).join(' ')
 }
 
+/** hasSpareNode reports whether any copy on the given nodes has a node to go to. Constraints may still exclude that node. */
+function hasSpareNode(nodes: Node[]) {
+  const targets = cluster().nodes.filter(n => n.up && n.state === 'active' && !n.draining)
+  const fits = (r: Range, from: Node, to: Node) =>
+    !holders(r).includes(to.id) && (r.kind === 'ranges' || roleOf(r, from.id) === 'witness' || to.groups?.includes(r.keyspace))
+  return nodes.some(from => [...from.piles.shards.cut, ...from.piles.ranges.cut].some(r => targets.some(to => fits(r, from, to))))
+}
+
 /** outlook says what happens to the copies of nodes that are down. */
 export function outlook(nodes: Node[]) {
   const copies = copiesOn(nodes)
   const failsAt = (nodes[0].since ?? 0) + (cluster().info?.failedAfter ?? 0)
   if (copies === 0) return 'No copy is left there. Start it again, or remove it for good with cairn node rm.'
+  if (!hasSpareNode(nodes)) return `No other node can take its ${count(copies, 'copy', 'copies')}. Start it again, or add a node.`
   const waiting = holdOf(nodes[0])
   if (waiting) return `Nothing is rebuilt before ${clock(waiting.until!)}, because of operation ${waiting.id}.`
   if (nodes[0].state === 'failed') return `Cairn rebuilds its copies on other nodes where it can; ${number(copies)} ${isOrAre(copies)} still to be rebuilt.`
-  return failsAt > moment() ? `Unless it is back by ${clock(failsAt)}, Cairn rebuilds its ${count(copies, 'copy', 'copies')} on other nodes.` : ''
+  return failsAt > moment() ? `Unless it is back by ${clock(failsAt)}, Cairn rebuilds its ${count(copies, 'copy', 'copies')} on other nodes where it can.` : ''
 }
 
 function downNodes(): Problem[] {
@@ -152,6 +161,13 @@ function sickNode(n: Node): Problem[] {
     return [{ mark: 'stuck', title: `n${n.id} ${verb('has')} frequent failovers`, text, actions: evidence(n) }]
   }
   return n.problem ? [{ mark: 'stuck', title: `The database on n${n.id} ${verb('has')} a problem`, text: sentence(n.problem), actions: evidence(n) }] : []
+}
+
+/** warnings returns the problems that a node has found itself. */
+function warnings(n: Node): Problem[] {
+  return (n.warnings ?? []).map(w => ({
+    mark: 'stuck', title: `${w.subject ? `${w.subject} on ` : ''}n${n.id}: ${w.cause}`, text: `Next: ${w.next}.`, actions: evidence(n),
+  }))
 }
 
 /** brokenLinks returns the pairs of nodes that are both up, and of which the first does not hear the second. */

@@ -22,6 +22,7 @@ export interface Entries {
     unreachable?: string
     clock?: number
     problem?: string
+    warnings?: { subject?: string; cause: string; next: string }[]
     documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
   }
   load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }

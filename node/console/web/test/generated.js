@@ -22,6 +22,19 @@ export async function serveView(node, frames) {
   return Object.assign(served, { url: `http://127.0.0.1:${server.address().port}/`, close: () => server.close().closeAllConnections() })
 }
 
+/** clusterWithSilentNode has one shard on its first three nodes. The third is silent, and the first has a warning. */
+export function clusterWithSilentNode(nodes) {
+  const now = Date.now()
+  const set = { cluster: { self: 1, reporter: 1, failedAfter: 300_000 }, 'keyspace/orders': {} }
+  for (let id = 1; id <= nodes; id++) {
+    set[`node/${id}`] = { name: `db${id}`, address: `db${id}:7400`, locality: [`zone=z${id}`], groups: ['orders'], version: '0.4.0', state: 'active' }
+  }
+  set['range/1000'] = { keyspace: 'orders', shard: 0, voters: [1, 2, 3], leader: 1, epoch: 3 }
+  set['node/1'].warnings = [{ cause: 'the certificate in --cert expired', next: 'replace it' }]
+  Object.assign(set['node/3'], { state: 'suspect', down: true, since: now - 40_000 })
+  return [{ time: now - 40_000, whole: true, set }]
+}
+
 /** largeCluster has 1,000 nodes and 100,000 shards. Rack b7 has been silent for 40 s, one shard cannot leave its node, and events flood in. */
 export function largeCluster() {
   const now = Date.now()

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict'
 import path from 'node:path'
 import { after, before, describe, it } from 'node:test'
-import { hostileCluster, largeCluster, MARKUP, serveView } from './generated.js'
+import { clusterWithSilentNode, hostileCluster, largeCluster, MARKUP, serveView } from './generated.js'
 import { Cluster, eventually, go, headline, launch, shows, visit } from './harness.js'
 
 let browser
@@ -31,6 +31,17 @@ describe('generated views', () => {
       await page.keyboard.press('6')
       await shows(page, '99,800 events came too fast')
     })
+  })
+
+  it('promises a rebuild only if a node is free, and shows the warnings of nodes', async t => {
+    for (const [nodes, want] of [[3, 'No other node can take its'], [4, 'Cairn rebuilds its']]) {
+      const view = await serveView(cluster.host, clusterWithSilentNode(nodes))
+      t.after(view.close)
+      await visit(browser, view.url, async page => {
+        await shows(page, want)
+        await shows(page, 'the certificate in --cert expired')
+      })
+    }
   })
 
   it('shows markup as text, and uses one stream for all tabs', async t => {
