@@ -229,6 +229,7 @@ func (n *Node) startMember(m *member) error {
 		},
 		Applies: []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
 		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router, Silence: m.shards,
+		Transfers: m.leases,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
 	m.shards.Observe(m.ranges)

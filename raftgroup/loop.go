@@ -104,7 +104,9 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 		l.onApplied(&ev.Applied[i])
 	}
 	for i := range ev.Admin {
-		l.admin(&ev.Admin[i])
+		if ev.Admin[i].Transfer == 0 {
+			l.admin(&ev.Admin[i])
+		}
 	}
 	for i := range ev.Messages {
 		l.receive(&ev.Messages[i])
@@ -116,6 +118,11 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 		l.propose(&ev.Proposals[i])
 	}
 	l.flushProposals()
+	for i := range ev.Admin {
+		if ev.Admin[i].Transfer != 0 { // after the proposals, because Raft drops proposals during a transfer
+			l.admin(&ev.Admin[i])
+		}
+	}
 	for i := range ev.Reads {
 		l.read(&ev.Reads[i])
 	}

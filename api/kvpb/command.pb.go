@@ -146,6 +146,7 @@ type Command struct {
 	//	*Command_LeaseAddSpan
 	//	*Command_LeaseAttach
 	//	*Command_LeaseDetach
+	//	*Command_LeaseCheckpoint
 	//	*Command_ChangeReplicas
 	//	*Command_PublishDescriptor
 	//	*Command_PublishDescriptors
@@ -297,6 +298,15 @@ func (x *Command) GetLeaseDetach() *LeaseDetach {
 	if x != nil {
 		if x, ok := x.Body.(*Command_LeaseDetach); ok {
 			return x.LeaseDetach
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetLeaseCheckpoint() *LeaseCheckpoint {
+	if x != nil {
+		if x, ok := x.Body.(*Command_LeaseCheckpoint); ok {
+			return x.LeaseCheckpoint
 		}
 	}
 	return nil
@@ -513,6 +523,10 @@ type Command_LeaseDetach struct {
 	LeaseDetach *LeaseDetach `protobuf:"bytes,18,opt,name=lease_detach,json=leaseDetach,proto3,oneof"`
 }
 
+type Command_LeaseCheckpoint struct {
+	LeaseCheckpoint *LeaseCheckpoint `protobuf:"bytes,19,opt,name=lease_checkpoint,json=leaseCheckpoint,proto3,oneof"`
+}
+
 type Command_ChangeReplicas struct {
 	ChangeReplicas *ChangeReplicas `protobuf:"bytes,20,opt,name=change_replicas,json=changeReplicas,proto3,oneof"`
 }
@@ -606,6 +620,8 @@ func (*Command_LeaseAddSpan) isCommand_Body() {}
 func (*Command_LeaseAttach) isCommand_Body() {}
 
 func (*Command_LeaseDetach) isCommand_Body() {}
+
+func (*Command_LeaseCheckpoint) isCommand_Body() {}
 
 func (*Command_ChangeReplicas) isCommand_Body() {}
 
@@ -2207,6 +2223,7 @@ type LeaseRecord struct {
 	GrantedRevision int64        `protobuf:"varint,3,opt,name=granted_revision,json=grantedRevision,proto3" json:"granted_revision,omitempty"`
 	Spans           []*LeaseSpan `protobuf:"bytes,4,rep,name=spans,proto3" json:"spans,omitempty"`    // spans outside the anchor range that may have keys of the lease
 	Ending          bool         `protobuf:"varint,5,opt,name=ending,proto3" json:"ending,omitempty"` // a revoke has started: the lease accepts no keys and no keep-alives
+	Expiry          *LeaseExpiry `protobuf:"bytes,6,opt,name=expiry,proto3" json:"expiry,omitempty"`  // unset: a new leader gives the lease its whole TTL
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2276,6 +2293,316 @@ func (x *LeaseRecord) GetEnding() bool {
 	return false
 }
 
+func (x *LeaseRecord) GetExpiry() *LeaseExpiry {
+	if x != nil {
+		return x.Expiry
+	}
+	return nil
+}
+
+// LeaseExpiry limits the time that a new leader gives a lease. No keep-alive is acknowledged while a lease has one.
+type LeaseExpiry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Time:
+	//
+	//	*LeaseExpiry_AtNanos
+	//	*LeaseExpiry_RemainingNanos
+	Time isLeaseExpiry_Time `protobuf_oneof:"time"`
+	// RangeDescriptor.recovery when the expiry was stored. A later recovery voids the expiry, whose removal it may have lost.
+	Recovery      uint64 `protobuf:"varint,3,opt,name=recovery,proto3" json:"recovery,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseExpiry) Reset() {
+	*x = LeaseExpiry{}
+	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseExpiry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseExpiry) ProtoMessage() {}
+
+func (x *LeaseExpiry) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseExpiry.ProtoReflect.Descriptor instead.
+func (*LeaseExpiry) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *LeaseExpiry) GetTime() isLeaseExpiry_Time {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *LeaseExpiry) GetAtNanos() int64 {
+	if x != nil {
+		if x, ok := x.Time.(*LeaseExpiry_AtNanos); ok {
+			return x.AtNanos
+		}
+	}
+	return 0
+}
+
+func (x *LeaseExpiry) GetRemainingNanos() int64 {
+	if x != nil {
+		if x, ok := x.Time.(*LeaseExpiry_RemainingNanos); ok {
+			return x.RemainingNanos
+		}
+	}
+	return 0
+}
+
+func (x *LeaseExpiry) GetRecovery() uint64 {
+	if x != nil {
+		return x.Recovery
+	}
+	return 0
+}
+
+type isLeaseExpiry_Time interface {
+	isLeaseExpiry_Time()
+}
+
+type LeaseExpiry_AtNanos struct {
+	AtNanos int64 `protobuf:"varint,1,opt,name=at_nanos,json=atNanos,proto3,oneof"` // on the LeaseClock of the anchor range
+}
+
+type LeaseExpiry_RemainingNanos struct {
+	RemainingNanos int64 `protobuf:"varint,2,opt,name=remaining_nanos,json=remainingNanos,proto3,oneof"` // after a merge, which has moved the lease to a range with another clock
+}
+
+func (*LeaseExpiry_AtNanos) isLeaseExpiry_Time() {}
+
+func (*LeaseExpiry_RemainingNanos) isLeaseExpiry_Time() {}
+
+// LeaseClock is the time that the leaders of a range have counted against its leases, up to the latest LeaseCheckpoint.
+type LeaseClock struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ElapsedNanos  int64                  `protobuf:"varint,1,opt,name=elapsed_nanos,json=elapsedNanos,proto3" json:"elapsed_nanos,omitempty"`
+	Checkpoint    uint64                 `protobuf:"varint,2,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"` // number of that LeaseCheckpoint
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseClock) Reset() {
+	*x = LeaseClock{}
+	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseClock) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseClock) ProtoMessage() {}
+
+func (x *LeaseClock) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseClock.ProtoReflect.Descriptor instead.
+func (*LeaseClock) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *LeaseClock) GetElapsedNanos() int64 {
+	if x != nil {
+		return x.ElapsedNanos
+	}
+	return 0
+}
+
+func (x *LeaseClock) GetCheckpoint() uint64 {
+	if x != nil {
+		return x.Checkpoint
+	}
+	return 0
+}
+
+// LeaseCheckpoint advances the LeaseClock of a range, and stores or removes the expiries of leases. Only the leader proposes it, for its own term. It
+// is rejected if a checkpoint with a higher number was applied, or if the range's generation is not `expected_generation`. It needs cluster version 0.4.
+type LeaseCheckpoint struct {
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	ExpectedGeneration uint64                 `protobuf:"varint,1,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
+	Clock              *LeaseClock            `protobuf:"bytes,2,opt,name=clock,proto3" json:"clock,omitempty"`
+	Leases             []*CheckpointedLease   `protobuf:"bytes,3,rep,name=leases,proto3" json:"leases,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *LeaseCheckpoint) Reset() {
+	*x = LeaseCheckpoint{}
+	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseCheckpoint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseCheckpoint) ProtoMessage() {}
+
+func (x *LeaseCheckpoint) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseCheckpoint.ProtoReflect.Descriptor instead.
+func (*LeaseCheckpoint) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *LeaseCheckpoint) GetExpectedGeneration() uint64 {
+	if x != nil {
+		return x.ExpectedGeneration
+	}
+	return 0
+}
+
+func (x *LeaseCheckpoint) GetClock() *LeaseClock {
+	if x != nil {
+		return x.Clock
+	}
+	return nil
+}
+
+func (x *LeaseCheckpoint) GetLeases() []*CheckpointedLease {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+type CheckpointedLease struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Id              int64                  `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	GrantedRevision int64                  `protobuf:"varint,2,opt,name=granted_revision,json=grantedRevision,proto3" json:"granted_revision,omitempty"`
+	ExpiresAtNanos  int64                  `protobuf:"varint,3,opt,name=expires_at_nanos,json=expiresAtNanos,proto3" json:"expires_at_nanos,omitempty"` // 0: remove the expiry
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *CheckpointedLease) Reset() {
+	*x = CheckpointedLease{}
+	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckpointedLease) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckpointedLease) ProtoMessage() {}
+
+func (x *CheckpointedLease) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckpointedLease.ProtoReflect.Descriptor instead.
+func (*CheckpointedLease) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *CheckpointedLease) GetId() int64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *CheckpointedLease) GetGrantedRevision() int64 {
+	if x != nil {
+		return x.GrantedRevision
+	}
+	return 0
+}
+
+func (x *CheckpointedLease) GetExpiresAtNanos() int64 {
+	if x != nil {
+		return x.ExpiresAtNanos
+	}
+	return 0
+}
+
+type LeaseCheckpointResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseCheckpointResponse) Reset() {
+	*x = LeaseCheckpointResponse{}
+	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseCheckpointResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseCheckpointResponse) ProtoMessage() {}
+
+func (x *LeaseCheckpointResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseCheckpointResponse.ProtoReflect.Descriptor instead.
+func (*LeaseCheckpointResponse) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{35}
+}
+
 type LeaseSpan struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
@@ -2286,7 +2613,7 @@ type LeaseSpan struct {
 
 func (x *LeaseSpan) Reset() {
 	*x = LeaseSpan{}
-	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	mi := &file_api_kvpb_command_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2298,7 +2625,7 @@ func (x *LeaseSpan) String() string {
 func (*LeaseSpan) ProtoMessage() {}
 
 func (x *LeaseSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	mi := &file_api_kvpb_command_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2311,7 +2638,7 @@ func (x *LeaseSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSpan.ProtoReflect.Descriptor instead.
 func (*LeaseSpan) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{31}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *LeaseSpan) GetStart() []byte {
@@ -2339,7 +2666,7 @@ type LeaseAttachment struct {
 
 func (x *LeaseAttachment) Reset() {
 	*x = LeaseAttachment{}
-	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	mi := &file_api_kvpb_command_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2678,7 @@ func (x *LeaseAttachment) String() string {
 func (*LeaseAttachment) ProtoMessage() {}
 
 func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	mi := &file_api_kvpb_command_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2691,7 @@ func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachment.ProtoReflect.Descriptor instead.
 func (*LeaseAttachment) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{32}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LeaseAttachment) GetGrantedRevision() int64 {
@@ -2398,7 +2725,7 @@ type LeaseRevoke struct {
 
 func (x *LeaseRevoke) Reset() {
 	*x = LeaseRevoke{}
-	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	mi := &file_api_kvpb_command_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2410,7 +2737,7 @@ func (x *LeaseRevoke) String() string {
 func (*LeaseRevoke) ProtoMessage() {}
 
 func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	mi := &file_api_kvpb_command_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2423,7 +2750,7 @@ func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevoke.ProtoReflect.Descriptor instead.
 func (*LeaseRevoke) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{33}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LeaseRevoke) GetId() int64 {
@@ -2467,7 +2794,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	mi := &file_api_kvpb_command_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2479,7 +2806,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	mi := &file_api_kvpb_command_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2492,7 +2819,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{34}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseRevokeResponse) GetRevision() int64 {
@@ -2541,7 +2868,7 @@ type LeaseAddSpan struct {
 
 func (x *LeaseAddSpan) Reset() {
 	*x = LeaseAddSpan{}
-	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2553,7 +2880,7 @@ func (x *LeaseAddSpan) String() string {
 func (*LeaseAddSpan) ProtoMessage() {}
 
 func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2566,7 +2893,7 @@ func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpan.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpan) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{35}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LeaseAddSpan) GetId() int64 {
@@ -2592,7 +2919,7 @@ type LeaseAddSpanResponse struct {
 
 func (x *LeaseAddSpanResponse) Reset() {
 	*x = LeaseAddSpanResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[36]
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2604,7 +2931,7 @@ func (x *LeaseAddSpanResponse) String() string {
 func (*LeaseAddSpanResponse) ProtoMessage() {}
 
 func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[36]
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2617,7 +2944,7 @@ func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpanResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpanResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{36}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LeaseAddSpanResponse) GetLease() *LeaseRecord {
@@ -2642,7 +2969,7 @@ type LeaseAttach struct {
 
 func (x *LeaseAttach) Reset() {
 	*x = LeaseAttach{}
-	mi := &file_api_kvpb_command_proto_msgTypes[37]
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2654,7 +2981,7 @@ func (x *LeaseAttach) String() string {
 func (*LeaseAttach) ProtoMessage() {}
 
 func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[37]
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2667,7 +2994,7 @@ func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttach.ProtoReflect.Descriptor instead.
 func (*LeaseAttach) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{37}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaseAttach) GetKey() []byte {
@@ -2714,7 +3041,7 @@ type LeaseAttachResponse struct {
 
 func (x *LeaseAttachResponse) Reset() {
 	*x = LeaseAttachResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[38]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2726,7 +3053,7 @@ func (x *LeaseAttachResponse) String() string {
 func (*LeaseAttachResponse) ProtoMessage() {}
 
 func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[38]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2739,7 +3066,7 @@ func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAttachResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{38}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseAttachResponse) GetAttached() bool {
@@ -2763,7 +3090,7 @@ type LeaseDetach struct {
 
 func (x *LeaseDetach) Reset() {
 	*x = LeaseDetach{}
-	mi := &file_api_kvpb_command_proto_msgTypes[39]
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2775,7 +3102,7 @@ func (x *LeaseDetach) String() string {
 func (*LeaseDetach) ProtoMessage() {}
 
 func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[39]
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2788,7 +3115,7 @@ func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetach.ProtoReflect.Descriptor instead.
 func (*LeaseDetach) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{39}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseDetach) GetKey() []byte {
@@ -2830,7 +3157,7 @@ type LeaseDetachResponse struct {
 
 func (x *LeaseDetachResponse) Reset() {
 	*x = LeaseDetachResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2842,7 +3169,7 @@ func (x *LeaseDetachResponse) String() string {
 func (*LeaseDetachResponse) ProtoMessage() {}
 
 func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2855,7 +3182,7 @@ func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseDetachResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{40}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseDetachResponse) GetRevision() int64 {
@@ -2892,7 +3219,7 @@ type SetShardLeader struct {
 
 func (x *SetShardLeader) Reset() {
 	*x = SetShardLeader{}
-	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2904,7 +3231,7 @@ func (x *SetShardLeader) String() string {
 func (*SetShardLeader) ProtoMessage() {}
 
 func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2917,7 +3244,7 @@ func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeader.ProtoReflect.Descriptor instead.
 func (*SetShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{41}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetShardLeader) GetLeader() *metapb.ShardLeader {
@@ -2950,7 +3277,7 @@ type SetShardLeaderResponse struct {
 
 func (x *SetShardLeaderResponse) Reset() {
 	*x = SetShardLeaderResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2962,7 +3289,7 @@ func (x *SetShardLeaderResponse) String() string {
 func (*SetShardLeaderResponse) ProtoMessage() {}
 
 func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[42]
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2975,7 +3302,7 @@ func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeaderResponse.ProtoReflect.Descriptor instead.
 func (*SetShardLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{42}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SetShardLeaderResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3000,7 +3327,7 @@ type ChangeCopies struct {
 
 func (x *ChangeCopies) Reset() {
 	*x = ChangeCopies{}
-	mi := &file_api_kvpb_command_proto_msgTypes[43]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3012,7 +3339,7 @@ func (x *ChangeCopies) String() string {
 func (*ChangeCopies) ProtoMessage() {}
 
 func (x *ChangeCopies) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[43]
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3025,7 +3352,7 @@ func (x *ChangeCopies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeCopies.ProtoReflect.Descriptor instead.
 func (*ChangeCopies) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{43}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ChangeCopies) GetExpectedGeneration() uint64 {
@@ -3079,7 +3406,7 @@ type ChangeShard struct {
 
 func (x *ChangeShard) Reset() {
 	*x = ChangeShard{}
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3091,7 +3418,7 @@ func (x *ChangeShard) String() string {
 func (*ChangeShard) ProtoMessage() {}
 
 func (x *ChangeShard) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3104,7 +3431,7 @@ func (x *ChangeShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShard.ProtoReflect.Descriptor instead.
 func (*ChangeShard) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ChangeShard) GetPaused() bool {
@@ -3169,7 +3496,7 @@ type MarkReplacement struct {
 
 func (x *MarkReplacement) Reset() {
 	*x = MarkReplacement{}
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3181,7 +3508,7 @@ func (x *MarkReplacement) String() string {
 func (*MarkReplacement) ProtoMessage() {}
 
 func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3194,7 +3521,7 @@ func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkReplacement.ProtoReflect.Descriptor instead.
 func (*MarkReplacement) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *MarkReplacement) GetMark() *metapb.ReplacementMark {
@@ -3234,7 +3561,7 @@ type ChangeShardResponse struct {
 
 func (x *ChangeShardResponse) Reset() {
 	*x = ChangeShardResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3246,7 +3573,7 @@ func (x *ChangeShardResponse) String() string {
 func (*ChangeShardResponse) ProtoMessage() {}
 
 func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3259,7 +3586,7 @@ func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
 func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3280,7 +3607,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3292,7 +3619,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3305,7 +3632,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TxnID) GetNode() uint64 {
@@ -3345,7 +3672,7 @@ type TxnPrepare struct {
 
 func (x *TxnPrepare) Reset() {
 	*x = TxnPrepare{}
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3357,7 +3684,7 @@ func (x *TxnPrepare) String() string {
 func (*TxnPrepare) ProtoMessage() {}
 
 func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3370,7 +3697,7 @@ func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepare.ProtoReflect.Descriptor instead.
 func (*TxnPrepare) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TxnPrepare) GetId() *TxnID {
@@ -3456,7 +3783,7 @@ type TxnPrepareResponse struct {
 
 func (x *TxnPrepareResponse) Reset() {
 	*x = TxnPrepareResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3468,7 +3795,7 @@ func (x *TxnPrepareResponse) String() string {
 func (*TxnPrepareResponse) ProtoMessage() {}
 
 func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3481,7 +3808,7 @@ func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepareResponse.ProtoReflect.Descriptor instead.
 func (*TxnPrepareResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TxnPrepareResponse) GetCeiling() int64 {
@@ -3529,7 +3856,7 @@ type TxnRefusal struct {
 
 func (x *TxnRefusal) Reset() {
 	*x = TxnRefusal{}
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3541,7 +3868,7 @@ func (x *TxnRefusal) String() string {
 func (*TxnRefusal) ProtoMessage() {}
 
 func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3554,7 +3881,7 @@ func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRefusal.ProtoReflect.Descriptor instead.
 func (*TxnRefusal) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TxnRefusal) GetOp() uint32 {
@@ -3591,7 +3918,7 @@ type TxnIntent struct {
 
 func (x *TxnIntent) Reset() {
 	*x = TxnIntent{}
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3603,7 +3930,7 @@ func (x *TxnIntent) String() string {
 func (*TxnIntent) ProtoMessage() {}
 
 func (x *TxnIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3616,7 +3943,7 @@ func (x *TxnIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnIntent.ProtoReflect.Descriptor instead.
 func (*TxnIntent) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TxnIntent) GetPrepare() *TxnPrepare {
@@ -3686,7 +4013,7 @@ type TxnLock struct {
 
 func (x *TxnLock) Reset() {
 	*x = TxnLock{}
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3698,7 +4025,7 @@ func (x *TxnLock) String() string {
 func (*TxnLock) ProtoMessage() {}
 
 func (x *TxnLock) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3711,7 +4038,7 @@ func (x *TxnLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnLock.ProtoReflect.Descriptor instead.
 func (*TxnLock) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TxnLock) GetStart() []byte {
@@ -3746,7 +4073,7 @@ type TxnOutcome struct {
 
 func (x *TxnOutcome) Reset() {
 	*x = TxnOutcome{}
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3758,7 +4085,7 @@ func (x *TxnOutcome) String() string {
 func (*TxnOutcome) ProtoMessage() {}
 
 func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	mi := &file_api_kvpb_command_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3771,7 +4098,7 @@ func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOutcome.ProtoReflect.Descriptor instead.
 func (*TxnOutcome) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TxnOutcome) GetRevision() int64 {
@@ -3801,7 +4128,7 @@ type TxnResolve struct {
 
 func (x *TxnResolve) Reset() {
 	*x = TxnResolve{}
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3813,7 +4140,7 @@ func (x *TxnResolve) String() string {
 func (*TxnResolve) ProtoMessage() {}
 
 func (x *TxnResolve) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	mi := &file_api_kvpb_command_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3826,7 +4153,7 @@ func (x *TxnResolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolve.ProtoReflect.Descriptor instead.
 func (*TxnResolve) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *TxnResolve) GetId() *TxnID {
@@ -3870,7 +4197,7 @@ type TxnResolveResponse struct {
 
 func (x *TxnResolveResponse) Reset() {
 	*x = TxnResolveResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3882,7 +4209,7 @@ func (x *TxnResolveResponse) String() string {
 func (*TxnResolveResponse) ProtoMessage() {}
 
 func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	mi := &file_api_kvpb_command_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3895,7 +4222,7 @@ func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolveResponse.ProtoReflect.Descriptor instead.
 func (*TxnResolveResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *TxnResolveResponse) GetResolved() bool {
@@ -3937,7 +4264,7 @@ type TxnRecords struct {
 
 func (x *TxnRecords) Reset() {
 	*x = TxnRecords{}
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3949,7 +4276,7 @@ func (x *TxnRecords) String() string {
 func (*TxnRecords) ProtoMessage() {}
 
 func (x *TxnRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	mi := &file_api_kvpb_command_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3962,7 +4289,7 @@ func (x *TxnRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRecords.ProtoReflect.Descriptor instead.
 func (*TxnRecords) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *TxnRecords) GetRecords() []*TxnResolve {
@@ -3983,7 +4310,7 @@ type TxnForget struct {
 
 func (x *TxnForget) Reset() {
 	*x = TxnForget{}
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3995,7 +4322,7 @@ func (x *TxnForget) String() string {
 func (*TxnForget) ProtoMessage() {}
 
 func (x *TxnForget) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	mi := &file_api_kvpb_command_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4008,7 +4335,7 @@ func (x *TxnForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForget.ProtoReflect.Descriptor instead.
 func (*TxnForget) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TxnForget) GetId() *TxnID {
@@ -4033,7 +4360,7 @@ type TxnForgetResponse struct {
 
 func (x *TxnForgetResponse) Reset() {
 	*x = TxnForgetResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[58]
+	mi := &file_api_kvpb_command_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4045,7 +4372,7 @@ func (x *TxnForgetResponse) String() string {
 func (*TxnForgetResponse) ProtoMessage() {}
 
 func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[58]
+	mi := &file_api_kvpb_command_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4058,7 +4385,7 @@ func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForgetResponse.ProtoReflect.Descriptor instead.
 func (*TxnForgetResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{58}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{63}
 }
 
 // Convert takes the only range of a single keyspace to the next or previous stage of its conversion. It has no effect if the range is at that stage, and is
@@ -4072,7 +4399,7 @@ type Convert struct {
 
 func (x *Convert) Reset() {
 	*x = Convert{}
-	mi := &file_api_kvpb_command_proto_msgTypes[59]
+	mi := &file_api_kvpb_command_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4084,7 +4411,7 @@ func (x *Convert) String() string {
 func (*Convert) ProtoMessage() {}
 
 func (x *Convert) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[59]
+	mi := &file_api_kvpb_command_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4097,7 +4424,7 @@ func (x *Convert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Convert.ProtoReflect.Descriptor instead.
 func (*Convert) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{59}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *Convert) GetTo() metapb.Conversion {
@@ -4116,7 +4443,7 @@ type ConvertResponse struct {
 
 func (x *ConvertResponse) Reset() {
 	*x = ConvertResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[60]
+	mi := &file_api_kvpb_command_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4128,7 +4455,7 @@ func (x *ConvertResponse) String() string {
 func (*ConvertResponse) ProtoMessage() {}
 
 func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[60]
+	mi := &file_api_kvpb_command_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4141,7 +4468,7 @@ func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConvertResponse.ProtoReflect.Descriptor instead.
 func (*ConvertResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{60}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ConvertResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -4155,7 +4482,7 @@ var File_api_kvpb_command_proto protoreflect.FileDescriptor
 
 const file_api_kvpb_command_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\xa6\r\n" +
+	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\xf1\r\n" +
 	"\aCommand\x12\x1d\n" +
 	"\n" +
 	"now_micros\x18\x01 \x01(\x03R\tnowMicros\x12!\n" +
@@ -4172,7 +4499,8 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\flease_revoke\x18\x0f \x01(\v2\x18.cairn.kv.v1.LeaseRevokeH\x00R\vleaseRevoke\x12A\n" +
 	"\x0elease_add_span\x18\x10 \x01(\v2\x19.cairn.kv.v1.LeaseAddSpanH\x00R\fleaseAddSpan\x12=\n" +
 	"\flease_attach\x18\x11 \x01(\v2\x18.cairn.kv.v1.LeaseAttachH\x00R\vleaseAttach\x12=\n" +
-	"\flease_detach\x18\x12 \x01(\v2\x18.cairn.kv.v1.LeaseDetachH\x00R\vleaseDetach\x12F\n" +
+	"\flease_detach\x18\x12 \x01(\v2\x18.cairn.kv.v1.LeaseDetachH\x00R\vleaseDetach\x12I\n" +
+	"\x10lease_checkpoint\x18\x13 \x01(\v2\x1c.cairn.kv.v1.LeaseCheckpointH\x00R\x0fleaseCheckpoint\x12F\n" +
 	"\x0fchange_replicas\x18\x14 \x01(\v2\x1b.cairn.kv.v1.ChangeReplicasH\x00R\x0echangeReplicas\x12O\n" +
 	"\x12publish_descriptor\x18\x15 \x01(\v2\x1e.cairn.kv.v1.PublishDescriptorH\x00R\x11publishDescriptor\x12R\n" +
 	"\x13publish_descriptors\x18( \x01(\v2\x1f.cairn.kv.v1.PublishDescriptorsH\x00R\x12publishDescriptors\x12*\n" +
@@ -4307,13 +4635,34 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x03ttl\x18\x02 \x01(\x03R\x03ttl\"`\n" +
 	"\x12LeaseGrantResponse\x12.\n" +
 	"\x05lease\x18\x01 \x01(\v2\x18.cairn.kv.v1.LeaseRecordR\x05lease\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x03R\brevision\"\xa0\x01\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\"\xd2\x01\n" +
 	"\vLeaseRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x10\n" +
 	"\x03ttl\x18\x02 \x01(\x03R\x03ttl\x12)\n" +
 	"\x10granted_revision\x18\x03 \x01(\x03R\x0fgrantedRevision\x12,\n" +
 	"\x05spans\x18\x04 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\x05spans\x12\x16\n" +
-	"\x06ending\x18\x05 \x01(\bR\x06ending\"3\n" +
+	"\x06ending\x18\x05 \x01(\bR\x06ending\x120\n" +
+	"\x06expiry\x18\x06 \x01(\v2\x18.cairn.kv.v1.LeaseExpiryR\x06expiry\"y\n" +
+	"\vLeaseExpiry\x12\x1b\n" +
+	"\bat_nanos\x18\x01 \x01(\x03H\x00R\aatNanos\x12)\n" +
+	"\x0fremaining_nanos\x18\x02 \x01(\x03H\x00R\x0eremainingNanos\x12\x1a\n" +
+	"\brecovery\x18\x03 \x01(\x04R\brecoveryB\x06\n" +
+	"\x04time\"Q\n" +
+	"\n" +
+	"LeaseClock\x12#\n" +
+	"\relapsed_nanos\x18\x01 \x01(\x03R\felapsedNanos\x12\x1e\n" +
+	"\n" +
+	"checkpoint\x18\x02 \x01(\x04R\n" +
+	"checkpoint\"\xa9\x01\n" +
+	"\x0fLeaseCheckpoint\x12/\n" +
+	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x12-\n" +
+	"\x05clock\x18\x02 \x01(\v2\x17.cairn.kv.v1.LeaseClockR\x05clock\x126\n" +
+	"\x06leases\x18\x03 \x03(\v2\x1e.cairn.kv.v1.CheckpointedLeaseR\x06leases\"x\n" +
+	"\x11CheckpointedLease\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x03R\x02id\x12)\n" +
+	"\x10granted_revision\x18\x02 \x01(\x03R\x0fgrantedRevision\x12(\n" +
+	"\x10expires_at_nanos\x18\x03 \x01(\x03R\x0eexpiresAtNanos\"\x19\n" +
+	"\x17LeaseCheckpointResponse\"3\n" +
 	"\tLeaseSpan\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\"j\n" +
@@ -4484,7 +4833,7 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 }
 
 var file_api_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
 var file_api_kvpb_command_proto_goTypes = []any{
 	(PrepareMode)(0),                    // 0: cairn.kv.v1.PrepareMode
 	(CompareResult)(0),                  // 1: cairn.kv.v1.CompareResult
@@ -4519,130 +4868,139 @@ var file_api_kvpb_command_proto_goTypes = []any{
 	(*LeaseGrant)(nil),                  // 30: cairn.kv.v1.LeaseGrant
 	(*LeaseGrantResponse)(nil),          // 31: cairn.kv.v1.LeaseGrantResponse
 	(*LeaseRecord)(nil),                 // 32: cairn.kv.v1.LeaseRecord
-	(*LeaseSpan)(nil),                   // 33: cairn.kv.v1.LeaseSpan
-	(*LeaseAttachment)(nil),             // 34: cairn.kv.v1.LeaseAttachment
-	(*LeaseRevoke)(nil),                 // 35: cairn.kv.v1.LeaseRevoke
-	(*LeaseRevokeResponse)(nil),         // 36: cairn.kv.v1.LeaseRevokeResponse
-	(*LeaseAddSpan)(nil),                // 37: cairn.kv.v1.LeaseAddSpan
-	(*LeaseAddSpanResponse)(nil),        // 38: cairn.kv.v1.LeaseAddSpanResponse
-	(*LeaseAttach)(nil),                 // 39: cairn.kv.v1.LeaseAttach
-	(*LeaseAttachResponse)(nil),         // 40: cairn.kv.v1.LeaseAttachResponse
-	(*LeaseDetach)(nil),                 // 41: cairn.kv.v1.LeaseDetach
-	(*LeaseDetachResponse)(nil),         // 42: cairn.kv.v1.LeaseDetachResponse
-	(*SetShardLeader)(nil),              // 43: cairn.kv.v1.SetShardLeader
-	(*SetShardLeaderResponse)(nil),      // 44: cairn.kv.v1.SetShardLeaderResponse
-	(*ChangeCopies)(nil),                // 45: cairn.kv.v1.ChangeCopies
-	(*ChangeShard)(nil),                 // 46: cairn.kv.v1.ChangeShard
-	(*MarkReplacement)(nil),             // 47: cairn.kv.v1.MarkReplacement
-	(*ChangeShardResponse)(nil),         // 48: cairn.kv.v1.ChangeShardResponse
-	(*TxnID)(nil),                       // 49: cairn.kv.v1.TxnID
-	(*TxnPrepare)(nil),                  // 50: cairn.kv.v1.TxnPrepare
-	(*TxnPrepareResponse)(nil),          // 51: cairn.kv.v1.TxnPrepareResponse
-	(*TxnRefusal)(nil),                  // 52: cairn.kv.v1.TxnRefusal
-	(*TxnIntent)(nil),                   // 53: cairn.kv.v1.TxnIntent
-	(*TxnLock)(nil),                     // 54: cairn.kv.v1.TxnLock
-	(*TxnOutcome)(nil),                  // 55: cairn.kv.v1.TxnOutcome
-	(*TxnResolve)(nil),                  // 56: cairn.kv.v1.TxnResolve
-	(*TxnResolveResponse)(nil),          // 57: cairn.kv.v1.TxnResolveResponse
-	(*TxnRecords)(nil),                  // 58: cairn.kv.v1.TxnRecords
-	(*TxnForget)(nil),                   // 59: cairn.kv.v1.TxnForget
-	(*TxnForgetResponse)(nil),           // 60: cairn.kv.v1.TxnForgetResponse
-	(*Convert)(nil),                     // 61: cairn.kv.v1.Convert
-	(*ConvertResponse)(nil),             // 62: cairn.kv.v1.ConvertResponse
-	(*metapb.RangeDescriptor)(nil),      // 63: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),        // 64: cairn.meta.v1.ShardPosition
-	(*metapb.ShardLeader)(nil),          // 65: cairn.meta.v1.ShardLeader
-	(*metapb.Replica)(nil),              // 66: cairn.meta.v1.Replica
-	(metapb.ShardAcks)(0),               // 67: cairn.meta.v1.ShardAcks
-	(*metapb.ReplacementMark)(nil),      // 68: cairn.meta.v1.ReplacementMark
-	(metapb.Conversion)(0),              // 69: cairn.meta.v1.Conversion
+	(*LeaseExpiry)(nil),                 // 33: cairn.kv.v1.LeaseExpiry
+	(*LeaseClock)(nil),                  // 34: cairn.kv.v1.LeaseClock
+	(*LeaseCheckpoint)(nil),             // 35: cairn.kv.v1.LeaseCheckpoint
+	(*CheckpointedLease)(nil),           // 36: cairn.kv.v1.CheckpointedLease
+	(*LeaseCheckpointResponse)(nil),     // 37: cairn.kv.v1.LeaseCheckpointResponse
+	(*LeaseSpan)(nil),                   // 38: cairn.kv.v1.LeaseSpan
+	(*LeaseAttachment)(nil),             // 39: cairn.kv.v1.LeaseAttachment
+	(*LeaseRevoke)(nil),                 // 40: cairn.kv.v1.LeaseRevoke
+	(*LeaseRevokeResponse)(nil),         // 41: cairn.kv.v1.LeaseRevokeResponse
+	(*LeaseAddSpan)(nil),                // 42: cairn.kv.v1.LeaseAddSpan
+	(*LeaseAddSpanResponse)(nil),        // 43: cairn.kv.v1.LeaseAddSpanResponse
+	(*LeaseAttach)(nil),                 // 44: cairn.kv.v1.LeaseAttach
+	(*LeaseAttachResponse)(nil),         // 45: cairn.kv.v1.LeaseAttachResponse
+	(*LeaseDetach)(nil),                 // 46: cairn.kv.v1.LeaseDetach
+	(*LeaseDetachResponse)(nil),         // 47: cairn.kv.v1.LeaseDetachResponse
+	(*SetShardLeader)(nil),              // 48: cairn.kv.v1.SetShardLeader
+	(*SetShardLeaderResponse)(nil),      // 49: cairn.kv.v1.SetShardLeaderResponse
+	(*ChangeCopies)(nil),                // 50: cairn.kv.v1.ChangeCopies
+	(*ChangeShard)(nil),                 // 51: cairn.kv.v1.ChangeShard
+	(*MarkReplacement)(nil),             // 52: cairn.kv.v1.MarkReplacement
+	(*ChangeShardResponse)(nil),         // 53: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 54: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 55: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 56: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 57: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 58: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 59: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 60: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 61: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 62: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 63: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 64: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 65: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 66: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 67: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 68: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),        // 69: cairn.meta.v1.ShardPosition
+	(*metapb.ShardLeader)(nil),          // 70: cairn.meta.v1.ShardLeader
+	(*metapb.Replica)(nil),              // 71: cairn.meta.v1.Replica
+	(metapb.ShardAcks)(0),               // 72: cairn.meta.v1.ShardAcks
+	(*metapb.ReplacementMark)(nil),      // 73: cairn.meta.v1.ReplacementMark
+	(metapb.Conversion)(0),              // 74: cairn.meta.v1.Conversion
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
 	30, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
-	35, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
-	37, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
-	39, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
-	41, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
-	6,  // 5: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
-	23, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
-	25, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
-	7,  // 8: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
-	21, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
-	10, // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
-	13, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
-	15, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
-	17, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
-	19, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
-	27, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
-	5,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
-	43, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	46, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	50, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
-	56, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
-	59, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
-	61, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
-	45, // 23: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
-	3,  // 24: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	63, // 25: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	8,  // 26: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
-	64, // 27: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
-	63, // 28: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 29: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 30: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	8,  // 31: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
-	12, // 32: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	63, // 33: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	12, // 34: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	8,  // 35: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
-	63, // 36: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 37: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 38: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 39: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 40: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 41: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 42: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 43: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 44: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	32, // 45: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	33, // 46: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	33, // 47: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	33, // 48: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 49: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	33, // 50: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 51: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	33, // 52: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	33, // 53: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
-	33, // 54: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	65, // 55: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	63, // 56: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	66, // 57: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
-	67, // 58: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
-	64, // 59: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	47, // 60: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
-	68, // 61: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
-	63, // 62: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	49, // 63: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	41, // 64: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 65: cairn.kv.v1.TxnPrepare.mode:type_name -> cairn.kv.v1.PrepareMode
-	1,  // 66: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	52, // 67: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	32, // 68: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	50, // 69: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	54, // 70: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	55, // 71: cairn.kv.v1.TxnIntent.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	53, // 72: cairn.kv.v1.TxnIntent.others:type_name -> cairn.kv.v1.TxnIntent
-	49, // 73: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	55, // 74: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	55, // 75: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	56, // 76: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	49, // 77: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	69, // 78: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	63, // 79: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	80, // [80:80] is the sub-list for method output_type
-	80, // [80:80] is the sub-list for method input_type
-	80, // [80:80] is the sub-list for extension type_name
-	80, // [80:80] is the sub-list for extension extendee
-	0,  // [0:80] is the sub-list for field type_name
+	40, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
+	42, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
+	44, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
+	46, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
+	35, // 5: cairn.kv.v1.Command.lease_checkpoint:type_name -> cairn.kv.v1.LeaseCheckpoint
+	6,  // 6: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
+	23, // 7: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
+	25, // 8: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
+	7,  // 9: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
+	21, // 10: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
+	10, // 11: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
+	13, // 12: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
+	15, // 13: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
+	17, // 14: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
+	19, // 15: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
+	27, // 16: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
+	5,  // 17: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
+	48, // 18: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
+	51, // 19: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	55, // 20: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	61, // 21: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	64, // 22: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	66, // 23: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	50, // 24: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
+	3,  // 25: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
+	68, // 26: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 27: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
+	69, // 28: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
+	68, // 29: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 30: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 31: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 32: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
+	12, // 33: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	68, // 34: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	12, // 35: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	8,  // 36: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
+	68, // 37: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 38: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 39: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 40: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 41: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 42: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 43: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 44: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	68, // 45: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	32, // 46: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	38, // 47: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	33, // 48: cairn.kv.v1.LeaseRecord.expiry:type_name -> cairn.kv.v1.LeaseExpiry
+	34, // 49: cairn.kv.v1.LeaseCheckpoint.clock:type_name -> cairn.kv.v1.LeaseClock
+	36, // 50: cairn.kv.v1.LeaseCheckpoint.leases:type_name -> cairn.kv.v1.CheckpointedLease
+	38, // 51: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	38, // 52: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 53: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	38, // 54: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 55: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	38, // 56: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	38, // 57: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
+	38, // 58: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	70, // 59: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	68, // 60: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	71, // 61: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
+	72, // 62: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
+	69, // 63: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	52, // 64: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
+	73, // 65: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
+	68, // 66: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	54, // 67: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	46, // 68: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 69: cairn.kv.v1.TxnPrepare.mode:type_name -> cairn.kv.v1.PrepareMode
+	1,  // 70: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	57, // 71: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	32, // 72: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	55, // 73: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	59, // 74: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	60, // 75: cairn.kv.v1.TxnIntent.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	58, // 76: cairn.kv.v1.TxnIntent.others:type_name -> cairn.kv.v1.TxnIntent
+	54, // 77: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	60, // 78: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	60, // 79: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	61, // 80: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	54, // 81: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	74, // 82: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	68, // 83: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	84, // [84:84] is the sub-list for method output_type
+	84, // [84:84] is the sub-list for method input_type
+	84, // [84:84] is the sub-list for extension type_name
+	84, // [84:84] is the sub-list for extension extendee
+	0,  // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -4660,6 +5018,7 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_LeaseAddSpan)(nil),
 		(*Command_LeaseAttach)(nil),
 		(*Command_LeaseDetach)(nil),
+		(*Command_LeaseCheckpoint)(nil),
 		(*Command_ChangeReplicas)(nil),
 		(*Command_PublishDescriptor)(nil),
 		(*Command_PublishDescriptors)(nil),
@@ -4680,15 +5039,19 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_Convert)(nil),
 		(*Command_ChangeCopies)(nil),
 	}
-	file_api_kvpb_command_proto_msgTypes[43].OneofWrappers = []any{}
-	file_api_kvpb_command_proto_msgTypes[44].OneofWrappers = []any{}
+	file_api_kvpb_command_proto_msgTypes[31].OneofWrappers = []any{
+		(*LeaseExpiry_AtNanos)(nil),
+		(*LeaseExpiry_RemainingNanos)(nil),
+	}
+	file_api_kvpb_command_proto_msgTypes[48].OneofWrappers = []any{}
+	file_api_kvpb_command_proto_msgTypes[49].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   61,
+			NumMessages:   66,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

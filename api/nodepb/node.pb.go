@@ -720,6 +720,185 @@ func (x *ExplainResponse) GetExplanation() *metapb.Explanation {
 	return nil
 }
 
+type ReportDivergenceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Divergence    *Divergence            `protobuf:"bytes,1,opt,name=divergence,proto3" json:"divergence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportDivergenceRequest) Reset() {
+	*x = ReportDivergenceRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportDivergenceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportDivergenceRequest) ProtoMessage() {}
+
+func (x *ReportDivergenceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportDivergenceRequest.ProtoReflect.Descriptor instead.
+func (*ReportDivergenceRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ReportDivergenceRequest) GetDivergence() *Divergence {
+	if x != nil {
+		return x.Divergence
+	}
+	return nil
+}
+
+type ReportDivergenceResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportDivergenceResponse) Reset() {
+	*x = ReportDivergenceResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportDivergenceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportDivergenceResponse) ProtoMessage() {}
+
+func (x *ReportDivergenceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportDivergenceResponse.ProtoReflect.Descriptor instead.
+func (*ReportDivergenceResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{16}
+}
+
+// Divergence is the finding that a node's replica differs from others. It concerns the keys of the range, and so
+// outlasts splits and merges.
+type Divergence struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Range         *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`        // at the time of the comparison
+	Outvoted      bool                    `protobuf:"varint,2,opt,name=outvoted,proto3" json:"outvoted,omitempty"` // a majority of the range's replicas agree with each other
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Divergence) Reset() {
+	*x = Divergence{}
+	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Divergence) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Divergence) ProtoMessage() {}
+
+func (x *Divergence) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Divergence.ProtoReflect.Descriptor instead.
+func (*Divergence) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *Divergence) GetRange() *metapb.RangeDescriptor {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *Divergence) GetOutvoted() bool {
+	if x != nil {
+		return x.Outvoted
+	}
+	return false
+}
+
+// Divergences are the findings that a node has stored.
+type Divergences struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Divergences   []*Divergence          `protobuf:"bytes,1,rep,name=divergences,proto3" json:"divergences,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Divergences) Reset() {
+	*x = Divergences{}
+	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Divergences) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Divergences) ProtoMessage() {}
+
+func (x *Divergences) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Divergences.ProtoReflect.Descriptor instead.
+func (*Divergences) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Divergences) GetDivergences() []*Divergence {
+	if x != nil {
+		return x.Divergences
+	}
+	return nil
+}
+
 type ReportObstaclesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Obstacles     []*Obstacle            `protobuf:"bytes,1,rep,name=obstacles,proto3" json:"obstacles,omitempty"`
@@ -729,7 +908,7 @@ type ReportObstaclesRequest struct {
 
 func (x *ReportObstaclesRequest) Reset() {
 	*x = ReportObstaclesRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[15]
+	mi := &file_api_nodepb_node_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -741,7 +920,7 @@ func (x *ReportObstaclesRequest) String() string {
 func (*ReportObstaclesRequest) ProtoMessage() {}
 
 func (x *ReportObstaclesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[15]
+	mi := &file_api_nodepb_node_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -754,7 +933,7 @@ func (x *ReportObstaclesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportObstaclesRequest.ProtoReflect.Descriptor instead.
 func (*ReportObstaclesRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{15}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ReportObstaclesRequest) GetObstacles() []*Obstacle {
@@ -772,7 +951,7 @@ type ReportObstaclesResponse struct {
 
 func (x *ReportObstaclesResponse) Reset() {
 	*x = ReportObstaclesResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[16]
+	mi := &file_api_nodepb_node_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -784,7 +963,7 @@ func (x *ReportObstaclesResponse) String() string {
 func (*ReportObstaclesResponse) ProtoMessage() {}
 
 func (x *ReportObstaclesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[16]
+	mi := &file_api_nodepb_node_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -797,7 +976,7 @@ func (x *ReportObstaclesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportObstaclesResponse.ProtoReflect.Descriptor instead.
 func (*ReportObstaclesResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{16}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{20}
 }
 
 type BackUpRequest struct {
@@ -810,7 +989,7 @@ type BackUpRequest struct {
 
 func (x *BackUpRequest) Reset() {
 	*x = BackUpRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -822,7 +1001,7 @@ func (x *BackUpRequest) String() string {
 func (*BackUpRequest) ProtoMessage() {}
 
 func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[17]
+	mi := &file_api_nodepb_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -835,7 +1014,7 @@ func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
 func (*BackUpRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{17}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *BackUpRequest) GetRangeId() uint64 {
@@ -861,7 +1040,7 @@ type BackUpResponse struct {
 
 func (x *BackUpResponse) Reset() {
 	*x = BackUpResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -873,7 +1052,7 @@ func (x *BackUpResponse) String() string {
 func (*BackUpResponse) ProtoMessage() {}
 
 func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[18]
+	mi := &file_api_nodepb_node_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -886,7 +1065,7 @@ func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
 func (*BackUpResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{18}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BackUpResponse) GetResponse() *clusterpb.BackUpShardResponse {
@@ -905,7 +1084,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -917,7 +1096,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[19]
+	mi := &file_api_nodepb_node_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -930,7 +1109,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{19}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListBackupsRequest) GetRangeId() uint64 {
@@ -949,7 +1128,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -961,7 +1140,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[20]
+	mi := &file_api_nodepb_node_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -974,7 +1153,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{20}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -997,7 +1176,7 @@ type StartReshardRequest struct {
 
 func (x *StartReshardRequest) Reset() {
 	*x = StartReshardRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1009,7 +1188,7 @@ func (x *StartReshardRequest) String() string {
 func (*StartReshardRequest) ProtoMessage() {}
 
 func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[21]
+	mi := &file_api_nodepb_node_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1022,7 +1201,7 @@ func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardRequest.ProtoReflect.Descriptor instead.
 func (*StartReshardRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{21}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StartReshardRequest) GetId() uint64 {
@@ -1069,7 +1248,7 @@ type StartReshardResponse struct {
 
 func (x *StartReshardResponse) Reset() {
 	*x = StartReshardResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1081,7 +1260,7 @@ func (x *StartReshardResponse) String() string {
 func (*StartReshardResponse) ProtoMessage() {}
 
 func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[22]
+	mi := &file_api_nodepb_node_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1094,7 +1273,7 @@ func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardResponse.ProtoReflect.Descriptor instead.
 func (*StartReshardResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{22}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StartReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1113,7 +1292,7 @@ type PollReshardRequest struct {
 
 func (x *PollReshardRequest) Reset() {
 	*x = PollReshardRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1125,7 +1304,7 @@ func (x *PollReshardRequest) String() string {
 func (*PollReshardRequest) ProtoMessage() {}
 
 func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[23]
+	mi := &file_api_nodepb_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1138,7 +1317,7 @@ func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardRequest.ProtoReflect.Descriptor instead.
 func (*PollReshardRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{23}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PollReshardRequest) GetId() uint64 {
@@ -1157,7 +1336,7 @@ type PollReshardResponse struct {
 
 func (x *PollReshardResponse) Reset() {
 	*x = PollReshardResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1169,7 +1348,7 @@ func (x *PollReshardResponse) String() string {
 func (*PollReshardResponse) ProtoMessage() {}
 
 func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[24]
+	mi := &file_api_nodepb_node_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1182,7 +1361,7 @@ func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardResponse.ProtoReflect.Descriptor instead.
 func (*PollReshardResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{24}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PollReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1203,7 +1382,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1215,7 +1394,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[25]
+	mi := &file_api_nodepb_node_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1228,7 +1407,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{25}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PrepareCutRequest) GetId() uint64 {
@@ -1262,7 +1441,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	mi := &file_api_nodepb_node_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1453,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[26]
+	mi := &file_api_nodepb_node_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1466,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{26}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PrepareCutResponse) GetDone() bool {
@@ -1315,7 +1494,7 @@ type LeaveSetRequest struct {
 
 func (x *LeaveSetRequest) Reset() {
 	*x = LeaveSetRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[27]
+	mi := &file_api_nodepb_node_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1327,7 +1506,7 @@ func (x *LeaveSetRequest) String() string {
 func (*LeaveSetRequest) ProtoMessage() {}
 
 func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[27]
+	mi := &file_api_nodepb_node_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1340,7 +1519,7 @@ func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetRequest.ProtoReflect.Descriptor instead.
 func (*LeaveSetRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{27}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LeaveSetRequest) GetRangeId() uint64 {
@@ -1372,7 +1551,7 @@ type LeaveSetResponse struct {
 
 func (x *LeaveSetResponse) Reset() {
 	*x = LeaveSetResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	mi := &file_api_nodepb_node_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1563,7 @@ func (x *LeaveSetResponse) String() string {
 func (*LeaveSetResponse) ProtoMessage() {}
 
 func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[28]
+	mi := &file_api_nodepb_node_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1576,7 @@ func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetResponse.ProtoReflect.Descriptor instead.
 func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{28}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{32}
 }
 
 type OfferMergeRequest struct {
@@ -1412,7 +1591,7 @@ type OfferMergeRequest struct {
 
 func (x *OfferMergeRequest) Reset() {
 	*x = OfferMergeRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	mi := &file_api_nodepb_node_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1424,7 +1603,7 @@ func (x *OfferMergeRequest) String() string {
 func (*OfferMergeRequest) ProtoMessage() {}
 
 func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[29]
+	mi := &file_api_nodepb_node_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1437,7 +1616,7 @@ func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeRequest.ProtoReflect.Descriptor instead.
 func (*OfferMergeRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{29}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *OfferMergeRequest) GetGroup() string {
@@ -1477,7 +1656,7 @@ type OfferMergeResponse struct {
 
 func (x *OfferMergeResponse) Reset() {
 	*x = OfferMergeResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[30]
+	mi := &file_api_nodepb_node_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1489,7 +1668,7 @@ func (x *OfferMergeResponse) String() string {
 func (*OfferMergeResponse) ProtoMessage() {}
 
 func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[30]
+	mi := &file_api_nodepb_node_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1502,7 +1681,7 @@ func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeResponse.ProtoReflect.Descriptor instead.
 func (*OfferMergeResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{30}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *OfferMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1522,7 +1701,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[31]
+	mi := &file_api_nodepb_node_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1713,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[31]
+	mi := &file_api_nodepb_node_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1726,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{31}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -1572,7 +1751,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[32]
+	mi := &file_api_nodepb_node_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1584,7 +1763,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[32]
+	mi := &file_api_nodepb_node_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1597,7 +1776,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{32}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{36}
 }
 
 type ReadPositionRequest struct {
@@ -1610,7 +1789,7 @@ type ReadPositionRequest struct {
 
 func (x *ReadPositionRequest) Reset() {
 	*x = ReadPositionRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[33]
+	mi := &file_api_nodepb_node_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1622,7 +1801,7 @@ func (x *ReadPositionRequest) String() string {
 func (*ReadPositionRequest) ProtoMessage() {}
 
 func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[33]
+	mi := &file_api_nodepb_node_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1635,7 +1814,7 @@ func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionRequest.ProtoReflect.Descriptor instead.
 func (*ReadPositionRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{33}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ReadPositionRequest) GetRangeId() uint64 {
@@ -1661,7 +1840,7 @@ type ReadPositionResponse struct {
 
 func (x *ReadPositionResponse) Reset() {
 	*x = ReadPositionResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[34]
+	mi := &file_api_nodepb_node_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1852,7 @@ func (x *ReadPositionResponse) String() string {
 func (*ReadPositionResponse) ProtoMessage() {}
 
 func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[34]
+	mi := &file_api_nodepb_node_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1865,7 @@ func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionResponse.ProtoReflect.Descriptor instead.
 func (*ReadPositionResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{34}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
@@ -1707,7 +1886,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_api_nodepb_node_proto_msgTypes[35]
+	mi := &file_api_nodepb_node_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1719,7 +1898,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[35]
+	mi := &file_api_nodepb_node_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1732,7 +1911,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{35}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -1769,7 +1948,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[36]
+	mi := &file_api_nodepb_node_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1781,7 +1960,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[36]
+	mi := &file_api_nodepb_node_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1794,7 +1973,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{36}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -1846,7 +2025,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[37]
+	mi := &file_api_nodepb_node_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1858,7 +2037,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[37]
+	mi := &file_api_nodepb_node_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1871,7 +2050,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{37}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -1927,7 +2106,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[38]
+	mi := &file_api_nodepb_node_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1939,7 +2118,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[38]
+	mi := &file_api_nodepb_node_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1952,7 +2131,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{38}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -1985,7 +2164,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[39]
+	mi := &file_api_nodepb_node_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1997,7 +2176,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[39]
+	mi := &file_api_nodepb_node_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2010,7 +2189,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{39}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2068,7 +2247,18 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"descriptor\x12\x1b\n" +
 	"\tfrom_node\x18\x03 \x01(\x04R\bfromNode\"O\n" +
 	"\x0fExplainResponse\x12<\n" +
-	"\vexplanation\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\"O\n" +
+	"\vexplanation\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\"T\n" +
+	"\x17ReportDivergenceRequest\x129\n" +
+	"\n" +
+	"divergence\x18\x01 \x01(\v2\x19.cairn.node.v1.DivergenceR\n" +
+	"divergence\"\x1a\n" +
+	"\x18ReportDivergenceResponse\"^\n" +
+	"\n" +
+	"Divergence\x124\n" +
+	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
+	"\boutvoted\x18\x02 \x01(\bR\boutvoted\"J\n" +
+	"\vDivergences\x12;\n" +
+	"\vdivergences\x18\x01 \x03(\v2\x19.cairn.node.v1.DivergenceR\vdivergences\"O\n" +
 	"\x16ReportObstaclesRequest\x125\n" +
 	"\tobstacles\x18\x01 \x03(\v2\x17.cairn.node.v1.ObstacleR\tobstacles\"\x19\n" +
 	"\x17ReportObstaclesResponse\"j\n" +
@@ -2168,10 +2358,11 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\aReserve\x12\x1e.cairn.range.v1.ReserveRequest\x1a\x1f.cairn.range.v1.ReserveResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aExplain\x12\x1d.cairn.node.v1.ExplainRequest\x1a\x1e.cairn.node.v1.ExplainResponse\"\x05\u0083\x1c\x01\b2g\n" +
 	"\x06Leases\x12]\n" +
-	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
+	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xa0\x02\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2\xcc\b\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
+	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xcc\b\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
@@ -2200,7 +2391,7 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_api_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -2217,135 +2408,144 @@ var file_api_nodepb_node_proto_goTypes = []any{
 	(*AssignRequest)(nil),                 // 12: cairn.node.v1.AssignRequest
 	(*ExplainRequest)(nil),                // 13: cairn.node.v1.ExplainRequest
 	(*ExplainResponse)(nil),               // 14: cairn.node.v1.ExplainResponse
-	(*ReportObstaclesRequest)(nil),        // 15: cairn.node.v1.ReportObstaclesRequest
-	(*ReportObstaclesResponse)(nil),       // 16: cairn.node.v1.ReportObstaclesResponse
-	(*BackUpRequest)(nil),                 // 17: cairn.node.v1.BackUpRequest
-	(*BackUpResponse)(nil),                // 18: cairn.node.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),            // 19: cairn.node.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),           // 20: cairn.node.v1.ListBackupsResponse
-	(*StartReshardRequest)(nil),           // 21: cairn.node.v1.StartReshardRequest
-	(*StartReshardResponse)(nil),          // 22: cairn.node.v1.StartReshardResponse
-	(*PollReshardRequest)(nil),            // 23: cairn.node.v1.PollReshardRequest
-	(*PollReshardResponse)(nil),           // 24: cairn.node.v1.PollReshardResponse
-	(*PrepareCutRequest)(nil),             // 25: cairn.node.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),            // 26: cairn.node.v1.PrepareCutResponse
-	(*LeaveSetRequest)(nil),               // 27: cairn.node.v1.LeaveSetRequest
-	(*LeaveSetResponse)(nil),              // 28: cairn.node.v1.LeaveSetResponse
-	(*OfferMergeRequest)(nil),             // 29: cairn.node.v1.OfferMergeRequest
-	(*OfferMergeResponse)(nil),            // 30: cairn.node.v1.OfferMergeResponse
-	(*RequireCapabilityRequest)(nil),      // 31: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),     // 32: cairn.node.v1.RequireCapabilityResponse
-	(*ReadPositionRequest)(nil),           // 33: cairn.node.v1.ReadPositionRequest
-	(*ReadPositionResponse)(nil),          // 34: cairn.node.v1.ReadPositionResponse
-	(*Obstacle)(nil),                      // 35: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 36: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 37: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 38: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 39: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 40: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 41: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),            // 42: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 43: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 44: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 45: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 46: cairn.meta.v1.ShardBackup
-	(*clusterpb.Reshard)(nil),             // 47: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 48: cairn.meta.v1.ShardCut
-	(*metapb.ShardPosition)(nil),          // 49: cairn.meta.v1.ShardPosition
-	(*metapb.Replacement)(nil),            // 50: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 51: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 52: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),         // 53: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),        // 54: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),    // 55: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),       // 56: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),       // 57: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 58: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),        // 59: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),        // 60: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),       // 61: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil),   // 62: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),      // 63: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),      // 64: cairn.archive.v1.ExportResponse
+	(*ReportDivergenceRequest)(nil),       // 15: cairn.node.v1.ReportDivergenceRequest
+	(*ReportDivergenceResponse)(nil),      // 16: cairn.node.v1.ReportDivergenceResponse
+	(*Divergence)(nil),                    // 17: cairn.node.v1.Divergence
+	(*Divergences)(nil),                   // 18: cairn.node.v1.Divergences
+	(*ReportObstaclesRequest)(nil),        // 19: cairn.node.v1.ReportObstaclesRequest
+	(*ReportObstaclesResponse)(nil),       // 20: cairn.node.v1.ReportObstaclesResponse
+	(*BackUpRequest)(nil),                 // 21: cairn.node.v1.BackUpRequest
+	(*BackUpResponse)(nil),                // 22: cairn.node.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),            // 23: cairn.node.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),           // 24: cairn.node.v1.ListBackupsResponse
+	(*StartReshardRequest)(nil),           // 25: cairn.node.v1.StartReshardRequest
+	(*StartReshardResponse)(nil),          // 26: cairn.node.v1.StartReshardResponse
+	(*PollReshardRequest)(nil),            // 27: cairn.node.v1.PollReshardRequest
+	(*PollReshardResponse)(nil),           // 28: cairn.node.v1.PollReshardResponse
+	(*PrepareCutRequest)(nil),             // 29: cairn.node.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),            // 30: cairn.node.v1.PrepareCutResponse
+	(*LeaveSetRequest)(nil),               // 31: cairn.node.v1.LeaveSetRequest
+	(*LeaveSetResponse)(nil),              // 32: cairn.node.v1.LeaveSetResponse
+	(*OfferMergeRequest)(nil),             // 33: cairn.node.v1.OfferMergeRequest
+	(*OfferMergeResponse)(nil),            // 34: cairn.node.v1.OfferMergeResponse
+	(*RequireCapabilityRequest)(nil),      // 35: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 36: cairn.node.v1.RequireCapabilityResponse
+	(*ReadPositionRequest)(nil),           // 37: cairn.node.v1.ReadPositionRequest
+	(*ReadPositionResponse)(nil),          // 38: cairn.node.v1.ReadPositionResponse
+	(*Obstacle)(nil),                      // 39: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 40: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 41: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 42: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 43: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 44: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 45: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),            // 46: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 47: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 48: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 49: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 50: cairn.meta.v1.ShardBackup
+	(*clusterpb.Reshard)(nil),             // 51: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 52: cairn.meta.v1.ShardCut
+	(*metapb.ShardPosition)(nil),          // 53: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 54: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 55: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 56: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),         // 57: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),        // 58: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),    // 59: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),       // 60: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),       // 61: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 62: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),        // 63: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),        // 64: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),       // 65: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil),   // 66: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),      // 67: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),      // 68: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	40, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	41, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	41, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	41, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	43, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	35, // 6: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	44, // 7: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	45, // 8: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	46, // 9: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	41, // 10: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 11: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	47, // 12: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	48, // 13: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	41, // 14: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	49, // 15: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	49, // 16: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	49, // 17: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	50, // 18: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	51, // 19: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 20: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	52, // 21: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 22: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 23: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 24: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 25: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 26: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 27: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	53, // 28: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	54, // 29: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 30: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	55, // 31: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	56, // 32: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	57, // 33: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	36, // 34: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	15, // 35: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	17, // 36: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	19, // 37: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	27, // 38: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	29, // 39: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	21, // 40: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	23, // 41: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	25, // 42: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	31, // 43: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	33, // 44: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	38, // 45: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 46: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	58, // 47: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 48: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 49: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 50: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 51: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 52: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	59, // 53: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	60, // 54: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	61, // 55: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 56: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	62, // 57: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	63, // 58: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	64, // 59: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	37, // 60: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	16, // 61: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	18, // 62: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	20, // 63: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	28, // 64: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	30, // 65: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	22, // 66: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	24, // 67: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	26, // 68: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	32, // 69: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	34, // 70: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	39, // 71: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	46, // [46:72] is the sub-list for method output_type
-	20, // [20:46] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	44, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	45, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	45, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	45, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	17, // 6: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
+	45, // 7: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	17, // 8: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
+	39, // 9: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	48, // 10: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	49, // 11: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	50, // 12: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	45, // 13: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	51, // 14: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	51, // 15: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	52, // 16: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	45, // 17: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 18: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	53, // 19: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	53, // 20: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	54, // 21: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	55, // 22: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 23: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	56, // 24: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 25: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 26: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 27: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 28: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 29: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 30: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	57, // 31: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	58, // 32: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 33: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	59, // 34: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	60, // 35: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	61, // 36: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	15, // 37: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
+	40, // 38: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	19, // 39: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	21, // 40: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	23, // 41: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	31, // 42: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	33, // 43: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	25, // 44: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	27, // 45: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	29, // 46: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	35, // 47: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	37, // 48: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	42, // 49: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 50: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	62, // 51: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 52: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 53: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 54: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 55: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 56: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	63, // 57: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	64, // 58: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	65, // 59: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 60: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	66, // 61: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	67, // 62: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	68, // 63: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	16, // 64: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	41, // 65: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	20, // 66: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	22, // 67: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	24, // 68: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	32, // 69: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	34, // 70: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	26, // 71: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	28, // 72: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	30, // 73: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	36, // 74: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	38, // 75: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	43, // 76: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	50, // [50:77] is the sub-list for method output_type
+	23, // [23:50] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_api_nodepb_node_proto_init() }
@@ -2359,7 +2559,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   40,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -774,8 +774,9 @@ var Leases_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Replicas_Checksum_FullMethodName = "/cairn.node.v1.Replicas/Checksum"
-	Replicas_Export_FullMethodName   = "/cairn.node.v1.Replicas/Export"
+	Replicas_Checksum_FullMethodName         = "/cairn.node.v1.Replicas/Checksum"
+	Replicas_Export_FullMethodName           = "/cairn.node.v1.Replicas/Export"
+	Replicas_ReportDivergence_FullMethodName = "/cairn.node.v1.Replicas/ReportDivergence"
 )
 
 // ReplicasClient is the client API for Replicas service.
@@ -786,6 +787,9 @@ const (
 type ReplicasClient interface {
 	Checksum(ctx context.Context, in *rangepb.ChecksumRequest, opts ...grpc.CallOption) (*rangepb.ChecksumResponse, error)
 	Export(ctx context.Context, in *archivepb.ExportRequest, opts ...grpc.CallOption) (*archivepb.ExportResponse, error)
+	// ReportDivergence tells a node that its replica differs from others. The node stores the finding. Nodes before
+	// version 0.4 do not implement it.
+	ReportDivergence(ctx context.Context, in *ReportDivergenceRequest, opts ...grpc.CallOption) (*ReportDivergenceResponse, error)
 }
 
 type replicasClient struct {
@@ -816,6 +820,16 @@ func (c *replicasClient) Export(ctx context.Context, in *archivepb.ExportRequest
 	return out, nil
 }
 
+func (c *replicasClient) ReportDivergence(ctx context.Context, in *ReportDivergenceRequest, opts ...grpc.CallOption) (*ReportDivergenceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportDivergenceResponse)
+	err := c.cc.Invoke(ctx, Replicas_ReportDivergence_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ReplicasServer is the server API for Replicas service.
 // All implementations must embed UnimplementedReplicasServer
 // for forward compatibility.
@@ -824,6 +838,9 @@ func (c *replicasClient) Export(ctx context.Context, in *archivepb.ExportRequest
 type ReplicasServer interface {
 	Checksum(context.Context, *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error)
 	Export(context.Context, *archivepb.ExportRequest) (*archivepb.ExportResponse, error)
+	// ReportDivergence tells a node that its replica differs from others. The node stores the finding. Nodes before
+	// version 0.4 do not implement it.
+	ReportDivergence(context.Context, *ReportDivergenceRequest) (*ReportDivergenceResponse, error)
 	mustEmbedUnimplementedReplicasServer()
 }
 
@@ -839,6 +856,9 @@ func (UnimplementedReplicasServer) Checksum(context.Context, *rangepb.ChecksumRe
 }
 func (UnimplementedReplicasServer) Export(context.Context, *archivepb.ExportRequest) (*archivepb.ExportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
+}
+func (UnimplementedReplicasServer) ReportDivergence(context.Context, *ReportDivergenceRequest) (*ReportDivergenceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportDivergence not implemented")
 }
 func (UnimplementedReplicasServer) mustEmbedUnimplementedReplicasServer() {}
 func (UnimplementedReplicasServer) testEmbeddedByValue()                  {}
@@ -897,6 +917,24 @@ func _Replicas_Export_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Replicas_ReportDivergence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportDivergenceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ReplicasServer).ReportDivergence(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Replicas_ReportDivergence_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ReplicasServer).ReportDivergence(ctx, req.(*ReportDivergenceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Replicas_ServiceDesc is the grpc.ServiceDesc for Replicas service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -911,6 +949,10 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Export",
 			Handler:    _Replicas_Export_Handler,
+		},
+		{
+			MethodName: "ReportDivergence",
+			Handler:    _Replicas_ReportDivergence_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

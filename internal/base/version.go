@@ -42,6 +42,11 @@ var (
 	// VersionForks lets cairn shard recover count as a recovery of the shard. An older replica would keep the previous
 	// count, and diverge.
 	VersionForks = Version{0, 4}
+	// VersionLeaseCheckpoints lets a leader replicate the remaining time of client leases. An older replica would stop
+	// at the unknown command.
+	VersionLeaseCheckpoints = Version{0, 4}
+	// VersionEntryChecksums adds a checksum to new log entries. An older replica could not decode them.
+	VersionEntryChecksums = Version{0, 4}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

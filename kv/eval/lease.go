@@ -112,6 +112,13 @@ func ReadLeaseAttachment(r engine.Reader, id base.RangeID, lease int64) (*kvpb.L
 	return attachment, nil
 }
 
+// ReadLeaseClock returns the lease clock of a range. It is zero before the first checkpoint.
+func ReadLeaseClock(r engine.Reader, id base.RangeID) (*kvpb.LeaseClock, error) {
+	clock := &kvpb.LeaseClock{}
+	_, err := readState(r, keys.RangeLeaseClock(id), clock)
+	return clock, err
+}
+
 func readState(r engine.Reader, key []byte, m proto.Message) (bool, error) {
 	raw, err := r.Get(key)
 	switch {

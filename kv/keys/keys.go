@@ -23,6 +23,8 @@ const (
 	storeSeen        = 's'
 	storeOutdated    = 'o'
 	storeSegments    = 'g'
+	storeDivergences = 'd'
+	storeRetention   = 'r'
 
 	raftDiscarded = 'd'
 	raftLocal     = 'l'
@@ -45,6 +47,7 @@ const (
 	rangeLeaseKey        = 'k'
 	rangeLease           = 'l'
 	rangeLeaseGrants     = 'n'
+	rangeLeaseClock      = 'o'
 	rangeTxnRecords      = 't'
 )
 
@@ -68,6 +71,12 @@ func StoreOutdated() []byte { return []byte{prefixStore, storeOutdated} }
 
 // StoreSegments is the key that stores the numbers of the first and the last log segment.
 func StoreSegments() []byte { return []byte{prefixStore, storeSegments} }
+
+// StoreDivergences is the key of the store's nodepb.Divergences.
+func StoreDivergences() []byte { return []byte{prefixStore, storeDivergences} }
+
+// StoreRetention is the key that stores the ages of past revisions, for automatic compaction.
+func StoreRetention() []byte { return []byte{prefixStore, storeRetention} }
 
 // StoreSeen is the key that stores the latest process start (metapb.Start) that this node has seen of peer n.
 func StoreSeen(n base.NodeID) []byte {

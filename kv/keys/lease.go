@@ -79,3 +79,6 @@ func RangeLeaseDetachedSpan(r base.RangeID) Span { return subSpan(r, rangeLeaseD
 
 // RangeLeaseGrants is the key that stores the sequence number of the range's last lease grant.
 func RangeLeaseGrants(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeLeaseGrants) }
+
+// RangeLeaseClock is the key of the range's kvpb.LeaseClock. It is absent before the first checkpoint.
+func RangeLeaseClock(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeLeaseClock) }

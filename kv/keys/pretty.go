@@ -54,6 +54,10 @@ func storeName(b byte) string {
 		return "lineage"
 	case storeOutdated:
 		return "outdated"
+	case storeDivergences:
+		return "divergences"
+	case storeRetention:
+		return "retention"
 	case storeSegments:
 		return "segments"
 	}
@@ -145,6 +149,8 @@ func rangeName(b byte) string {
 		return "leasedetached"
 	case rangeLeaseGrants:
 		return "leasegrants"
+	case rangeLeaseClock:
+		return "leaseclock"
 	case rangeTxnIntent:
 		return "txnintent"
 	case rangeTxnRecords:

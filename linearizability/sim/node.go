@@ -168,8 +168,9 @@ func (n *node) start() {
 		p.membership = newMembership(p)
 		p.placement = newPlacement(p)
 		p.store.Observe(store.Observers{
-			Replicas: []store.ReplicaObserver{p},
-			Applies:  []store.ApplyObserver{p.leaseServer.lessor, p},
+			Replicas:  []store.ReplicaObserver{p},
+			Applies:   []store.ApplyObserver{p.leaseServer.lessor, p},
+			Transfers: p.leaseServer.lessor,
 		})
 		p.driver, err = p.store.StartStepped(processTransport{p})
 	}

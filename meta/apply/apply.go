@@ -313,6 +313,8 @@ func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposed
 		return p.leaseAttach(body.LeaseAttach)
 	case *kvpb.Command_LeaseDetach:
 		return p.leaseDetach(body.LeaseDetach, cmd)
+	case *kvpb.Command_LeaseCheckpoint:
+		return p.leaseCheckpoint(body.LeaseCheckpoint)
 	case *kvpb.Command_PublishDescriptor:
 		return p.publish(body.PublishDescriptor, cmd)
 	case *kvpb.Command_PublishDescriptors:

@@ -25,6 +25,9 @@ import (
 // opened later see its writes.
 func (p *pass) splitLeases(left, right *metapb.RangeDescriptor) error {
 	from, to := p.id, base.RangeID(right.RangeId)
+	if err := p.splitLeaseClock(to); err != nil {
+		return err
+	}
 	if err := p.splitLeaseIndex(left, right); err != nil {
 		return err
 	}
@@ -123,12 +126,16 @@ func (p *pass) splitAnchored(id int64, hasKeys [2]bool, left, right *metapb.Rang
 
 // mergeLeases takes over the lease state of a frozen range, which is the same on every replica.
 func (p *pass) mergeLeases(right base.RangeID) error {
-	err := scan(p.batch, keys.RangeLeaseSpan(right, 0 /* from the first lease */), func(k, v []byte) error {
+	clock, err := eval.ReadLeaseClock(p.batch, right)
+	if err != nil {
+		return err
+	}
+	err = scan(p.batch, keys.RangeLeaseSpan(right, 0 /* from the first lease */), func(k, v []byte) error {
 		id, _, _ := keys.LeaseOf(k)
 		if err := p.batch.Delete(keys.RangeLeaseAttachment(p.id, id)); err != nil {
 			return err
 		}
-		return p.batch.Set(keys.RangeLease(p.id, id), v)
+		return p.mergeLeaseRecord(k, v, clock)
 	})
 	if err != nil {
 		return err

@@ -61,7 +61,7 @@ func (w *world) renewableTime(from base.Instant) (sum time.Duration) {
 }
 
 func (w *world) elect() {
-	w.lessor, w.began, w.steps, w.pending = lessor.New(w.now), w.now, nil, nil
+	w.lessor, w.began, w.steps, w.pending = lessor.New(w.now, nil /* clock */), w.now, nil, nil
 	var all []*kvpb.LeaseRecord
 	for id := int64(1); id <= 8; id++ {
 		if k := w.leases[id]; k != nil {

@@ -1,13 +1,14 @@
 // Package lessor determines when the client leases of a range expire (RFC 6). The leader of a range has a Lessor, which
 // stores the deadline of each lease that is anchored there. A Lessor is a state machine without I/O: it is given the
-// time, and returns the leases to revoke. It exists for one term of leadership, and nothing of it is replicated, so a
-// keep-alive needs no log entry.
+// time, and returns the leases to revoke. It exists for one term of leadership. It replicates the deadlines of leases
+// that are not being renewed (checkpoint.go), so regular keep-alives need no log entry.
 //
 // No lease expires early. The lessor does not count wall time, but only time during which clients could have renewed
 // their leases. If two steps are more than MaxStepGap apart, the node or something that it depended on was stalled. If
 // the range's leader lease does not hold at a step, the node could not answer clients. Neither interval counts, for any
-// lease. A new leader gives each lease its full TTL again, because it does not know the latest keep-alives. Only a
-// leader with a valid leader lease proposes a revoke, and the proposal can only commit in its own term.
+// lease. A new leader gives a lease without a stored expiry its full TTL again, because it does not know the latest
+// keep-alives. Only a leader with a valid leader lease proposes a revoke, and the proposal can only commit in its own
+// term.
 //
 // Every lease without keep-alives ends eventually. The lessor repeats a revoke until it is known to be applied, and
 // completes revokes that others started. The number of pending revokes is limited, so 10,000 leases that expire at once
@@ -36,7 +37,7 @@ func GrantTTL(requested int64) (int64, error) {
 type Lessor struct {
 	leases map[int64]*lease
 
-	// elapsed is the time that has counted against the leases, up to lastStep.
+	// elapsed is the time that has counted against the leases, up to lastStep. It continues the range's lease clock.
 	elapsed  time.Duration
 	lastStep base.Instant
 	// leaderLeaseHeld reports whether the range's leader lease held at lastStep.
@@ -46,6 +47,8 @@ type Lessor struct {
 	timers   queue // leases that are revoking or waiting, ordered by the instant at which they become due
 	due      []*lease
 	revoking int // number of pending revokes
+
+	checkpoints checkpoints
 }
 
 type state uint8
@@ -66,6 +69,9 @@ type lease struct {
 	index                int           // position in its queue
 	state                state
 	ending               bool // a revoke has started
+	renewed              bool // this lessor has renewed the lease
+	expiry               expiryState
+	checkpoint           uint64 // number of the latest checkpoint that included the lease
 }
 
 // Revoke identifies a lease to revoke, by its ID and its grant number (kvpb.LeaseRecord.GrantedRevision, which is a
@@ -73,13 +79,27 @@ type lease struct {
 type Revoke struct{ ID, Granted int64 }
 
 // New returns the lessor for a new leadership, after the leader has applied an entry of its own term. Load must follow.
-func New(now base.Instant) *Lessor { return &Lessor{leases: make(map[int64]*lease), lastStep: now} }
+// clock is the range's stored lease clock.
+func New(now base.Instant, clock *kvpb.LeaseClock) *Lessor {
+	elapsed := time.Duration(clock.GetElapsedNanos())
+	return &Lessor{
+		leases:   make(map[int64]*lease),
+		elapsed:  elapsed,
+		lastStep: now,
+		checkpoints: checkpoints{
+			number:    clock.GetCheckpoint(),
+			electedAt: elapsed,
+			savedAt:   elapsed,
+			scannedAt: elapsed,
+		},
+	}
+}
 
 // Len returns the number of leases.
 func (l *Lessor) Len() int { return len(l.leases) }
 
 // Load adds leases read from the range, at the start of a leadership or after a merge. New ones get their full TTL from
-// now on.
+// now on, unless they have a stored expiry.
 func (l *Lessor) Load(leases []*kvpb.LeaseRecord, now base.Instant) {
 	for _, rec := range leases {
 		if e := l.update(rec, now); e != nil && e.ending {
@@ -106,6 +126,7 @@ func (l *Lessor) update(rec *kvpb.LeaseRecord, now base.Instant) *lease {
 		e = &lease{id: rec.Id, grantNumber: rec.GrantedRevision, ttl: rec.Ttl, state: alive}
 		l.leases[e.id] = e
 		l.extend(e, now)
+		l.restoreExpiry(e, rec.Expiry, now)
 		e.sortKey = int64(e.deadline)
 		l.alive.push(e)
 	}
@@ -139,6 +160,7 @@ func (l *Lessor) Retain(anchoredHere func(id int64) bool) {
 
 // KeepAlive renews a lease and returns its TTL in seconds. 0 means that the lease has expired: either its revoke is
 // pending (ending), or it does not exist. Call KeepAlive only while the leader lease holds.
+// Acknowledge the renewal only if HasExpiry then returns false.
 func (l *Lessor) KeepAlive(id int64, now base.Instant) (ttl int64, ending bool) {
 	e := l.leases[id]
 	switch {
@@ -153,6 +175,7 @@ func (l *Lessor) KeepAlive(id int64, now base.Instant) (ttl int64, ending bool) 
 		return 0, true
 	}
 	l.extend(e, now) // its queue position is updated at the next check
+	l.onRenewed(e)
 	return e.ttl, false
 }
 

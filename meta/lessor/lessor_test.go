@@ -42,7 +42,7 @@ func TestGrantTTL(t *testing.T) {
 func TestConcurrentRevokesAreLimited(t *testing.T) {
 	const n = 10_000
 	now := base.Instant(0)
-	l := lessor.New(now)
+	l := lessor.New(now, nil /* clock */)
 	l.Load(records(n, 2), now)
 	ended, first := 0, base.Instant(0)
 	for steps := 0; l.Len() > 0; steps++ {
@@ -73,7 +73,7 @@ func TestConcurrentRevokesAreLimited(t *testing.T) {
 // for each renewal.
 func TestRevokesAreTimely(t *testing.T) {
 	const n = 10_000
-	l := lessor.New(0)
+	l := lessor.New(0, nil /* clock */)
 	l.Load(records(n, 10), 0)
 	ends := map[int64]base.Instant{}
 	steps := 0
@@ -106,7 +106,7 @@ func TestRevokesAreTimely(t *testing.T) {
 // TestRevokesAreRepeated: a revoke without a known outcome is repeated, as is one that another node started.
 func TestRevokesAreRepeated(t *testing.T) {
 	now := base.Instant(0)
-	l := lessor.New(now)
+	l := lessor.New(now, nil /* clock */)
 	l.Load(records(1, 2), now)
 	l.Put(&kvpb.LeaseRecord{Id: 7, Ttl: 60, GrantedRevision: 7, Ending: true}, now)
 	asked := map[int64][]time.Duration{}
@@ -124,7 +124,7 @@ func TestRevokesAreRepeated(t *testing.T) {
 		t.Errorf("revokes of lease 7: got %v", got)
 	}
 	// A new leader does not know when the revoke was started.
-	l = lessor.New(now)
+	l = lessor.New(now, nil /* clock */)
 	l.Load([]*kvpb.LeaseRecord{{Id: 7, Ttl: 60, GrantedRevision: 7, Ending: true}}, now)
 	if revokes, _ := l.Step(now, base.Never); len(revokes) != 1 {
 		t.Errorf("new leader: got revokes %v, want none yet", revokes)
@@ -135,7 +135,7 @@ func TestRevokesAreRepeated(t *testing.T) {
 // merge adds get their full TTL.
 func TestLeasesFollowSplitAndMerge(t *testing.T) {
 	now := base.Instant(0)
-	l := lessor.New(now)
+	l := lessor.New(now, nil /* clock */)
 	all := records(4, 2)
 	l.Load(all[:2], now)
 	for ; now <= base.Instant(time.Second); now = now.Add(lessor.LessorInterval) {
@@ -161,7 +161,7 @@ func TestLeasesFollowSplitAndMerge(t *testing.T) {
 // revoked in several ranges. It exists and has no time left.
 func TestLeaseIsEndingUntilRevoked(t *testing.T) {
 	now := base.Instant(0)
-	l := lessor.New(now)
+	l := lessor.New(now, nil /* clock */)
 	l.Load(records(2, 2), now)
 	l.Put(&kvpb.LeaseRecord{Id: 2, Ttl: 2, GrantedRevision: 2, Ending: true}, now)
 	is := func(id int64, want bool, when string) {
@@ -196,7 +196,7 @@ func TestLeaseIsEndingUntilRevoked(t *testing.T) {
 // BenchmarkKeepAlive measures keep-alives and steps with a million leases, each of which is renewed once.
 func BenchmarkKeepAlive(b *testing.B) {
 	const n = 1_000_000
-	l := lessor.New(0)
+	l := lessor.New(0, nil /* clock */)
 	l.Load(records(n, 60), 0)
 	now := base.Instant(0)
 	b.ReportAllocs()

@@ -24,4 +24,19 @@ const (
 	// RemoteRevokeTimeout is how long another node may take to complete a revoke that it started. It is longer than
 	// RequestTimeout, after which that node has succeeded or given up.
 	RemoteRevokeTimeout = 10 * time.Second
+	// MinCheckpointInterval is the interval at which the lessor looks for deadlines to store. It is half of the
+	// shortest TTL.
+	MinCheckpointInterval = time.Second
+	// MaxCheckpointInterval limits the counted time that a lease gets back in a failover. A range whose leases are all
+	// long writes one small entry per interval.
+	MaxCheckpointInterval = 30 * time.Second
+	// checkpointsPerTTL and checkpointsPerTenure shorten that interval, so that the stored clock lags by at most a
+	// twentieth of a lease's TTL, and an eighth of the time since the election.
+	checkpointsPerTTL    = 20
+	checkpointsPerTenure = 8
+	// maxCheckpointLeases limits the expiries that one checkpoint stores, and those that it removes. They take some
+	// 100 KB, and occupy the applier for tens of milliseconds.
+	maxCheckpointLeases = 5000
+	// maxLeasesPerScan limits the search for deadlines to store, to some milliseconds of work.
+	maxLeasesPerScan = 100_000
 )

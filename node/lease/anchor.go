@@ -31,6 +31,8 @@ type leadership struct {
 	needsReload    bool          // a split or merge has moved leases, so all must be read again
 	keptAwake      base.Instant  // last call of KeepAwake
 	leaseEnded     chan struct{} // closed when the next lease ends; nil if no request waits for that
+	checkpointed   chan struct{} // closed when the next checkpoint is applied; nil if no request waits for that
+	loadedAt       base.Instant  // when the leases were last read
 }
 
 // States of a leadership.
@@ -115,6 +117,7 @@ func (h *leadership) finish() (previous int32) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.notifyEnd()
+	h.notifyCheckpoint()
 	return previous
 }
 
@@ -153,7 +156,11 @@ func (l *Lessor) loadLeases(h *leadership) error {
 	core := h.core
 	h.mu.Unlock()
 	if core == nil {
-		core = lessor.New(l.cfg.Store.Now())
+		clock, err := l.cfg.Store.ClientLeaseClock(h.id)
+		if err != nil {
+			return err
+		}
+		core = lessor.New(l.cfg.Store.Now(), clock)
 	}
 	for from := int64(0); ; {
 		page, next, err := l.cfg.Store.ClientLeases(h.id, from, leaseQueryIDs)
@@ -164,6 +171,9 @@ func (l *Lessor) loadLeases(h *leadership) error {
 			return err
 		}
 		h.mu.Lock()
+		if view := l.cfg.Store.View(h.id); view != nil {
+			core.SetRecovery(view.Descriptor.Recovery)
+		}
 		core.Load(page, l.cfg.Store.Now())
 		// Queries see the page at once, and it may contain a lease that was revoked after the page was read.
 		if h.core != nil {
@@ -176,7 +186,7 @@ func (l *Lessor) loadLeases(h *leadership) error {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.core = core
+	h.core, h.loadedAt = core, l.cfg.Store.Now()
 	h.applyChanges(h.pendingChanges, l.cfg.Store.Now())
 	h.pendingChanges, h.reading = nil, false
 	if view := l.cfg.Store.View(h.id); view != nil {
@@ -187,18 +197,14 @@ func (l *Lessor) loadLeases(h *leadership) error {
 
 // revokeExpired revokes the expired leases of a range. It returns the time of the next step.
 func (l *Lessor) revokeExpired(h *leadership) base.Instant {
-	// until is the end of the leader lease. It stays 0 while keep-alives are refused, so that this time does not count
-	// against the client leases.
-	var until base.Instant
-	lease, held := l.cfg.Store.Lease(h.id)
-	if held = held && lease.Term() == h.term; held {
-		if view := l.cfg.Store.View(h.id); view != nil && !desc.IsFrozen(view.Descriptor) {
-			until = lease.Until()
-		}
-	}
+	until, held := l.renewableUntil(h)
 	h.mu.Lock()
 	now := l.cfg.Store.Now()
 	revokes, next := h.core.Step(now, until)
+	checkpoint := h.core.Checkpoint(l.cfg.Store.AllowsLeaseCheckpoints())
+	if !held && now.Sub(h.loadedAt) < lessor.LessorInterval {
+		next = min(next, now.Add(lessor.MinStepInterval)) // a new leader is about to get its lease, and time to count
+	}
 	n := h.core.Len()
 	keepAwake := n > 0 && (!held || now.Sub(h.keptAwake) >= l.cfg.HibernateAfter/4)
 	if keepAwake {
@@ -208,6 +214,7 @@ func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 	if keepAwake {
 		l.cfg.Store.KeepAwake(h.id)
 	}
+	l.proposeCheckpoint(h, checkpoint)
 	for _, r := range revokes {
 		l.revoke(h, r)
 	}
@@ -218,6 +225,19 @@ func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 	// Step again in time to call KeepAwake. A hibernated range has no visible leader lease, so its client leases would
 	// not expire.
 	return min(next, now.Add(l.cfg.HibernateAfter/4))
+}
+
+// renewableUntil returns the end of the leader lease, and whether this node holds it. until is 0 while keep-alives are
+// refused, so that this time does not count against the client leases.
+func (l *Lessor) renewableUntil(h *leadership) (until base.Instant, held bool) {
+	lease, held := l.cfg.Store.Lease(h.id)
+	if !held || lease.Term() != h.term {
+		return 0, false
+	}
+	if view := l.cfg.Store.View(h.id); view == nil || desc.IsFrozen(view.Descriptor) {
+		return 0, true
+	}
+	return lease.Until(), true
 }
 
 // revoke proposes the revocation of a lease. The proposal is dropped if the Raft term has changed, because another

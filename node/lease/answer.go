@@ -3,6 +3,7 @@ package lease
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -26,7 +27,8 @@ func (l *Lessor) Answer(id base.RangeID, q *rangepb.QueryLeasesRequest) (*rangep
 }
 
 // AnswerWithin is like Answer, but waits for the replica to catch up. If q.AwaitEnd is set and all leases of the query
-// are ending, it also waits until one of them has ended or moved, for at most LeaseAwait.
+// are ending, it also waits until one of them has ended or moved, for at most LeaseAwait. It waits as long for a
+// checkpoint that keep-alives need.
 func (l *Lessor) AnswerWithin(
 	ctx context.Context, id base.RangeID, q *rangepb.QueryLeasesRequest,
 ) (*rangepb.QueryLeasesResponse, error) {
@@ -35,13 +37,15 @@ func (l *Lessor) AnswerWithin(
 	for {
 		end := l.nextEnd(id) // before the answer, so that no later end is missed
 		a, err := l.answer(id, q, func() error { return l.cfg.Store.AwaitRead(ctx, id) })
-		if err != nil || !q.AwaitEnd || len(a.Ending) < len(q.KeepAlive) {
+		if pending, ok := errors.AsType[*checkpointPending](err); ok {
+			end, err = pending.done, pending.NotLeader
+		} else if err != nil || !q.AwaitEnd || len(a.Ending) < len(q.KeepAlive) {
 			return a, err
 		}
 		select {
 		case <-end:
 		case <-timeout.C:
-			return a, nil
+			return a, err
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		case <-l.ctx.Done():
@@ -160,11 +164,14 @@ func (a *request) keepAlive() error {
 	now := a.lessor.cfg.Store.Now()
 	a.resp.KeptTtl = make([]int64, len(a.query.KeepAlive))
 	var unknown []int64
+	var pending error
 	a.leadership.mu.Lock()
 	for i, id := range a.query.KeepAlive {
 		ttl, ending := a.leadership.core.KeepAlive(id, now)
 		a.resp.KeptTtl[i] = ttl
 		switch {
+		case ttl != 0 && a.leadership.core.HasExpiry(id):
+			pending = a.leadership.checkpointError()
 		case ttl != 0:
 			a.renewed++
 		case ending:
@@ -174,6 +181,10 @@ func (a *request) keepAlive() error {
 		}
 	}
 	a.leadership.mu.Unlock()
+	if pending != nil {
+		a.lessor.signal()
+		return pending
+	}
 	for _, id := range unknown {
 		if err := a.confirmMissing(id); err != nil {
 			return err

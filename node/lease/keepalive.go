@@ -108,8 +108,8 @@ func (l *Leases) KeepAlive(
 }
 
 // AwaitEnd waits for the outcome of an ending lease. Usually the lease ends, and no later read returns any of its keys.
-// If the leader of its anchor range changed before the end was applied, the lease has its full TTL again and is kept
-// alive.
+// If the leader of its anchor range changed before the end was applied, the lease may have time left, and is then
+// kept alive.
 func (l *Leases) AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (KeepAliveResult, error) {
 	call := newKeepAliveCall(ctx, 1)
 	key := queueKey{keyspace: ks, rangeID: l.anchor(ks, id), ending: true}

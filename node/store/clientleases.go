@@ -35,3 +35,11 @@ func (s *Store) ClientLeaseKeys(id base.RangeID, lease int64, from []byte, limit
 	}
 	return eval.ReadLeaseKeys(s.eng, env, lease, from, limit)
 }
+
+// ClientLeaseClock returns the lease clock of a range.
+func (s *Store) ClientLeaseClock(id base.RangeID) (*kvpb.LeaseClock, error) {
+	return eval.ReadLeaseClock(s.eng, id)
+}
+
+// AllowsLeaseCheckpoints reports whether the cluster version has reached base.VersionLeaseCheckpoints.
+func (s *Store) AllowsLeaseCheckpoints() bool { return s.allowsCheckpoints.Load() }

@@ -46,11 +46,11 @@ func (s *Store) Export(
 
 // ExportLeases reads a page of a range's leases for a backup, as eval.ReadLeases does. It omits LeaseRecord.Spans,
 // which would make the page too large. The spans locate a lease's keys in other ranges, and a restored keyspace has
-// only one range.
+// only one range. It also omits the expiry, because a client may renew the lease after the backup.
 func ExportLeases(r engine.Reader, id base.RangeID, from int64) (leases []*kvpb.LeaseRecord, next int64, err error) {
 	leases, next, err = eval.ReadLeases(r, id, from, ArchiveLeases)
 	for _, l := range leases {
-		l.Spans = nil
+		l.Spans, l.Expiry = nil, nil
 	}
 	return leases, next, err
 }

@@ -19,6 +19,12 @@ type Observers struct {
 	Hibernated HibernationObserver
 	Support    SupportObserver
 	Silence    SilenceObserver
+	Transfers  TransferObserver
+}
+
+// TransferObserver is notified by Store.Transfer. Proposals that it enqueues enter the log before the transfer starts.
+type TransferObserver interface {
+	BeforeTransfer(base.RangeID)
 }
 
 // SilenceObserver is notified when a peer falls silent or returns (see Store.SilenceOf).

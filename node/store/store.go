@@ -143,6 +143,7 @@ type Store struct {
 	allowsLeadDelays    atomic.Bool   // the cluster version has reached base.VersionLeadDelays
 	allowsSharedIntents atomic.Bool   // the cluster version has reached base.VersionSharedIntents
 	allowsFailoverAfter atomic.Bool   // the cluster version has reached base.VersionFailoverAfter
+	allowsCheckpoints   atomic.Bool   // the cluster version has reached base.VersionLeaseCheckpoints
 	segmentsEmptied     atomic.Int64  // how often a worker has emptied an expired segment
 	inUse               atomic.Bool   // see SetInUse
 	hibernated          atomic.Int64  // replicas hibernated since memory was last released
@@ -220,6 +221,9 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	}
 	if !v.Less(base.VersionSharedIntents) {
 		s.allowsSharedIntents.Store(true)
+	}
+	if !v.Less(base.VersionLeaseCheckpoints) {
+		s.allowsCheckpoints.Store(true)
 	}
 }
 
@@ -447,6 +451,9 @@ func (s *Store) Passes() (n uint64) {
 
 // Transfer transfers leadership of a range to another replica, if the leader is local. See raftgroup.Admin.Transfer.
 func (s *Store) Transfer(id base.RangeID, to base.ReplicaID) {
+	if o := s.observers.Transfers; o != nil {
+		o.BeforeTransfer(id)
+	}
 	s.sendAdmin(id, raftgroup.Admin{Range: id, Transfer: to})
 }
 
