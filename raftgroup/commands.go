@@ -66,8 +66,11 @@ func encodeCommands(ps []Proposal, limit int) (data []byte, n int) {
 }
 
 // DecodeCommands appends the commands in the data of an entry, or in the context of a conf change, to dst. They alias
-// data. If data is empty or invalid, it appends nothing.
+// data. If data is empty or invalid, it appends nothing. It does not verify the checksum; VerifyEntry does.
 func DecodeCommands(dst []Command, data []byte) []Command {
+	if HasChecksum(data) {
+		data = data[checksumBytes:]
+	}
 	rest, several := bytes.CutPrefix(data, batchMark)
 	if !several {
 		if id, command, ok := decodeProposal(data); ok {

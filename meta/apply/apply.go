@@ -180,6 +180,9 @@ func (p *pass) applyEntries(entries []*raftpb.Entry) error {
 }
 
 func (p *pass) applyEntry(e *raftpb.Entry) error {
+	if err := raftgroup.VerifyEntry(e); err != nil {
+		return p.corrupt(e, err)
+	}
 	data := e.GetData()
 	var change *raftpb.ConfChangeV2
 	switch e.GetType() {

@@ -44,6 +44,8 @@ type Credentials struct {
 	clients    clientCertificates
 	slots      handshakeSlots
 	logLimiter logLimiter
+
+	damaged atomic.Uint64 // see DamagedConnections
 }
 
 // view is an immutable snapshot of everything that a handshake needs.

@@ -247,7 +247,11 @@ func (d dialer) ClientHandshake(
 ) (net.Conn, credentials.AuthInfo, error) {
 	v := d.creds.view.Load()
 	if !v.state.Secure {
-		return d.TransportCredentials.ClientHandshake(ctx, authority, raw)
+		conn, err := d.creds.offerChecksums(ctx, raw)
+		if err != nil {
+			return nil, nil, err
+		}
+		return d.TransportCredentials.ClientHandshake(ctx, authority, conn)
 	}
 	var tokens []pki.Token
 	if d.acceptJoiners || d.creds.self() == 0 {

@@ -25,6 +25,7 @@ import (
 // Acceptor verifies the callers of new TCP connections. authn.Credentials implements it.
 type Acceptor interface {
 	AcceptPlain(net.Conn) error
+	AcceptChecksums(net.Conn) (net.Conn, error)
 	AcceptTLS(context.Context, net.Conn) (*tls.Conn, caller.Caller, error)
 	Origin(net.Conn) (host string, node bool)
 	Security() clusterpb.Security
@@ -149,6 +150,14 @@ func (d connGate) take(handed net.Conn) *acceptedConn {
 // ServerHandshake implements credentials.TransportCredentials.
 func (d connGate) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	a := d.take(handed)
+	if _, secure := a.Conn.(*tls.Conn); !secure && a.caller.Kind == caller.Insecure && d.acceptor != nil {
+		conn, err := d.acceptor.AcceptChecksums(a.Conn) // gRPC has set a deadline
+		if err != nil {
+			_ = a.Close() // releases its slot
+			return nil, nil, err
+		}
+		a.Conn = conn
+	}
 	return a, a, nil
 }
 

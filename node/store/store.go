@@ -144,6 +144,7 @@ type Store struct {
 	allowsSharedIntents atomic.Bool   // the cluster version has reached base.VersionSharedIntents
 	allowsFailoverAfter atomic.Bool   // the cluster version has reached base.VersionFailoverAfter
 	allowsCheckpoints   atomic.Bool   // the cluster version has reached base.VersionLeaseCheckpoints
+	allowsChecksums     atomic.Bool   // the cluster version has reached base.VersionEntryChecksums
 	segmentsEmptied     atomic.Int64  // how often a worker has emptied an expired segment
 	inUse               atomic.Bool   // see SetInUse
 	hibernated          atomic.Int64  // replicas hibernated since memory was last released
@@ -224,6 +225,9 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	}
 	if !v.Less(base.VersionLeaseCheckpoints) {
 		s.allowsCheckpoints.Store(true)
+	}
+	if !v.Less(base.VersionEntryChecksums) {
+		s.allowsChecksums.Store(true)
 	}
 }
 

@@ -25,8 +25,14 @@ const (
 	fieldFortification = 6
 )
 
-// appendRaftMessage appends m to the frame.
+// appendRaftMessage appends m to the frame. It fails if an entry was damaged on this node. Followers would refuse that
+// entry every time, so the range can only continue under another leader.
 func appendRaftMessage(frame []byte, m *raftgroup.Message) ([]byte, error) {
+	for _, e := range m.Raft.GetEntries() {
+		if err := raftgroup.VerifyEntry(e); err != nil {
+			return nil, &base.Corruption{Where: fmt.Sprintf("%s: entry %d", m.Range, e.GetIndex()), Cause: err}
+		}
+	}
 	size := protowire.SizeTag(fieldRange) + protowire.SizeVarint(uint64(m.Range)) +
 		protowire.SizeTag(fieldFromReplica) + protowire.SizeVarint(uint64(m.FromReplica)) +
 		protowire.SizeTag(fieldToReplica) + protowire.SizeVarint(uint64(m.ToReplica))
@@ -162,6 +168,9 @@ func checkEntries(m *raftgroup.Message) error {
 		if index+1 == 0 || e.GetIndex() != index+1 || e.GetTerm() < term || e.GetTerm() > m.Raft.GetTerm() {
 			return fmt.Errorf("%s: message from %s: entry %d of term %d cannot follow %d of term %d (message term %d)",
 				m.Range, m.FromNode, e.GetIndex(), e.GetTerm(), index, term, m.Raft.GetTerm())
+		}
+		if err := raftgroup.VerifyEntry(e); err != nil {
+			return fmt.Errorf("%s: message from %s: entry %d: %w", m.Range, m.FromNode, e.GetIndex(), err)
 		}
 		index, term = e.GetIndex(), e.GetTerm()
 	}

@@ -70,6 +70,9 @@ func (w *worker) run() {
 // returns the time of the next pass if no event arrives earlier.
 func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	ev, calls := w.mailbox.take()
+	if w.store.allowsChecksums.Load() {
+		w.loop.EnableChecksums()
+	}
 	eff, err := w.loop.Step(w.store.Now(), ev)
 	if err != nil {
 		return 0, err
