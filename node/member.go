@@ -280,6 +280,7 @@ func (n *Node) startMember(m *member) error {
 		Warnings: []func() []*clusterpb.Warning{
 			n.creds.Warnings,
 			symptoms.warnings,
+			m.maintenance.Divergences.Warnings,
 		},
 	})
 	m.ops.Start() // after Provide, because it asks the server for the status of the cluster

@@ -256,6 +256,8 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 	out.Failed, out.Pending = proposals.Failed, proposals.Pending
 	leases := m.leases.Counts()
 	out.ClientLeases, out.LeasesExpired, out.LeasesRenewed = leases.Leases, leases.Expired, leases.Renewed
+	out.DivergedReplicas = len(m.maintenance.Divergences.Warnings())
+	out.ReplicasCompared, out.DamagedConnections = m.maintenance.Scrubber.Compared(), n.creds.DamagedConnections()
 	out.HeartbeatsAnswered, out.HeartbeatsMissed = m.members.Beats()
 	_, out.Failovers = m.store.Failovers(0 /* period */)
 	health, reporter, age := m.members.Health()

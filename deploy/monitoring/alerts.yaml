@@ -242,6 +242,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot create replicas on other nodes. See its log."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/nothing-moves.md
+  - name: cairn-integrity
+    rules:
+      - alert: CairnReplicaDiffers
+        expr: cairn_replicas_diverged > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.instance }} differ from those on other nodes."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/replica-differs.md
+      - alert: CairnDataDamagedInTransit
+        expr: increase(cairn_connections_damaged_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has received damaged data from another node, and has discarded it."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/damaged-data.md
   - name: cairn-clients
     rules:
       - alert: CairnRequestsFailing

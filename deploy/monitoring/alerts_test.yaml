@@ -17,6 +17,10 @@ tests:
       - {series: 'cairn_certificates_expiring{job="cairn-bad"}', values: 1x40}
       - {series: 'cairn_log_lines_dropped_total{job="cairn-ok"}', values: 7x40}
       - {series: 'cairn_log_lines_dropped_total{job="cairn-bad"}', values: 0+5x40}
+      - {series: 'cairn_replicas_diverged{job="cairn-ok"}', values: 0x40}
+      - {series: 'cairn_replicas_diverged{job="cairn-bad"}', values: 1x40}
+      - {series: 'cairn_connections_damaged_total{job="cairn-ok"}', values: 3x40}
+      - {series: 'cairn_connections_damaged_total{job="cairn-bad"}', values: 0x20 1x20}
       - {series: 'cairn_sync_p99_seconds{job="cairn-ok"}', values: 0.09x40}
       - {series: 'cairn_sync_p99_seconds{job="cairn-bad"}', values: 0.2x40}
       - {series: 'cairn_put_p99_seconds{job="cairn-ok"}', values: 0.05x40}
@@ -133,6 +137,8 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnPlacementBlocked"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnMovesStuck"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnSnapshotsFailing"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnReplicaDiffers"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnDataDamagedInTransit"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnRequestsFailing"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnWatchesBehind"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnWatchesRetrying"}', value: 1}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -29,6 +30,8 @@ type CheckCluster interface {
 	ChecksumAt(
 		ctx context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest,
 	) (*rangepb.ChecksumResponse, error)
+	// ReportDivergenceTo tells a node that its replica differs from others.
+	ReportDivergenceTo(ctx context.Context, node base.NodeID, d *nodepb.Divergence) error
 }
 
 // CheckConfig configures a check.
@@ -39,7 +42,9 @@ type CheckConfig struct {
 	// Status returns the status of all nodes and their replicas.
 	Status        func(context.Context) *clusterpb.StatusResponse
 	SnapshotPause time.Duration // between two attempts to confirm a difference
-	Logger        *slog.Logger
+	// PagePause is the pause between two pages of a range. The default is none.
+	PagePause time.Duration
+	Logger    *slog.Logger
 }
 
 // EnsureDefaults sets fields that are zero.
@@ -65,14 +70,8 @@ func (c *CheckConfig) EnsureDefaults() {
 func Check(
 	ctx context.Context, cfg CheckConfig, req *clusterpb.CheckRequest, send func(*clusterpb.CheckResponse) error,
 ) error {
-	cfg.EnsureDefaults()
-	c := &checker{
-		cfg:             cfg,
-		onlyKeyspace:    req.Keyspace,
-		send:            send,
-		uncheckedByNode: map[base.NodeID]*clusterpb.CheckUnseen{},
-		down:            map[base.NodeID]string{},
-	}
+	c := newChecker(cfg, send)
+	c.onlyKeyspace = req.Keyspace
 	started := time.Now()
 	first, err := c.takeSnapshot(ctx)
 	if err != nil {
@@ -123,6 +122,16 @@ type checker struct {
 	absent          []*clusterpb.NodeEntry                 // members that do not respond
 	down            map[base.NodeID]string                 // nodes that do not respond, with the reason
 	uncheckedByNode map[base.NodeID]*clusterpb.CheckUnseen // what could not be checked on each node
+}
+
+func newChecker(cfg CheckConfig, send func(*clusterpb.CheckResponse) error) *checker {
+	cfg.EnsureDefaults()
+	return &checker{
+		cfg:             cfg,
+		send:            send,
+		uncheckedByNode: map[base.NodeID]*clusterpb.CheckUnseen{},
+		down:            map[base.NodeID]string{},
+	}
 }
 
 func (c *checker) emit(r *clusterpb.CheckResponse) {

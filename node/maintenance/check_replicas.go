@@ -17,6 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -53,23 +54,30 @@ var errReported = errors.New("found")
 
 var errNoReplica = errors.New("the node has no initialized replica of the range")
 
-// compare compares the replicas of a range. It starts again if the range changes meanwhile.
-func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeDescriptor) {
+// compare compares the replicas of a range. It starts again if the range changes meanwhile. It returns the nodes whose
+// replicas agree from the first key to the last, or nil if it could not reach all replicas.
+func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeDescriptor) (agreeing []base.NodeID) {
 	var err error
+	var compared progress
 	missed := map[base.NodeID]string{}
-	for range checkTries {
+	for tries := 0; tries < checkTries; tries++ {
 		r := &comparison{
+			progress: compared,
 			checker:  c,
 			keyspace: keyspace,
 			missed:   missed,
+			diverged: map[base.NodeID]bool{},
 			sums:     map[base.NodeID]*rangepb.ChecksumResponse{},
 		}
 		if err = r.begin(ctx, d); err == nil {
 			err = r.comparePages(ctx)
 		}
+		r.tellNodes(ctx)
 		if err == nil || errors.Is(err, errReported) {
-			r.finish()
-			return
+			if complete := r.finish(); !complete || err != nil {
+				return nil
+			}
+			return r.nodes
 		}
 		if !errors.Is(err, errChanged) {
 			break
@@ -77,11 +85,24 @@ func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeD
 		c.mu.Lock()
 		c.summary.Redone++
 		c.mu.Unlock()
-		if r.descriptor != nil {
-			d = r.descriptor
+		switch {
+		case r.descriptor.Generation != d.Generation:
+			d, compared = r.descriptor, progress{}
+		case r.after != compared.after:
+			// Continue after a compaction. A large range may be compacted more often than it can be read.
+			compared = r.progress
+			tries--
 		}
 	}
 	c.reportUnchecked(&clusterpb.CheckUnseen{Keyspace: keyspace, RangeId: d.RangeId, Reason: err.Error()})
+	return nil
+}
+
+// progress is the part of a range in which the replicas were found to agree.
+type progress struct {
+	after           *rangepb.VersionPosition // its last version; nil at the start
+	versions, bytes uint64
+	differing       int // number of replicas that have left the comparison with a difference
 }
 
 // comparison compares the replicas of a range at one revision.
@@ -95,10 +116,11 @@ type comparison struct {
 	nodes []base.NodeID
 	// missed has the nodes that are left out, with the reason. The reason is empty if the problem was reported already,
 	// or if the node has nothing to compare.
-	missed   map[base.NodeID]string
-	sums     map[base.NodeID]*rangepb.ChecksumResponse // the checksums of the current page
-	versions uint64
-	bytes    uint64
+	missed map[base.NodeID]string
+	sums   map[base.NodeID]*rangepb.ChecksumResponse // the checksums of the current page
+	progress
+	// diverged has the nodes with findings that tellNodes has not sent yet, and whether each was outvoted.
+	diverged map[base.NodeID]bool
 }
 
 // begin chooses the revision and the nodes.
@@ -170,12 +192,11 @@ func (r *comparison) exclude(node base.NodeID, err error) {
 }
 
 // comparePages compares the replicas page by page. If a page differs, it retries with smaller pages until it has found
-// the first version that differs, and reports that version.
+// the first version that differs, and reports that version. If a majority agrees, it continues with the majority.
 func (r *comparison) comparePages(ctx context.Context) error {
-	var after *rangepb.VersionPosition
 	limit := uint64(store.ChecksumPageBytes)
 	for {
-		first, err := r.hashPage(ctx, after, limit)
+		first, err := r.hashPage(ctx, r.after, limit)
 		if err != nil {
 			return err
 		}
@@ -185,13 +206,23 @@ func (r *comparison) comparePages(ctx context.Context) error {
 			if first.End {
 				return nil
 			}
-			after = first.Reached
+			r.after = first.Reached
+			if limit == store.ChecksumPageBytes && !sleep(ctx, r.checker.cfg.PagePause) {
+				return ctx.Err()
+			}
 		case limit > 1:
 			limit /= shrinkFactor
 			limit = max(limit, 1)
 		default:
-			r.reportDifference(after, first)
-			return nil
+			r.reportDifference(r.after, first)
+			r.tellNodes(ctx)
+			if len(r.nodes) == 0 {
+				return errReported
+			}
+			if !r.sums[r.nodes[0]].Hashed {
+				return errChanged // choose a revision that the majority has
+			}
+			limit = store.ChecksumPageBytes
 		}
 	}
 }
@@ -264,6 +295,11 @@ func (r *comparison) hashUntil(
 	}
 	for {
 		resp, err := r.hash(ctx, node, req)
+		if status.Code(err) == codes.OutOfRange {
+			// The replica has applied all that the first replica had applied, but has fewer revisions. That is a
+			// difference, and all replicas that lack the revision get the same sum.
+			return &rangepb.ChecksumResponse{Descriptor_: r.descriptor}, nil
+		}
 		if err != nil || resp.End {
 			return resp, err
 		}
@@ -305,15 +341,14 @@ func (r *comparison) ask(
 		if errors.As(err, &moved) {
 			return nil, errNoReplica
 		}
-		if isCorrupt(err) || status.Code(err) == codes.Unimplemented || status.Code(err) == codes.InvalidArgument {
+		final := []codes.Code{codes.Unimplemented, codes.InvalidArgument, codes.OutOfRange}
+		if isCorrupt(err) || slices.Contains(final, status.Code(err)) {
 			return nil, err
 		}
 		if timedOut || try == checkTries-1 {
 			break
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if !sleep(ctx, pause) {
 			return nil, ctx.Err()
 		}
 		pause = min(2*pause, base.RetryMax)
@@ -333,7 +368,7 @@ func (r *comparison) sumsEqual() bool {
 }
 
 // reportDifference reports the replicas that differ from the majority. If there is no majority, it reports all
-// replicas.
+// replicas. It removes the reported replicas from the comparison.
 func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *rangepb.ChecksumResponse) {
 	where := "after its last version"
 	if after != nil {
@@ -344,6 +379,9 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 	}
 	describe := func(n base.NodeID) string {
 		s := r.sums[n]
+		if !s.Hashed {
+			return fmt.Sprintf("%s: lacks revision %d", n, r.revision)
+		}
 		return fmt.Sprintf("%s: checksum %016x of %d versions, generation %d",
 			n, s.Sum, s.Versions, s.Descriptor_.GetGeneration())
 	}
@@ -351,8 +389,10 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 	for _, n := range r.nodes {
 		groups[r.sums[n].Sum] = append(groups[r.sums[n].Sum], n)
 	}
+	var majority []base.NodeID
 	for _, g := range groups {
 		if 2*len(g) > len(r.nodes) {
+			majority = g
 			continue
 		}
 		for _, n := range g {
@@ -370,6 +410,26 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 				adviceReplace(n))
 		}
 	}
+	outvoted := 2*len(majority) > len(r.descriptor.Replicas)
+	for _, n := range r.nodes {
+		if !slices.Contains(majority, n) {
+			r.missed[n], r.diverged[n] = "", outvoted
+			r.differing++
+		}
+	}
+	r.nodes = majority
+}
+
+// tellNodes sends the findings to the nodes that they concern, which store them. A node that misses its finding repeats
+// it in its next own comparison.
+func (r *comparison) tellNodes(ctx context.Context) {
+	for node, outvoted := range r.diverged {
+		d := &nodepb.Divergence{Range: r.descriptor, Outvoted: outvoted}
+		if err := r.checker.cfg.Cluster.ReportDivergenceTo(ctx, node, d); err != nil {
+			r.checker.cfg.Logger.Warn("cannot tell a node that its replica differs", "node", node, "error", err)
+		}
+	}
+	clear(r.diverged)
 }
 
 func adviceReplace(n base.NodeID) string {
@@ -378,6 +438,7 @@ func adviceReplace(n base.NodeID) string {
 }
 
 func (r *comparison) reportFinding(node base.NodeID, what, here, there, next string) {
+	r.diverged[node] = false
 	r.checker.reportFinding(&clusterpb.CheckFinding{
 		Part:     partReplicas,
 		Keyspace: r.keyspace,
@@ -390,16 +451,29 @@ func (r *comparison) reportFinding(node base.NodeID, what, here, there, next str
 	})
 }
 
-// finish counts the compared and the missed replicas.
-func (r *comparison) finish() {
+// finish counts the compared and the missed replicas. It reports whether none was missed.
+func (r *comparison) finish() (complete bool) {
+	complete = true
 	for node, why := range r.missed {
 		if why != "" {
 			r.checker.recordMissed(node, why)
+			complete = false
 		}
 	}
 	r.checker.mu.Lock()
 	defer r.checker.mu.Unlock()
-	r.checker.summary.Replicas += uint64(len(r.nodes))
+	r.checker.summary.Replicas += uint64(len(r.nodes) + r.differing)
 	r.checker.summary.Versions += r.versions
 	r.checker.summary.Bytes += r.bytes
+	return complete
+}
+
+// sleep waits for d. It returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }

@@ -12,9 +12,12 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
@@ -41,6 +44,7 @@ type checkWorld struct {
 	ranges     map[base.RangeID]map[base.NodeID]*testReplica
 	down       map[base.NodeID]string // unreachable nodes, with the reason
 	indexReads int                    // number of reads of the index
+	told       []string               // the divergences that were reported to nodes
 
 	onIndexRead func(look int)                                                  // called before each read of the index
 	onChecksum  func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error // called before a replica answers
@@ -201,6 +205,9 @@ func (w *checkWorld) ChecksumAt(
 	if req.Revision == 0 || req.Generation != c.desc.Generation || req.Compacted < c.compacted {
 		return resp, nil
 	}
+	if c.revision < req.Revision {
+		return nil, status.Error(codes.OutOfRange, "the replica lacks the revision")
+	}
 	p := apply.Page{
 		Revision:  base.Revision(req.Revision),
 		Compacted: base.Revision(req.Compacted),
@@ -225,6 +232,13 @@ func (w *checkWorld) ChecksumAt(
 		resp.Reached = &rangepb.VersionPosition{Key: h.Reached.Key, Revision: int64(h.Reached.Revision)}
 	}
 	return resp, nil
+}
+
+func (w *checkWorld) ReportDivergenceTo(_ context.Context, node base.NodeID, d *nodepb.Divergence) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.told = append(w.told, fmt.Sprintf("%s outvoted=%t", node, d.Outvoted))
+	return nil
 }
 
 // status returns the status of the nodes and ranges, without those that are down.

@@ -89,13 +89,16 @@ func (r *Replicas) export(
 ) (resp *archivepb.ExportResponse, err error) {
 	err = r.OnLeader(ctx, ks, key, func(ctx context.Context, l router.Leader) (err error) {
 		req.RangeId, req.Generation = l.Range.RangeId, l.Range.Generation
-		if pin != nil {
+		node := r.preferLocal(l)
+		if r.store.Quarantine().Has(base.RangeID(l.Range.RangeId)) {
+			node = l.Node
+		} else if pin != nil {
 			resp, err = pin.Export(base.RangeID(l.Range.RangeId), req, r.exports.pace(ctx))
 			if err == nil && resp.Exported {
 				return nil
 			}
 		}
-		resp, err = nodepb.NewReplicasClient(r.Conn(r.preferLocal(l))).Export(ctx, req)
+		resp, err = nodepb.NewReplicasClient(r.Conn(node)).Export(ctx, req)
 		return err
 	})
 	return resp, err

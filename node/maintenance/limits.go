@@ -1,6 +1,10 @@
 package maintenance
 
-import "time"
+import (
+	"time"
+
+	"github.com/cairndb/cairn/node/store"
+)
 
 // Limits, sizes and intervals, each with its reason.
 const (
@@ -22,6 +26,20 @@ const (
 	// checkTries limits how often a check repeats a request, and how often it restarts a range that was compacted,
 	// split or moved during the comparison.
 	checkTries = 8
+	// scrubDelay is the time from a node's start to its first background comparison. It has usually caught up by then.
+	scrubDelay = time.Minute
+	// scrubInterval is the pause between two rounds over the replicas that have changed.
+	scrubInterval = 10 * time.Minute
+	// scrubIdleInterval is how often a replica without changes is compared, which wakes its range.
+	scrubIdleInterval = 24 * time.Hour
+	// scrubPause is the pause after each range. A node then keeps about ten idle ranges awake at a time, and can compare
+	// 40,000 in a day.
+	scrubPause = 2 * time.Second
+	// scrubPagePause limits a background comparison to 1 MiB per second and replica.
+	scrubPagePause = time.Second * store.ChecksumPageBytes / (1 << 20)
+	// recheckInterval is the pause between the comparisons of a replica that differs. An operator who has repaired the
+	// replica waits this long for the warning to end.
+	recheckInterval = 30 * time.Second
 	// saveAttempts limits the attempts of one step of a snapshot. That is enough to ride out an election, while an
 	// outage still fails the snapshot.
 	saveAttempts = 3

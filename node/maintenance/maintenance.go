@@ -2,6 +2,7 @@ package maintenance
 
 import (
 	"context"
+	"errors"
 	"io"
 	"log/slog"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
@@ -42,6 +44,9 @@ type Members interface {
 type Maintenance struct {
 	*Alarms
 	*Replicas
+	Divergences *Divergences
+	Scrubber    *Scrubber
+
 	cfg       Config
 	members   Members
 	retention *Retention
@@ -61,8 +66,14 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members) (*Maintenance
 	if err != nil {
 		return nil, err
 	}
+	divergences, err := loadDivergences(cfg.Engine, s.Quarantine(), cfg.Logger)
+	if err != nil {
+		return nil, err
+	}
+	replicas := NewReplicas(node, s, rt)
 	return &Maintenance{
-		cfg: cfg, members: m, retention: r, Replicas: NewReplicas(node, s, rt),
+		cfg: cfg, members: m, retention: r, Replicas: replicas, Divergences: divergences,
+		Scrubber: &Scrubber{node: node, store: s, cluster: replicas, divergences: divergences, log: cfg.Logger},
 		Alarms: NewAlarms(AlarmsConfig{
 			Node:    node,
 			Cluster: rt,
@@ -78,10 +89,12 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members) (*Maintenance
 func (m *Maintenance) Start() {
 	m.Alarms.Start()
 	m.retention.Start()
+	m.Scrubber.start()
 }
 
 // Stop stops the background work.
 func (m *Maintenance) Stop() {
+	m.Scrubber.stop()
 	m.retention.Stop()
 	m.Alarms.Stop()
 }
@@ -122,6 +135,16 @@ func (m *Maintenance) Check(
 ) error {
 	cfg := CheckConfig{Cluster: m.Replicas, Keyspaces: m.keyspaces, Status: status, Logger: m.cfg.Logger}
 	return Check(ctx, cfg, req, send)
+}
+
+// ReportDivergence implements nodepb.ReplicasServer.
+func (m *Maintenance) ReportDivergence(
+	_ context.Context, req *nodepb.ReportDivergenceRequest,
+) (*nodepb.ReportDivergenceResponse, error) {
+	if req.GetDivergence().GetRange() == nil {
+		return nil, errors.New("report of a divergence: the range is missing")
+	}
+	return &nodepb.ReportDivergenceResponse{}, m.Divergences.add(req.Divergence)
 }
 
 func (m *Maintenance) keyspaces(ctx context.Context) ([]*metapb.KeyspaceRecord, error) {

@@ -107,6 +107,12 @@ func (r *Replicas) ChecksumAt(
 	return nodepb.NewReplicasClient(r.Conn(node)).Checksum(ctx, req)
 }
 
+// ReportDivergenceTo tells a node that its replica differs from others.
+func (r *Replicas) ReportDivergenceTo(ctx context.Context, node base.NodeID, d *nodepb.Divergence) error {
+	_, err := nodepb.NewReplicasClient(r.Conn(node)).ReportDivergence(ctx, &nodepb.ReportDivergenceRequest{Divergence: d})
+	return err
+}
+
 // Export implements nodepb.ReplicasServer: it returns a page of versions or leases of the local replica.
 func (r *Replicas) Export(ctx context.Context, req *archivepb.ExportRequest) (*archivepb.ExportResponse, error) {
 	id := base.RangeID(req.RangeId)

@@ -64,7 +64,7 @@ func (r *Router) changesPage(
 	ctx context.Context, req *rangepb.ChangesRequest,
 ) (out *rangepb.ChangesResponse, err error) {
 	err = r.withRetries(ctx, base.KeyspaceID(req.KeyspaceId), req.Start, func(to target) (err error) {
-		if r.store.Has(to.id) {
+		if r.readsLocally(to.id) {
 			out, err = r.changesHere(ctx, to.id, req)
 			return err
 		}

@@ -173,10 +173,15 @@ func (r *Router) localReplica(id base.RangeID) route.LocalReplica {
 
 // preferLocal returns this node as the target if it has a replica that can catch up.
 func (r *Router) preferLocal(to target) target {
-	if r.store.Has(to.id) && !r.store.DiskStalled() {
+	if r.readsLocally(to.id) && !r.store.DiskStalled() {
 		to.node = r.cfg.Node
 	}
 	return to
+}
+
+// readsLocally reports whether this node has a replica of a range that may serve reads.
+func (r *Router) readsLocally(id base.RangeID) bool {
+	return r.store.Has(id) && !r.store.Quarantine().Has(id)
 }
 
 // Absent returns the error for requests to a range that has no replica here. The error carries the range's cached

@@ -321,7 +321,7 @@ func (r *Router) readCaughtUp(ctx context.Context, id base.RangeID, req, out pro
 // localRange returns the range of a key if this node has a replica of it.
 func (r *Router) localRange(ks base.KeyspaceID, key []byte) (base.RangeID, bool) {
 	d := r.routes.find(ks, key)
-	if d == nil || !r.store.Has(base.RangeID(d.RangeId)) {
+	if d == nil || !r.readsLocally(base.RangeID(d.RangeId)) {
 		return 0, false
 	}
 	return base.RangeID(d.RangeId), true

@@ -61,6 +61,10 @@ type Member struct {
 	ClientLeases                 int    // the client leases whose expiry this node tracks
 	LeasesExpired, LeasesRenewed uint64 // expiries and keep-alives on this node since it started
 
+	DivergedReplicas   int    // local replicas that are known to differ from others
+	ReplicasCompared   uint64 // background comparisons that have confirmed a local replica
+	DamagedConnections uint64 // connections that have ended with a wrong checksum
+
 	Nodes              []*metapb.NodeRecord // as this node knows them
 	SlowNodes          int                  // number of slow nodes, as last reported by the leader of `sys`
 	ReportAge          time.Duration        // time since that report

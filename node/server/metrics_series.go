@@ -188,6 +188,12 @@ func (s *sink) store(m *Member) {
 	s.counter("cairn_client_leases_expired_total", "Client leases expired by this node.", m.LeasesExpired)
 	s.counter("cairn_client_leases_kept_alive_total",
 		"Client lease keep-alives answered by this node.", m.LeasesRenewed)
+	s.gauge("cairn_replicas_diverged", "Replicas on this node that are known to differ from others.",
+		float64(m.DivergedReplicas))
+	s.counter("cairn_replicas_compared_total",
+		"Background comparisons in which a replica on this node agreed with the others.", m.ReplicasCompared)
+	s.counter("cairn_connections_damaged_total",
+		"Connections without TLS that this node has closed because of a wrong checksum.", m.DamagedConnections)
 	s.counter("cairn_loop_passes_total", "Passes of the Raft loops. Each pass syncs at most once.", st.GetPasses())
 	s.counter("cairn_store_syncs_total", "Syncs of the write-ahead log.", st.GetSyncs())
 	s.counter("cairn_store_written_bytes_total",

@@ -94,7 +94,7 @@ func (a *applier) handleWatchRequests(all []watchRequest) {
 // publishPosition publishes the current position of a range's replica, or its removal.
 func (a *applier) publishPosition(id base.RangeID, sub *subscription) {
 	var v *apply.View
-	if r := a.store.replica(id); r != nil {
+	if r := a.store.replica(id); r != nil && !a.store.quarantine.Has(id) {
 		v = a.store.viewOf(id, r)
 	}
 	if v == nil {

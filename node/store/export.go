@@ -36,6 +36,9 @@ func (p *Pin) Export(
 func (s *Store) Export(
 	id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
 ) (*archivepb.ExportResponse, error) {
+	if err := s.quarantine.check(id); err != nil {
+		return nil, err
+	}
 	snap := s.eng.NewSnapshot()
 	defer snap.Close()
 	if !s.Has(id) { // checked after the engine snapshot is taken, so that a concurrent removal is noticed

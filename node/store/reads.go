@@ -45,6 +45,9 @@ func (s *Store) Read(id base.RangeID, req, out proto.Message) error {
 
 // beginRead returns a replica and the view at which to read it. It waits while a snapshot of the range is ingested.
 func (s *Store) beginRead(id base.RangeID) (*replica, *apply.View, error) {
+	if err := s.quarantine.check(id); err != nil {
+		return nil, nil, err
+	}
 	for r := s.replica(id); r != nil; r = s.replica(id) {
 		replaced := r.replacing.Load()
 		if replaced == nil {

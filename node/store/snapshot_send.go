@@ -69,6 +69,9 @@ func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendPr
 		return err
 	}
 	defer sn.sendSlots.Release(1)
+	if sn.store.quarantine.Has(m.Range) {
+		return errQuarantined
+	}
 	if err := sn.checkReceiver(m, p); err != nil {
 		return err
 	}

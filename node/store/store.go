@@ -129,6 +129,7 @@ type Store struct {
 	bulk         bulkDeletes
 	txns         unfinishedTxns
 	parked       parked
+	quarantine   Quarantine
 	changesCache changesCache
 	syncs        histogram.Histogram // latency from the commit of a batch until it is durable
 	commits      histogram.Histogram // latency of committing applied entries to the engine
@@ -193,6 +194,7 @@ func New(cfg Config) (*Store, error) {
 	s.versions = versioncache.New(versionCacheBytes, cfg.Seed)
 	s.SetClusterVersion(cfg.ClusterVersion)
 	s.exec = &goroutineExecutor{store: s}
+	s.quarantine.store = s
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
 	s.bulk = bulkDeletes{store: s, wake: make(chan struct{}, 1), byRange: make(map[base.RangeID]*bulkDeleteStep)}
 	s.txns = unfinishedTxns{byRange: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
@@ -332,6 +334,7 @@ func (s *Store) runHousekeeping() {
 		case <-tick:
 			tick = periodic.After(s.node, ExpireInterval)
 			s.expireAll()
+			s.quarantine.yieldLeadership()
 			s.releaseMemory()
 		case <-s.bulk.wake:
 			s.bulk.retry()
