@@ -134,6 +134,20 @@ func (t *Table) SetRecords(now base.Instant, records []*metapb.NodeRecord) {
 	maps.DeleteFunc(t.nodes, func(id uint64, _ *node) bool { return !listed[id] })
 }
 
+// Inherit continues the suspicions in the last report of an earlier leader. Otherwise a dead node would never be
+// declared failed while the leader changes more often than Policy.FailedAfter. Call it after the first SetRecords.
+//
+// The report may describe an earlier suspicion, and the record's time may come from a wrong clock, so the shorter of the
+// two durations counts. This table must still see the node unhealthy for a whole window.
+func (t *Table) Inherit(now base.Instant, unixMicros int64, report []*metapb.NodeHealth) {
+	for _, h := range report {
+		if n := t.nodes[h.NodeId]; n != nil && n.record.State == metapb.NodeState_NODE_STATE_SUSPECT {
+			micros := min(h.SuspectedMicros, unixMicros-n.record.SinceUnixMicros)
+			n.suspectSince = min(n.suspectSince, now.Add(-time.Duration(micros)*time.Microsecond))
+		}
+	}
+}
+
 func (n *node) resetEvidence(now base.Instant) {
 	n.watchedSince, n.unhealthySince, n.healthySince, n.suspectSince = now, base.Never, now, base.Never
 }

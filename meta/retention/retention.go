@@ -1,7 +1,7 @@
 // Package retention implements etcd's automatic compaction, with the same modes and intervals, separately for each
-// range. It does no I/O: it takes the state of a node's ranges, and returns the compactions that are due. As in etcd,
-// the times of past revisions are kept only in memory, so a node that has just started or received its replica keeps
-// the history for another whole retention period.
+// range. It does no I/O: it takes the state of a node's ranges, and returns the compactions that are due. Each node
+// notes for itself when a range reached which revision, so a node that has just received its replica keeps the history
+// for another whole retention period.
 package retention
 
 import (

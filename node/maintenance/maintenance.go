@@ -60,6 +60,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members) (*Maintenance
 		Own:    cfg.OwnHistory,
 		Node:   node,
 		Store:  s,
+		Engine: cfg.Engine,
 		Router: rt,
 		Logger: cfg.Logger,
 	})

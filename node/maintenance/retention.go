@@ -3,6 +3,7 @@ package maintenance
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -16,6 +17,8 @@ import (
 
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/retention"
@@ -47,6 +50,7 @@ type RetentionConfig struct {
 	Own    time.Duration    // retention of Cairn's own keyspaces; 0: OwnHistory
 	Node   base.NodeID
 	Store  Store
+	Engine engine.Engine // keeps the ages of clients' revisions over restarts
 	Router RetentionRouter
 	Logger *slog.Logger
 }
@@ -73,6 +77,7 @@ type Retention struct {
 type history struct {
 	keeper   *retention.Keeper
 	includes func(base.KeyspaceID) bool
+	durable  bool // the ages of revisions are stored
 }
 
 // NewRetention returns a Retention. Start starts it.
@@ -94,7 +99,7 @@ func (r *Retention) addPolicy(p retention.Policy, includes func(base.KeyspaceID)
 	if err != nil {
 		return fmt.Errorf("retention policy %+v: %w", p, err)
 	}
-	r.histories = append(r.histories, history{k, includes})
+	r.histories = append(r.histories, history{keeper: k, includes: includes, durable: includes(base.KeyspaceDefault)})
 	return nil
 }
 
@@ -116,6 +121,9 @@ func (r *Retention) Stop() {
 }
 
 func (r *Retention) run(h history) {
+	if h.durable {
+		h.keeper.Restore(r.cfg.Store.Now(), r.loadAges())
+	}
 	tick := time.NewTicker(h.keeper.Interval())
 	defer tick.Stop()
 	for {
@@ -125,7 +133,38 @@ func (r *Retention) run(h history) {
 			return
 		}
 		micros := r.cfg.Router.SinceCreation()
-		r.compactAll(h.keeper.Step(r.cfg.Store.Now(), micros, r.ranges(h.includes, micros)))
+		ranges := r.ranges(h.includes, micros)
+		r.compactAll(h.keeper.Step(r.cfg.Store.Now(), micros, ranges))
+		if h.durable {
+			r.saveAges(h.keeper.Ages(r.cfg.Store.Now(), ranges))
+		}
+	}
+}
+
+// loadAges returns the stored ages. Without them, the history is only kept for longer.
+func (r *Retention) loadAges() (ages retention.Ages) {
+	raw, err := r.cfg.Engine.Get(keys.StoreRetention())
+	if err == nil {
+		err = json.Unmarshal(raw, &ages)
+	}
+	if err != nil && !errors.Is(err, engine.ErrNotFound) {
+		r.cfg.Logger.Warn("cannot read the ages of revisions", "error", err)
+		return nil
+	}
+	return ages
+}
+
+// saveAges stores the ages, unless there are none. Outdated ages are harmless, because a revision only gets older.
+func (r *Retention) saveAges(ages retention.Ages) {
+	if len(ages) == 0 {
+		return
+	}
+	raw, err := json.Marshal(ages)
+	if err == nil {
+		err = setDurably(r.cfg.Engine, keys.StoreRetention(), raw)
+	}
+	if err != nil {
+		r.cfg.Logger.Warn("cannot store the ages of revisions", "error", err)
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -136,6 +137,7 @@ func TestRetentionOutlastsLeaderChanges(t *testing.T) {
 		w.lead[base.RangeDefault], w.lead[100] = 2, 2
 		r, err := NewRetention(RetentionConfig{
 			Policy: retention.Policy{Mode: retention.Periodic, Period: 10 * time.Second}, Node: 1, Store: w, Router: w,
+			Engine: engine.NewMem(),
 		})
 		must(t, err)
 		r.Start()
@@ -150,12 +152,33 @@ func TestRetentionOutlastsLeaderChanges(t *testing.T) {
 	})
 }
 
+// A single keyspace is compacted although its node never runs for a whole period.
+func TestRetentionOutlastsRestarts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, disk := newRetentionWorld(t), engine.NewMem()
+		w.lead[100] = 2
+		for range 3 {
+			w.expectCompactions("within the period")
+			r, err := NewRetention(RetentionConfig{
+				Policy: retention.Policy{Mode: retention.Periodic, Period: 10 * time.Second},
+				Node:   1, Store: w, Router: w, Engine: disk,
+			})
+			must(t, err)
+			r.Start()
+			pass(4500 * time.Millisecond)
+			r.Stop()
+		}
+		w.expectCompactions("after the period", "r4 at 42")
+	})
+}
+
 // Only ranges of clients' keyspaces that this node leads are compacted. A failed compaction is tried again.
 func TestRetentionCompactsLedRanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newRetentionWorld(t)
 		r, err := NewRetention(RetentionConfig{
 			Policy: retention.Policy{Mode: retention.Periodic, Period: 10 * time.Second}, Node: 1, Store: w, Router: w,
+			Engine: engine.NewMem(),
 		})
 		must(t, err)
 		w.err = errors.New("no leader")
@@ -181,6 +204,7 @@ func TestRetentionAcceptsClientsCompaction(t *testing.T) {
 		Node:   1,
 		Store:  w,
 		Router: w,
+		Engine: engine.NewMem(),
 	})
 	must(t, err)
 	if err := r.compact(retention.Decision{ID: base.RangeDefault, Revision: 32}); err != nil {

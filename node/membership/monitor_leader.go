@@ -104,6 +104,10 @@ func (m *Monitor) readSys(l *leaderState) error {
 		l.alarms = append(l.alarms, kv.Value)
 	}
 	l.table.SetRecords(m.cfg.Now(), records)
+	if !l.recordsRead {
+		report, _, _ := m.Health()
+		l.table.Inherit(m.cfg.Now(), m.cfg.UnixMicros(), report)
+	}
 	l.policy, l.recordsRead = liveness.PolicyOf(policy), true
 	if l.health == nil {
 		l.health = l.table.Health(m.cfg.Now())
