@@ -202,7 +202,7 @@ func (n *Node) problems() []error {
 func indicatesBug(line string) bool {
 	for _, word := range []string{
 		"panic: ", "fatal error: ", "unexpected fault address", "DATA RACE",
-		"invariant violated", "terminated by signal 11",
+		"invariant violated", "a replica of this node differs", "terminated by signal 11",
 	} {
 		if strings.Contains(line, word) {
 			return true

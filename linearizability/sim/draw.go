@@ -61,7 +61,7 @@ func Draw(seed uint64, only Filter) *Plan {
 	quarters := 1 + r.Int63n(4)
 	// The kinds at the end of the table have their own draw functions, which are called below.
 	specialKinds := len(splitKinds) + len(mergeKinds) + len(placementKinds) + len(targetedKinds) +
-		len(staleStoreKinds) + len(shardKinds) + len(txnKinds)
+		len(staleStoreKinds) + len(shardKinds) + len(txnKinds) + len(damageKinds)
 	for i := range kinds[:len(kinds)-specialKinds] {
 		if only.allows(kinds[i].Class) && r.Int63n(4) < quarters {
 			pool = append(pool, &kinds[i])
@@ -95,6 +95,7 @@ func Draw(seed uint64, only Filter) *Plan {
 	drawStaleStores(r, p, only)
 	drawShards(r, p, only)
 	drawTxns(p, only)
+	drawDamage(p, only)
 	drawSegmentsAndUpgrade(p)
 	p.FailoverAfter = max(0, between(r, -2*time.Second, 2*time.Second))
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
@@ -112,13 +113,14 @@ func drawSegmentsAndUpgrade(p *Plan) {
 }
 
 // clusterVersion returns the finalized cluster version as the node knows it. The nodes learn of the new version one by
-// one, starting at Plan.FinalizeAt.
+// one, starting at Plan.FinalizeAt. Plans without FailoverAfter, which are half of all, never pass a version gate.
 func (n *node) clusterVersion() base.Version {
 	if plan := n.world.plan; plan.FailoverAfter == 0 ||
 		n.world.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.index) {
 		return base.VersionOldest
 	}
-	return base.VersionFailoverAfter
+	current, _ := base.ParseRelease(base.Release) // it is valid
+	return current
 }
 
 // drawLocks replaces some workloads by workloads that take locks.

@@ -498,7 +498,7 @@ var kinds = append([]kind{
 		}, true
 	}},
 }, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placementKinds,
-	targetedKinds, staleStoreKinds, shardKinds, txnKinds)...)
+	targetedKinds, staleStoreKinds, shardKinds, txnKinds, damageKinds)...)
 
 // moveToRandomNodes moves a range to three random nodes.
 func (in *injector) moveToRandomNodes(r *rangeInfo) {

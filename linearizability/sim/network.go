@@ -36,6 +36,7 @@ type link struct {
 	loss      int // per million frames, in addition to the plan
 	duplicate int
 	reorder   int
+	damage    int                       // frames with entries in which a bit changes, per million
 	last      [numClasses]time.Duration // arrival time of the latest frame: the next one arrives later
 }
 

@@ -3,11 +3,13 @@ package sim
 import (
 	"bytes"
 	"context"
+	"errors"
 
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -30,6 +32,7 @@ func (t processTransport) Send(to base.NodeID, c transport.Class, frame []byte) 
 	w.hashEvent(noteSend, uint64(n.id), uint64(to), sum)
 	frame = bytes.Clone(frame)
 	link, handle := linkClass(c)
+	damaged := link == classRaft && w.net.damageEntry(n.index, target.index, frame)
 	w.net.send(n.index, target.index, link, len(frame), func() {
 		if q := target.process; q != nil {
 			q.do(func() {
@@ -42,7 +45,10 @@ func (t processTransport) Send(to base.NodeID, c transport.Class, frame []byte) 
 					}
 					return
 				}
-				if err := handle(q.store, n.id, bytes.Clone(frame)); err != nil && link == classRaft {
+				err := handle(q.store, n.id, bytes.Clone(frame))
+				if damaged && errors.Is(err, raftgroup.ErrChecksum) {
+					w.count("damaged entries dropped")
+				} else if err != nil && link == classRaft {
 					w.violate("no fatal error", "%s cannot handle a frame of %s: %v", to, n.id, err)
 				}
 			})

@@ -156,8 +156,7 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	const ttl = 3 * time.Second
 	seconds := int64(ttl / time.Second)
 
-	// Try several times: a change of leader gives the lease its whole TTL again, and leaders often move in a new
-	// cluster.
+	// Try several times: a change of leader can prolong the lease, and leaders often move in a new cluster.
 	var late time.Duration
 	for try := range 5 {
 		l := putLeasedKey(t, ctx, cl, fmt.Sprintf("undisturbed %d", try), seconds)
@@ -198,7 +197,7 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	p.start()
 	c.waitReplicated(3)
 
-	// After a restart of all nodes, the lease has its whole TTL again.
+	// A restart of all nodes does not shorten the lease.
 	restarted := putLeasedKey(t, ctx, cl, "restarted", seconds)
 	for _, p := range c.procs {
 		p.kill()
