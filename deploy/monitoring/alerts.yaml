@@ -251,7 +251,7 @@ groups:
           summary: "{{ $value }} replicas on {{ $labels.instance }} differ from those on other nodes."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/replica-differs.md
       - alert: CairnDataDamagedInTransit
-        expr: increase(cairn_connections_damaged_total[1h]) > 0
+        expr: increase(cairn_peer_connections_damaged_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has received damaged data from another node, and has discarded it."

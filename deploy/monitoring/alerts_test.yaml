@@ -19,8 +19,8 @@ tests:
       - {series: 'cairn_log_lines_dropped_total{job="cairn-bad"}', values: 0+5x40}
       - {series: 'cairn_replicas_diverged{job="cairn-ok"}', values: 0x40}
       - {series: 'cairn_replicas_diverged{job="cairn-bad"}', values: 1x40}
-      - {series: 'cairn_connections_damaged_total{job="cairn-ok"}', values: 3x40}
-      - {series: 'cairn_connections_damaged_total{job="cairn-bad"}', values: 0x20 1x20}
+      - {series: 'cairn_peer_connections_damaged_total{job="cairn-ok"}', values: 3x40}
+      - {series: 'cairn_peer_connections_damaged_total{job="cairn-bad"}', values: 0x20 1x20}
       - {series: 'cairn_sync_p99_seconds{job="cairn-ok"}', values: 0.09x40}
       - {series: 'cairn_sync_p99_seconds{job="cairn-bad"}', values: 0.2x40}
       - {series: 'cairn_put_p99_seconds{job="cairn-ok"}', values: 0.05x40}

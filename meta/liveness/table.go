@@ -137,8 +137,8 @@ func (t *Table) SetRecords(now base.Instant, records []*metapb.NodeRecord) {
 // Inherit continues the suspicions in the last report of an earlier leader. Otherwise a dead node would never be
 // declared failed while the leader changes more often than Policy.FailedAfter. Call it after the first SetRecords.
 //
-// The report may describe an earlier suspicion, and the record's time may come from a wrong clock, so the shorter of the
-// two durations counts. This table must still see the node unhealthy for a whole window.
+// The report may describe an earlier suspicion, and the record's time may come from a wrong clock, so the shorter of
+// the two durations counts. This table must still see the node unhealthy for a whole window.
 func (t *Table) Inherit(now base.Instant, unixMicros int64, report []*metapb.NodeHealth) {
 	for _, h := range report {
 		if n := t.nodes[h.NodeId]; n != nil && n.record.State == metapb.NodeState_NODE_STATE_SUSPECT {

@@ -118,7 +118,7 @@ func TestChangedBytesBetweenNodesDoNoHarm(t *testing.T) {
 	}
 	c.wantIntact(c.endpoints(), "key", written)
 	c.awaitConsistent()
-	noticed := c.sumOf("cairn_connections_damaged_total")
+	noticed := c.sumOf("cairn_peer_connections_damaged_total")
 	t.Logf("%d writes, %d changed bits, %v connections closed", written, proxy.changed.Load(), noticed)
 	if noticed == 0 {
 		t.Error("no node has counted a damaged connection")
@@ -212,7 +212,8 @@ func TestLeaderThatDiffersStopsServing(t *testing.T) {
 	}
 	put, err := cl.Put(t.Context(), "a", "new", clientv3.WithPrevKV())
 	mustDo(t, err)
-	if event := (<-live).Events[0]; string(event.PrevKv.Value) != intactValue || string(put.PrevKv.Value) != intactValue {
+	event := (<-live).Events[0]
+	if string(event.PrevKv.Value) != intactValue || string(put.PrevKv.Value) != intactValue {
 		t.Errorf("got the previous values %q and %q, want %q", event.PrevKv.Value, put.PrevKv.Value, intactValue)
 	}
 

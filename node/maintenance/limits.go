@@ -32,8 +32,8 @@ const (
 	scrubInterval = 10 * time.Minute
 	// scrubIdleInterval is how often a replica without changes is compared, which wakes its range.
 	scrubIdleInterval = 24 * time.Hour
-	// scrubPause is the pause after each range. A node then keeps about ten idle ranges awake at a time, and can compare
-	// 40,000 in a day.
+	// scrubPause is the pause after each range. A node then keeps about ten idle ranges awake at a time, and can
+	// compare 40,000 in a day.
 	scrubPause = 2 * time.Second
 	// scrubPagePause limits a background comparison to 1 MiB per second and replica.
 	scrubPagePause = time.Second * store.ChecksumPageBytes / (1 << 20)

@@ -109,7 +109,8 @@ func (r *Replicas) ChecksumAt(
 
 // ReportDivergenceTo tells a node that its replica differs from others.
 func (r *Replicas) ReportDivergenceTo(ctx context.Context, node base.NodeID, d *nodepb.Divergence) error {
-	_, err := nodepb.NewReplicasClient(r.Conn(node)).ReportDivergence(ctx, &nodepb.ReportDivergenceRequest{Divergence: d})
+	req := &nodepb.ReportDivergenceRequest{Divergence: d}
+	_, err := nodepb.NewReplicasClient(r.Conn(node)).ReportDivergence(ctx, req)
 	return err
 }
 

@@ -192,7 +192,7 @@ func (s *sink) store(m *Member) {
 		float64(m.DivergedReplicas))
 	s.counter("cairn_replicas_compared_total",
 		"Background comparisons in which a replica on this node agreed with the others.", m.ReplicasCompared)
-	s.counter("cairn_connections_damaged_total",
+	s.counter("cairn_peer_connections_damaged_total",
 		"Connections without TLS that this node has closed because of a wrong checksum.", m.DamagedConnections)
 	s.counter("cairn_loop_passes_total", "Passes of the Raft loops. Each pass syncs at most once.", st.GetPasses())
 	s.counter("cairn_store_syncs_total", "Syncs of the write-ahead log.", st.GetSyncs())

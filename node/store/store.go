@@ -400,6 +400,10 @@ func (s *Store) sendAdmin(id base.RangeID, a raftgroup.Admin) {
 
 // Enqueue is like Propose, but returns at once. done gets the outcome.
 func (s *Store) Enqueue(p raftgroup.Proposal, deadline base.Instant, done Done) {
+	if err := s.quarantine.check(p.Range); err != nil && p.Term == 0 && p.Barrier == nil {
+		done(nil, err) // the response would come from the replica's own data
+		return
+	}
 	w := waiter{done: s.withMetrics(done), deadline: deadline, write: true, proposal: p}
 	if s.parked.count.Load() == 0 || !s.yieldToParked(w) {
 		s.enqueue(w)
