@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/authn"
@@ -74,6 +75,10 @@ type Config struct {
 	SupportInterval, SupportDuration time.Duration
 	// QuotaBytes is the size of the node's store at which the cluster stops accepting keys. Default: unlimited.
 	QuotaBytes int64
+	// MemoryBytes is the memory for which the node sizes its caches and responses, at least 128 MiB. The node refuses a
+	// read whose response exceeds a sixteenth of it. Default: a quarter of what the process may use, and at most 1 GiB.
+	// The node changes no setting of Go's garbage collector, so set GOMEMLIMIT if the process has a memory limit.
+	MemoryBytes int64
 	// CompactionMode and CompactionRetention limit the history of keys, like etcd's --auto-compaction-mode and
 	// --auto-compaction-retention: "periodic" with "30m", or "revision" with "1000". Default: all history is kept.
 	CompactionMode, CompactionRetention string
@@ -153,6 +158,7 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 		SupportInterval:       cfg.SupportInterval,
 		SupportDuration:       cfg.SupportDuration,
 		QuotaBytes:            cfg.QuotaBytes,
+		Memory:                memory.Limit(cfg.MemoryBytes),
 		Retention:             keep,
 		SplitBytes:            cfg.SplitBytes,
 		SplitQPS:              cfg.SplitQPS,

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/retention"
@@ -82,6 +83,8 @@ type Config struct {
 	ListenKeyspace map[string]string
 	// QuotaBytes is the size of the node's store on disk at which the cluster stops accepting data. 0: unlimited.
 	QuotaBytes int64
+	// Memory is the memory for which the node sizes its caches and responses. 0: memory.Process.Shared.
+	Memory memory.Limit
 	// Retention limits the history of clients' keyspaces. The zero value keeps all history.
 	Retention retention.Policy
 	// OwnHistory is how long the history of Cairn's own keyspaces is kept. 0: maintenance.OwnHistory.
@@ -114,6 +117,9 @@ func (c *Config) EnsureDefaults() {
 	c.WatchProgressInterval = cmp.Or(c.WatchProgressInterval, watchhub.WatchProgressInterval)
 	if c.WatchProgressInterval > 0 {
 		c.WatchProgressInterval = max(c.WatchProgressInterval, MinWatchProgressInterval)
+	}
+	if c.Memory == 0 {
+		c.Memory = memory.OfProcess().Shared()
 	}
 	c.Security.EnsureDefaults()
 	c.OwnHistory = cmp.Or(c.OwnHistory, maintenance.OwnHistory)
@@ -197,6 +203,9 @@ func (c *Config) checkLimits() (errs []error) {
 		errs = append(errs, base.Settings{"quota-backend-bytes"}.Errorf(
 			"{quota-backend-bytes} %d: want at least %d, because the logs alone take about as much, or 0 for no quota",
 			c.QuotaBytes, quotaMin))
+	}
+	if c.Memory != 0 && c.Memory < memory.MinLimit {
+		errs = append(errs, fmt.Errorf("memory of %d bytes: want at least %d", c.Memory, memory.MinLimit))
 	}
 	if c.SplitBytes < 0 {
 		errs = append(errs, base.Settings{"split-bytes"}.Errorf("{split-bytes} %d: must not be negative", c.SplitBytes))

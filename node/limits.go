@@ -32,4 +32,7 @@ const (
 	prepareOwnersTimeout = time.Minute
 	// indexPage is the number of descriptors that one read of an index returns, which is about 50 KB.
 	indexPage = 256
+	// blockCacheFraction is the divisor for the largest share of a node's memory that the block cache and the memtables
+	// take. They have their full size from 512 MiB on.
+	blockCacheFraction = 8
 )

@@ -92,6 +92,7 @@ func (n *Node) addReplicationParts(m *member) error {
 		Incarnation:     n.disk.Incarnation(),
 		Seed:            n.disk.Start().Id,
 		Loops:           n.cfg.Loops,
+		Memory:          n.cfg.Memory,
 		Clock:           n.faults.clock,
 		LockedAt:        n.lockedAt,
 		SupportInterval: n.cfg.SupportInterval,
@@ -105,7 +106,7 @@ func (n *Node) addReplicationParts(m *member) error {
 	}
 	m.router = router.New(router.Config{
 		Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: n.clock.EarliestMicros,
-		Tracer: n.tracer, Logger: log,
+		Tracer: n.tracer, Logger: log, Responses: n.responses,
 	}, m.store, m.transport, n.registry)
 	return nil
 }
@@ -161,6 +162,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 		Ranges:           m.router,
 		Subscribe:        m.store.Subscribe,
 		Now:              m.store.Now,
+		Memory:           n.cfg.Memory,
 		Seed:             n.disk.Start().Id,
 		ProgressInterval: n.cfg.WatchProgressInterval,
 		Logger:           log,

@@ -23,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/logqueue"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/engine"
@@ -58,6 +59,7 @@ type Node struct {
 	creds     *authn.Credentials
 	joiner    *membership.Joiner
 	guard     *auth.Guard
+	responses *memory.Budget
 	tracer    *tracing.Tracer // nil: tracing is off
 	server    *server.Server
 	http      *server.HTTPHandler
@@ -91,6 +93,7 @@ func New(cfg Config) (*Node, error) {
 		serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1),
 	}
 	n.clock = membership.NewClock(n.faults.unixMicros, n.faults.clock)
+	n.responses = memory.NewBudget(cfg.Memory)
 	n.guard = auth.NewGuard(cfg.Logger, n.clock.UnixMicros)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
@@ -144,7 +147,7 @@ func (n *Node) open() (err error) {
 	}
 	eng, err := engine.OpenPebble(engine.PebbleConfig{
 		Dir:        n.cfg.StoreDir,
-		CacheBytes: engine.BlockCacheBytes,
+		CacheBytes: min(engine.BlockCacheBytes, int64(n.cfg.Memory/blockCacheFraction)),
 		Logger:     n.cfg.Logger,
 		OnFatal:    n.fail,
 		Faults:     n.faults.disk,
@@ -198,6 +201,7 @@ func (n *Node) open() (err error) {
 		KeyspaceByPort:  n.keyspaceByPort,
 		Acceptor:        n.creds,
 		Guard:           n.guard,
+		Responses:       n.responses,
 		Dial:            n.dialMembers(),
 		ConnectionAge:   n.connectionAge(),
 		Tracer:          n.tracer,

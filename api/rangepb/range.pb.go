@@ -97,6 +97,7 @@ const (
 	RequestKind_REQUEST_KIND_CHANGES        RequestKind = 18 // body: ChangesRequest
 	RequestKind_REQUEST_KIND_PING           RequestKind = 21 // no body; the response shows that the node is alive
 	RequestKind_REQUEST_KIND_TXN_ACTIVE     RequestKind = 22 // body: cairn.kv.v1.TxnID; response: google.protobuf.BoolValue, whether its coordinator makes progress
+	RequestKind_REQUEST_KIND_DISK_SHORT     RequestKind = 25 // body: google.protobuf.BoolValue, whether the sender is short of disk space
 )
 
 // Enum value maps for RequestKind.
@@ -113,6 +114,7 @@ var (
 		18: "REQUEST_KIND_CHANGES",
 		21: "REQUEST_KIND_PING",
 		22: "REQUEST_KIND_TXN_ACTIVE",
+		25: "REQUEST_KIND_DISK_SHORT",
 	}
 	RequestKind_value = map[string]int32{
 		"REQUEST_KIND_UNSPECIFIED":    0,
@@ -126,6 +128,7 @@ var (
 		"REQUEST_KIND_CHANGES":        18,
 		"REQUEST_KIND_PING":           21,
 		"REQUEST_KIND_TXN_ACTIVE":     22,
+		"REQUEST_KIND_DISK_SHORT":     25,
 	}
 )
 
@@ -887,15 +890,16 @@ func (x *RequestFrame) GetRequests() []*Request {
 }
 
 type Request struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // ascending within the stream, above 0
-	RangeId       uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	Kind          RequestKind            `protobuf:"varint,3,opt,name=kind,proto3,enum=cairn.range.v1.RequestKind" json:"kind,omitempty"`
-	Body          []byte                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
-	TimeoutMicros uint64                 `protobuf:"varint,5,opt,name=timeout_micros,json=timeoutMicros,proto3" json:"timeout_micros,omitempty"` // time until the caller's deadline
-	Traceparent   string                 `protobuf:"bytes,6,opt,name=traceparent,proto3" json:"traceparent,omitempty"`                           // as in W3C Trace Context; empty: the request is not traced
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Id               uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // ascending within the stream, above 0
+	RangeId          uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Kind             RequestKind            `protobuf:"varint,3,opt,name=kind,proto3,enum=cairn.range.v1.RequestKind" json:"kind,omitempty"`
+	Body             []byte                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
+	TimeoutMicros    uint64                 `protobuf:"varint,5,opt,name=timeout_micros,json=timeoutMicros,proto3" json:"timeout_micros,omitempty"`            // time until the caller's deadline
+	Traceparent      string                 `protobuf:"bytes,6,opt,name=traceparent,proto3" json:"traceparent,omitempty"`                                      // as in W3C Trace Context; empty: the request is not traced
+	MaxResponseBytes uint64                 `protobuf:"varint,7,opt,name=max_response_bytes,json=maxResponseBytes,proto3" json:"max_response_bytes,omitempty"` // the memory that the sender has for the keys and values of a read; 0: no limit
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Request) Reset() {
@@ -968,6 +972,13 @@ func (x *Request) GetTraceparent() string {
 		return x.Traceparent
 	}
 	return ""
+}
+
+func (x *Request) GetMaxResponseBytes() uint64 {
+	if x != nil {
+		return x.MaxResponseBytes
+	}
+	return 0
 }
 
 // BarrierID identifies a write barrier of the sending node.
@@ -3532,14 +3543,15 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\vtoken_epoch\x18\x04 \x01(\x04R\n" +
 	"tokenEpoch\"C\n" +
 	"\fRequestFrame\x123\n" +
-	"\brequests\x18\x01 \x03(\v2\x17.cairn.range.v1.RequestR\brequests\"\xc2\x01\n" +
+	"\brequests\x18\x01 \x03(\v2\x17.cairn.range.v1.RequestR\brequests\"\xf0\x01\n" +
 	"\aRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12/\n" +
 	"\x04kind\x18\x03 \x01(\x0e2\x1b.cairn.range.v1.RequestKindR\x04kind\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\fR\x04body\x12%\n" +
 	"\x0etimeout_micros\x18\x05 \x01(\x04R\rtimeoutMicros\x12 \n" +
-	"\vtraceparent\x18\x06 \x01(\tR\vtraceparent\"R\n" +
+	"\vtraceparent\x18\x06 \x01(\tR\vtraceparent\x12,\n" +
+	"\x12max_response_bytes\x18\a \x01(\x04R\x10maxResponseBytes\"R\n" +
 	"\tBarrierID\x12!\n" +
 	"\fbegan_micros\x18\x01 \x01(\x03R\vbeganMicros\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x10\n" +
@@ -3779,7 +3791,7 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x18FORTIFICATION_KIND_GRANT\x10\x02\x12\x1e\n" +
 	"\x1aFORTIFICATION_KIND_RELEASE\x10\x03\x12\x1c\n" +
 	"\x18FORTIFICATION_KIND_QUERY\x10\x04\x12\"\n" +
-	"\x1eFORTIFICATION_KIND_RELEASE_ACK\x10\x05*\xb9\x02\n" +
+	"\x1eFORTIFICATION_KIND_RELEASE_ACK\x10\x05*\xd6\x02\n" +
 	"\vRequestKind\x12\x1c\n" +
 	"\x18REQUEST_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14REQUEST_KIND_PROPOSE\x10\x01\x12\x15\n" +
@@ -3791,7 +3803,8 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x11REQUEST_KIND_PAGE\x10\f\x12\x18\n" +
 	"\x14REQUEST_KIND_CHANGES\x10\x12\x12\x15\n" +
 	"\x11REQUEST_KIND_PING\x10\x15\x12\x1b\n" +
-	"\x17REQUEST_KIND_TXN_ACTIVE\x10\x16*\xcb\x01\n" +
+	"\x17REQUEST_KIND_TXN_ACTIVE\x10\x16\x12\x1b\n" +
+	"\x17REQUEST_KIND_DISK_SHORT\x10\x19*\xcb\x01\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ERROR_CODE_NOT_LEADER\x10\x01\x12\x1a\n" +

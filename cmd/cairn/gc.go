@@ -4,6 +4,8 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+
+	"github.com/cairndb/cairn/internal/memory"
 )
 
 // The garbage collector runs when the heap has grown by gcPercent, because a node runs next to a database and should be
@@ -14,7 +16,32 @@ const (
 	heapFloor = 64 << 20
 )
 
-// paceGC sets the collector's target now, and again after each collection. memoryLimit is the value of GOMEMLIMIT.
+// softLimitPercent is the share of a cgroup's limit at which the collector runs regardless of gcPercent. The rest is for
+// the program's code, the kernel's buffers, and what is allocated during a collection.
+const softLimitPercent = 70
+
+// limitMemory configures the garbage collector, and returns the memory of the node. startsDatabase is set if the node
+// starts a database, which then runs in the same cgroup.
+func limitMemory(e env, startsDatabase bool) memory.Limit {
+	limits := memory.OfProcess()
+	if e.getenv("GOMEMLIMIT") == "" {
+		limits.Runtime = memory.Unlimited // paceGC may have set it for another node in this process
+	}
+	soft := int64(limits.Runtime)
+	if limits.Runtime >= limits.Cgroup && limits.Cgroup < limits.Machine {
+		soft = int64(limits.Cgroup) / 100 * softLimitPercent
+		debug.SetMemoryLimit(soft)
+	}
+	if e.getenv("GOGC") == "" {
+		paceGC(soft)
+	}
+	if startsDatabase && limits.Runtime == memory.Unlimited {
+		return limits.Shared()
+	}
+	return limits.Dedicated()
+}
+
+// paceGC sets the collector's target now, and again after each collection. memoryLimit is the soft limit.
 func paceGC(memoryLimit int64) {
 	setGCTarget(memoryLimit)
 	// The next collection frees this object and calls paceGC. The object is a pointer, because the runtime may batch

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"net/http/pprof"
 	"path/filepath"
-	"runtime/debug"
 	"strconv"
 	"strings"
 	"time"
@@ -131,9 +130,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		cfg.Shards = append(cfg.Shards, agent.group)
 		go agent.supervise(running, cfg.Logger)
 	}
-	if e.getenv("GOGC") == "" {
-		paceGC(debug.SetMemoryLimit(-1)) // -1 only reads the limit
-	}
+	cfg.Memory = limitMemory(e, f.postgres != "")
 	p := &process{
 		store:      f.store,
 		binaries:   f.binaries,

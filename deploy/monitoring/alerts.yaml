@@ -78,6 +78,19 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full. Above 90% it accepts no replicas."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/disk.md
+      - alert: CairnResponsesTooLarge
+        expr: increase(cairn_responses_refused_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses reads that are too large for its memory. The client must read in pages."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/memory.md
+      - alert: CairnResponsesWaitForMemory
+        expr: rate(cairn_response_waits_total[2m]) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Large responses on {{ $labels.instance }} keep waiting for memory."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/memory.md
       - alert: CairnQuotaAlmostReached
         expr: cairn_store_bytes / etcd_server_quota_backend_bytes > 0.8
         for: 5m

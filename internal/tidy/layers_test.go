@@ -19,7 +19,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/invariants", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
 	{layer: 0, packages: []string{"internal/base"}},
-	{layer: 0, packages: []string{"internal/openfiles", "internal/platform"}},
+	{layer: 0, packages: []string{"internal/memory", "internal/openfiles", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
 	{layer: 1, packages: []string{"shard"}, sees: []string{"api"}},

@@ -98,8 +98,9 @@ var _ Engine = (*Pebble)(nil)
 // and one for each snapshot being ingested (SnapshotsInFlight), because an ingestion starts a new memtable even if the
 // current one is almost empty. Only the written part of a memtable takes memory.
 const (
-	memtableBytes = 16 << 20
-	maxMemtables  = 2 + SnapshotsInFlight
+	memtableBytes    = 16 << 20
+	minMemtableBytes = 1 << 20
+	maxMemtables     = 2 + SnapshotsInFlight
 )
 
 // With random keys, each compaction out of level 0 rewrites the whole next level, the base level. Pebble's defaults do
@@ -239,13 +240,18 @@ func (p *Pebble) openDB() error {
 	}
 }
 
+// memtableSize returns memtableBytes, or less if the memtables would not fit into a small cache.
+func (p *Pebble) memtableSize() int64 {
+	return max(minMemtableBytes, min(memtableBytes, p.cfg.CacheBytes/maxMemtables))
+}
+
 func (p *Pebble) options() *pebble.Options {
 	opts := &pebble.Options{
 		FS:                      &logFS{FS: p.cfg.FS, engine: p},
 		Comparer:                comparer,
 		Cache:                   p.cache,
 		MaxOpenFiles:            min(openTablesMax, platform.MaxOpenFiles()/openfiles.StoreShare),
-		MemTableSize:            memtableBytes,
+		MemTableSize:            uint64(p.memtableSize()),
 		FormatMajorVersion:      storeFormat,
 		BlockPropertyCollectors: []func() pebble.BlockPropertyCollector{newRevisionCollector},
 		Logger:                  pebbleLogger{p},

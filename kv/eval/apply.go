@@ -22,7 +22,8 @@ type Applier struct {
 	batch    engine.Batch
 	finder   finder
 	latest   *LatestVersions // latest-version cache; nil disables it
-	key, val []byte          // scratch
+	meter    batchMeter
+	key, val []byte // scratch
 }
 
 // NewApplier returns an Applier for an indexed batch. The caller keeps ownership of the batch.

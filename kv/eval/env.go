@@ -92,7 +92,8 @@ type Env struct {
 	// Deferred is the bulk deletion that the command has started, if the response must wait until that deletion
 	// finishes.
 	Deferred *kvpb.BulkDelete
-	// EventsOmitted is set by a command that added a bulk deletion: Events is then incomplete.
+	// EventsOmitted is set by a command that added a bulk deletion, or whose events are too large. Events is then
+	// incomplete.
 	EventsOmitted bool
 	// DeleteBytes limits how much a command deletes at once (deleteCost); 0 means no limit.
 	DeleteBytes int
@@ -102,10 +103,12 @@ type Env struct {
 	// Blocker is the intent for which a command or read must wait, after ErrLocked.
 	Blocker *kvpb.TxnIntent
 
+	// Meter, if not nil, is charged for the pairs that a read collects. Commands ignore it.
+	Meter Meter
 	// WantResponse is false if no client waits for the response. Data that only the response needs is then not read.
 	WantResponse bool
-	// ResponseTooLarge is set by a transaction whose reads exceed MaxTxnReadBytes. Its writes are complete, but its
-	// response must be discarded.
+	// ResponseTooLarge is set by a command whose response exceeds MaxTxnReadBytes or Applier.LimitResponses. Its writes
+	// are complete, but its response must be discarded.
 	ResponseTooLarge bool
 
 	// Events, if not nil, receives the changes in order: the final version of each key that a command wrote. With

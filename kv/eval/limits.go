@@ -39,4 +39,9 @@ const (
 	// deletePrevBytes limits the previous values returned by a deletion, because a response must fit into a frame. All
 	// replicas of a range must use the same limit, so changing it requires a new field in the command.
 	deletePrevBytes = base.MaxFrameBytes / 2
+	// smallResponseBytes is the size up to which a command gets its response, however large the other responses of its
+	// batch are. So locks and the usual compare-and-set do not suffer from another client's large transactions.
+	smallResponseBytes = 16 << 10
+	// sortSlack is how many pairs a sorted read collects beyond twice its limit before it drops the surplus.
+	sortSlack = 2
 )

@@ -72,7 +72,8 @@ type view struct {
 	keyspace  base.KeyspaceID
 	current   base.Revision // the latest visible revision
 	compacted base.Revision
-	pageBytes int // size limit of a page; 0 if the read is not paged
+	pageBytes int   // size limit of a page; 0 if the read is not paged
+	meter     Meter // may be nil
 }
 
 func newView(r engine.Reader, env *Env) view {
@@ -81,6 +82,7 @@ func newView(r engine.Reader, env *Env) view {
 		keyspace:  env.Keyspace,
 		current:   env.Counters.Revision,
 		compacted: env.Counters.Compacted,
+		meter:     env.Meter,
 	}
 }
 
@@ -131,6 +133,9 @@ func (v *view) readPoint(req *pb.RangeRequest, rev base.Revision, resp *pb.Range
 		return nil
 	}
 	applyKeysOnly(req, &rec)
+	if err := v.charge(len(req.GetKey()) + len(rec.Value) + pairOverhead); err != nil {
+		return err
+	}
 	rec.Value = bytes.Clone(rec.Value)
 	resp.Kvs = []*mvccpb.KeyValue{rec.KeyValue(req.GetKey())}
 	return nil
@@ -143,11 +148,16 @@ func (v *view) readSpan(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 		return err
 	}
 	limit := collectLimit(req)
-	var found kvList
+	// A sorted read with a limit must see all pairs, but keeps only those that may be part of its result.
+	keepsBest := limit == math.MaxInt && req.GetLimit() > 0
+	found := kvList{separate: keepsBest}
 	for err == nil && s.next() {
 		resp.Count++
 		if len(found.kvs) < limit {
-			err = found.add(s, req)
+			err = v.collect(&found, s, req)
+		}
+		if err == nil && keepsBest && int64(len(found.kvs)-sortSlack)/2 >= req.GetLimit() {
+			err = v.dropSurplus(&found, req)
 		}
 	}
 	if cerr := s.close(); err == nil {
@@ -156,9 +166,25 @@ func (v *view) readSpan(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 	if err != nil {
 		return err
 	}
+	if keepsBest && int64(len(found.kvs)) > req.GetLimit() {
+		if err := v.dropSurplus(&found, req); err != nil {
+			return err
+		}
+	}
 	resp.Kvs = found.kvs
 	SortAndLimit(req, resp)
 	return nil
+}
+
+// dropSurplus sorts the pairs, and keeps one more than the request's limit, which shows whether to set More.
+func (v *view) dropSurplus(l *kvList, req *pb.RangeRequest) error {
+	sortPairs(req, l.kvs)
+	keep, freed := int(req.GetLimit())+1, 0
+	for _, kv := range l.kvs[keep:] {
+		freed += PairBytes(kv)
+	}
+	l.kvs = slices.Delete(l.kvs, keep, len(l.kvs))
+	return v.charge(-freed)
 }
 
 // readPage scans only as far as the page reaches.
@@ -172,7 +198,7 @@ func (v *view) readPage(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 	for err == nil && !resp.More && s.next() {
 		resp.Count++
 		index := len(found.kvs)
-		if err = found.add(s, req); err == nil && len(found.kvs) > index {
+		if err = v.collect(&found, s, req); err == nil && len(found.kvs) > index {
 			size += PairBytes(found.kvs[index])
 			resp.More = size >= v.pageBytes || int64(len(found.kvs)) == req.GetLimit()
 		}
@@ -280,6 +306,8 @@ type kvList struct {
 	kvs  []*mvccpb.KeyValue
 	slab []mvccpb.KeyValue
 	mem  []byte
+	// separate gives each pair its own memory, so that a pair that is kept does not retain those that are dropped.
+	separate bool
 }
 
 // The smallest and largest allocations of a kvList.
@@ -288,8 +316,8 @@ const (
 	minMem, maxMem   = 256, 64 * 1024 // bytes
 )
 
-// add appends the scanner's current version if it passes the request's filters.
-func (l *kvList) add(s *scanner, req *pb.RangeRequest) error {
+// collect appends the scanner's current version if it passes the request's filters.
+func (v *view) collect(l *kvList, s *scanner, req *pb.RangeRequest) error {
 	rec, err := s.record()
 	if err != nil || !passesFilters(req, &rec) {
 		return err
@@ -297,7 +325,13 @@ func (l *kvList) add(s *scanner, req *pb.RangeRequest) error {
 	if req.GetSortTarget() != pb.RangeRequest_VALUE {
 		applyKeysOnly(req, &rec)
 	}
-	return l.append(s, &rec)
+	if l.separate {
+		l.mem, l.slab = make([]byte, 0, len(s.key)+len(rec.Value)), make([]mvccpb.KeyValue, 1)
+	}
+	if err := l.append(s, &rec); err != nil {
+		return err
+	}
+	return v.charge(PairBytes(l.kvs[len(l.kvs)-1]))
 }
 
 func (l *kvList) append(s *scanner, rec *Record) error {

@@ -240,19 +240,17 @@ func (x *execution) execute(b *branch, respond bool) (*pb.TxnResponse, error) {
 	return resp, nil
 }
 
-// read executes a read. Above MaxTxnReadBytes a read-only transaction fails. A transaction with writes must continue,
-// because the other replicas build no response, do not notice the limit, and apply the writes.
-func (x *execution) read(req *pb.RangeRequest) (*pb.RangeResponse, error) {
-	if x.readBytes > MaxTxnReadBytes {
-		if x.write == nil {
-			return nil, ErrResponseTooLarge
-		}
+// read executes a read. If the response is too large, a read-only transaction fails. A transaction with writes must
+// continue, because the other replicas build no response, do not notice the limit, and apply the writes.
+func (x *execution) read(req *pb.RangeRequest) (resp *pb.RangeResponse, err error) {
+	err = ErrResponseTooLarge
+	if x.readBytes <= MaxTxnReadBytes {
+		resp, err = x.readRange(req)
+	}
+	if err == ErrResponseTooLarge && x.write != nil {
 		x.env.ResponseTooLarge = true
 		return nil, nil
 	}
-	resp, err := x.readRange(req)
-	for _, kv := range resp.GetKvs() {
-		x.readBytes += PairBytes(kv)
-	}
+	x.readBytes += ReadBytes(resp)
 	return resp, err
 }

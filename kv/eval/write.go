@@ -32,7 +32,8 @@ type write struct {
 func (p *Applier) begin(env *Env) *write {
 	p.finder.setBulk(env.Bulk)
 	env.Deferred, env.EventsOmitted, env.ResponseTooLarge = nil, false, false
-	return &write{
+	p.meter.commandBytes = 0
+	w := &write{
 		view: view{
 			finder:    &p.finder,
 			keyspace:  env.Keyspace,
@@ -43,10 +44,19 @@ func (p *Applier) begin(env *Env) *write {
 		env:      env,
 		revision: env.NextRevision(),
 	}
+	if env.Keyspace >= base.KeyspaceDefault { // Cairn's own records must not depend on what clients do
+		w.meter = &p.meter
+	}
+	return w
 }
 
 // end advances the range's revision if the command wrote anything.
-func (w *write) end() { w.env.Counters.Revision = w.current }
+func (w *write) end() {
+	w.env.Counters.Revision = w.current
+	if m := &w.applier.meter; !w.env.ResponseTooLarge {
+		m.batchBytes += m.commandBytes
+	}
+}
 
 // set writes a version. prefix is the prefix of its engine key.
 func (w *write) set(prefix []byte, rec *Record) error {
@@ -77,6 +87,10 @@ func (w *write) emitEvent(key []byte, rec, prev *Record, existed bool) {
 	}
 	ev := Event{Key: key, Record: *rec}
 	if existed && w.env.WantPrev {
+		if w.meter != nil && !w.applier.meter.fitsEvents(prev.Value) {
+			w.env.EventsOmitted = true
+			return
+		}
 		before := *prev
 		ev.Prev = &before
 	}
@@ -134,7 +148,7 @@ func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 		prev.Value = bytes.Clone(prev.Value)
 	}
 	var prevKV *mvccpb.KeyValue
-	if respond && req.GetPrevKv() && existed {
+	if respond && req.GetPrevKv() && existed && w.fitsResponse(req.GetKey(), prev.Value) {
 		prevKV = prev.KeyValue(req.GetKey())
 	}
 	n := len(w.finder.key) - keys.RevisionLen // findPrevious has left the engine key in the finder
@@ -231,7 +245,7 @@ func (w *write) deletePoint(key []byte, wantPrevKV bool, resp *pb.DeleteRangeRes
 	if wantPrevKV || w.wantsPrev() {
 		prev.Value = bytes.Clone(prev.Value)
 	}
-	if wantPrevKV {
+	if wantPrevKV && w.fitsResponse(key, prev.Value) {
 		resp.PrevKvs = []*mvccpb.KeyValue{prev.KeyValue(key)}
 	}
 	resp.Deleted = 1
@@ -268,6 +282,7 @@ func (w *write) deleteSpan(req *pb.DeleteRangeRequest, wantPrevKV bool, resp *pb
 			}
 			deferred = true
 		}
+		wantPrevKV = wantPrevKV && w.fitsResponse(s.key, s.value)
 		switch {
 		case !deferred || s.mod == w.revision: // a bulk deletion spares keys that this command has put
 			w.deletedBytes += deleteCost(s.key, s.value)

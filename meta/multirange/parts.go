@@ -2,6 +2,7 @@ package multirange
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"math"
 
@@ -44,8 +45,8 @@ func (r *Read) nextPart(find Find) []Request {
 	return []Request{{Kind: ReadPart, Key: p.key, Request: part}}
 }
 
-// next returns the request for the next range. If the client wants an order other than by key, the parts have no limit,
-// because the result can be sorted and limited only at the end.
+// next returns the request for the next range. If the client wants an order other than by key, each range returns its
+// first pairs in that order, and the result is sorted and limited again at the end.
 func (p *parts) next() *pb.RangeRequest {
 	part := proto.CloneOf(p.req)
 	part.Key, part.Revision, part.Serializable = p.key, p.revision, false
@@ -53,6 +54,10 @@ func (p *parts) next() *pb.RangeRequest {
 	case !eval.InKeyOrder(p.req):
 		part.Limit, part.SortOrder, part.SortTarget = 0, pb.RangeRequest_NONE, pb.RangeRequest_KEY
 		part.KeysOnly = part.KeysOnly && p.req.SortTarget != pb.RangeRequest_VALUE
+		if p.req.Limit > 0 && p.req.Limit < math.MaxInt64 {
+			part.Limit, part.SortTarget = p.req.Limit+1, p.req.SortTarget
+			part.SortOrder = cmp.Or(p.req.SortOrder, pb.RangeRequest_ASCEND)
+		}
 	case p.req.Limit > 0 && p.req.Limit < math.MaxInt64: // Limit+1 must not overflow
 		if part.Limit = p.req.Limit + 1 - int64(len(p.kvs)); part.Limit <= 0 {
 			part.Limit, part.CountOnly = 0, true // the remaining keys are only counted

@@ -24,6 +24,8 @@ type Config struct {
 	// These size limits default to WatchStreamBytes, watchTailBytes, watchMergeBytes and WatchResponseBytes, which
 	// describe them.
 	StreamBytes, TailBytes, MergeBytes, ResponseBytes int
+	// These limits for all watches together default to WatchQueuedBytes and TotalTailBytes.
+	QueuedBytes, TotalTailBytes int
 }
 
 // EnsureDefaults sets fields that are zero.
@@ -40,6 +42,12 @@ func (c *Config) EnsureDefaults() {
 	if c.ResponseBytes == 0 {
 		c.ResponseBytes = WatchResponseBytes
 	}
+	if c.QueuedBytes == 0 {
+		c.QueuedBytes = WatchQueuedBytes
+	}
+	if c.TotalTailBytes == 0 {
+		c.TotalTailBytes = TotalTailBytes
+	}
 	if c.MergeBytes == 0 {
 		c.MergeBytes = watchMergeBytes
 	}
@@ -51,7 +59,7 @@ func (c *Config) Validate() error {
 	if c.ProgressInterval < 0 {
 		errs = append(errs, errors.New("progress interval must not be negative"))
 	}
-	if min(c.StreamBytes, c.TailBytes, c.MergeBytes, c.ResponseBytes) < 0 {
+	if min(c.StreamBytes, c.TailBytes, c.MergeBytes, c.ResponseBytes, c.QueuedBytes, c.TotalTailBytes) < 0 {
 		errs = append(errs, errors.New("size limits must not be negative"))
 	}
 	if c.Rand == nil {

@@ -23,10 +23,10 @@ const (
 	// a quarter. A client that keeps up with small events stays below watchReducedBytes.
 	WatchQueuedBytes  = 256 << 20
 	watchReducedBytes = 64 << 10
-	// watchTailBytes limits the recent events cached for one watched range, and totalTailBytes those of all ranges:
+	// watchTailBytes limits the recent events cached for one watched range, and TotalTailBytes those of all ranges:
 	// some seconds of a loaded range. Resumed or briefly slow watches are served without reading the engine.
 	watchTailBytes = 4 << 20
-	totalTailBytes = 128 << 20
+	TotalTailBytes = 128 << 20
 	// WatchEventBytes is the memory overhead of an event.
 	WatchEventBytes = 160
 	// maxPulls limits the pages of changes that a node requests in parallel for lagging watches. Pulls that wait for

@@ -118,7 +118,7 @@ func (h *Hub) ensureSource(ks base.KeyspaceID, id base.RangeID, start, end strin
 }
 
 func (h *Hub) tailBytes() int {
-	return min(h.cfg.TailBytes, totalTailBytes/max(1, len(h.layout)))
+	return min(h.cfg.TailBytes, h.cfg.TotalTailBytes/max(1, len(h.layout)))
 }
 
 // updateSubscription updates the subscription of a source, and schedules a poll of it.

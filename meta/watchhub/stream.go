@@ -129,7 +129,7 @@ func (h *Hub) reopen(st *stream) {
 
 // pauseIfHubFull marks a stream as full, if the hub has no room for a further response of the given size.
 func (h *Hub) pauseIfHubFull(st *stream, bytes int) {
-	if h.unsent >= WatchQueuedBytes && st.unsent+bytes > watchReducedBytes && !st.full && st.owner == nil {
+	if h.unsent >= h.cfg.QueuedBytes && st.unsent+bytes > watchReducedBytes && !st.full && st.owner == nil {
 		st.full, st.starved = true, true
 		h.starved = append(h.starved, st)
 	}
@@ -137,7 +137,7 @@ func (h *Hub) pauseIfHubFull(st *stream, bytes int) {
 
 // freeQueueBytes releases queue space of the hub.
 func (h *Hub) freeQueueBytes(bytes int) {
-	if h.unsent -= bytes; h.unsent > WatchQueuedBytes/4*3 {
+	if h.unsent -= bytes; h.unsent > h.cfg.QueuedBytes/4*3 {
 		return
 	}
 	starved := h.starved

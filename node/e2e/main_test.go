@@ -30,6 +30,7 @@ var needReal = map[string]string{
 	"TestForcedRestartOfSupervisedNode":             "a shell",
 	"TestFullDisk":                                  "a file system of Linux",
 	"TestIdleConnectionsLeaveFilesForStoreAndPeers": "the limit of open files",
+	"TestLargeReadsInSmallCgroups":                  "cgroups",
 	"TestLargeValuesAndSlowDisk":                    "the memory of a process",
 	"TestMixedStoreFormats":                         "a second binary",
 	"TestMonitoring":                                "Prometheus",

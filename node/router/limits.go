@@ -44,4 +44,7 @@ const (
 	// watchClosesAtOnce limits the pending log entries by which a node closes ranges (meta/watchhub/closing.go),
 	// because many nodes may write to the same ranges.
 	watchClosesAtOnce = 64
+	// fewKeys is the highest limit with which a read in a transaction is not measured in advance. Locks and elections
+	// read one key.
+	fewKeys = 4
 )

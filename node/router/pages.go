@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -78,7 +79,7 @@ func (p *onePage) read(ctx context.Context) error {
 func (p *onePage) attempt(ctx context.Context) error {
 	if p.req.Serializable {
 		if id, ok := p.router.localRange(p.keyspace, p.req.Key); ok {
-			if served, err := p.readLocal(id); served {
+			if served, err := p.readLocal(ctx, id); served {
 				return err
 			}
 		}
@@ -94,7 +95,7 @@ func (p *onePage) attempt(ctx context.Context) error {
 
 // readLocal reads from the local replica without ReadIndex. It returns false if the replica's bounds differ from the
 // cached descriptor, or if the replica has not reached the revision.
-func (p *onePage) readLocal(id base.RangeID) (bool, error) {
+func (p *onePage) readLocal(ctx context.Context, id base.RangeID) (bool, error) {
 	desc := p.router.routes.find(p.keyspace, p.req.Key)
 	if desc == nil || base.RangeID(desc.RangeId) != id {
 		return false, nil
@@ -103,7 +104,7 @@ func (p *onePage) readLocal(id base.RangeID) (bool, error) {
 	if err != nil {
 		return true, err
 	}
-	err = p.router.store.Read(id, pageReq, p.out)
+	err = p.router.store.ReadCharged(id, pageReq, p.out, memory.AccountOf(ctx))
 	var moved *base.RangeMoved
 	return !errors.As(err, &moved) && !multirange.IsFutureRevision(err), err
 }

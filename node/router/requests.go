@@ -101,6 +101,12 @@ func (s *requestStream) call(
 func (s *requestStream) exchange(
 	ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
 ) (unanswered bool, err error) {
+	return s.roundTrip(ctx, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body}, out)
+}
+
+func (s *requestStream) roundTrip(
+	ctx context.Context, req *rangepb.Request, out proto.Message,
+) (unanswered bool, err error) {
 	_, span := tracing.Start(ctx, "router.forward")
 	span.SetPeer(s.node)
 	defer func() { span.End(err) }()
@@ -108,9 +114,8 @@ func (s *requestStream) exchange(
 	if t, ok := ctx.Deadline(); ok {
 		timeout = max(0, time.Until(t))
 	}
-	c, err := s.start(&rangepb.Request{
-		RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent(),
-	}, timeout)
+	req.Traceparent = span.Parent()
+	c, err := s.start(req, timeout)
 	if err != nil {
 		return false, err
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -39,6 +40,8 @@ type Config struct {
 	UnixMicros func() int64
 	Tracer     *tracing.Tracer // nil: forwarded requests get no spans
 	Logger     *slog.Logger
+	// Responses limits the responses to other nodes. Default: a budget for memory.DefaultLimit.
+	Responses *memory.Budget
 }
 
 // Peers connects this node to others. transport.GRPC implements it.
@@ -84,6 +87,9 @@ type Router struct {
 func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 	if cfg.UnixMicros == nil {
 		cfg.UnixMicros = func() int64 { return time.Now().UnixMicro() }
+	}
+	if cfg.Responses == nil {
+		cfg.Responses = memory.NewBudget(memory.DefaultLimit)
 	}
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
@@ -237,7 +243,7 @@ func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeReq
 	if req.Serializable {
 		if id, ok := r.localRange(ks, req.Key); ok {
 			var moved *base.RangeMoved
-			err := r.store.Read(id, req, out)
+			err := r.store.ReadCharged(id, req, out, memory.AccountOf(ctx))
 			// Unlike mayBeBehind, this asks no leader: a serializable read of a single keyspace must work without one.
 			behind := multirange.IsFutureRevision(err) && desc.CanSplit(r.routes.find(ks, req.Key))
 			if !behind && !errors.As(err, &moved) {
@@ -263,6 +269,9 @@ func (r *Router) ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnReq
 	out := &pb.TxnResponse{}
 	err := r.read(ctx, ks, eval.FirstKey(req), req, out)
 	if r.needsCoordinator(ctx, ks, err) {
+		if err := ChargeReads(ctx, r, ks, LargeReads(req)); err != nil {
+			return nil, err
+		}
 		return coordinate(ctx, r, ks, func(x txn.Executor) (*pb.TxnResponse, error) { return txn.Run(x, req) })
 	}
 	return out, err
@@ -277,8 +286,9 @@ func (r *Router) read(ctx context.Context, ks base.KeyspaceID, key []byte, req, 
 
 // readAt reads at one node.
 func (r *Router) readAt(ctx context.Context, to target, req, out proto.Message) error {
+	account := r.accountFor(ctx, to)
 	if to.node == r.cfg.Node {
-		return r.readHere(ctx, to.id, req, out)
+		return r.readHere(ctx, to.id, req, out, account)
 	}
 	kind := rangepb.RequestKind_REQUEST_KIND_READ
 	switch req.(type) {
@@ -291,23 +301,36 @@ func (r *Router) readAt(ctx context.Context, to target, req, out proto.Message) 
 	if err != nil {
 		return err
 	}
+	if account != nil {
+		remote := &rangepb.Request{RangeId: uint64(to.id), Kind: kind, Body: body}
+		return r.stream(to.node).readCharged(ctx, remote, out, account)
+	}
 	return r.stream(to.node).call(ctx, to.id, kind, body, out)
 }
 
 // readHere serves a linearizable read from the local replica: at once if it holds a valid lease, and otherwise when it
 // has applied all that was committed. If a transaction has locked the keys, it waits until they are unlocked. If that
 // takes too long, a follower passes the read to the leader, which alone can keep new transactions out.
-func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.Message) error {
-	err := r.readCaughtUp(ctx, id, req, out)
+func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.Message, account *memory.Account) error {
+	err := r.readCaughtUp(ctx, id, req, out, account)
 	if locked, ok := err.(*apply.Locked); ok {
 		return r.readWhenUnlocked(ctx, locked, req, out)
 	}
 	return err
 }
 
-func (r *Router) readCaughtUp(ctx context.Context, id base.RangeID, req, out proto.Message) error {
-	if served, err := r.store.ReadLeased(id, req, out); served {
+func (r *Router) readCaughtUp(
+	ctx context.Context, id base.RangeID, req, out proto.Message, account *memory.Account,
+) error {
+	var usedBefore int64
+	if account != nil {
+		usedBefore = account.Used()
+	}
+	if served, err := r.store.ReadLeased(id, req, out, account); served {
 		return err
+	}
+	if account != nil {
+		account.Rewind(usedBefore) // the lease may have ended after the read
 	}
 	if err := r.store.AwaitRead(ctx, id); err != nil {
 		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
@@ -315,7 +338,7 @@ func (r *Router) readCaughtUp(ctx context.Context, id base.RangeID, req, out pro
 		}
 		return err
 	}
-	return r.store.Read(id, req, out)
+	return r.store.ReadCharged(id, req, out, account)
 }
 
 // localRange returns the range of a key if this node has a replica of it.

@@ -26,6 +26,8 @@ type servedStream struct {
 	from   base.NodeID
 	ctx    context.Context
 
+	// sent has a channel for each response that holds memory, by request ID. It is closed when the response is sent.
+	sent  sync.Map
 	spans sync.Map // the tracing spans of unanswered requests, by request
 
 	mu        sync.Mutex
@@ -65,6 +67,12 @@ func (r *Router) ServeRequests(ctx context.Context, from base.NodeID, stream tra
 			if err := sendFrame(stream, &rangepb.ResponseFrame{Responses: responses[:n]}); err != nil {
 				return err
 			}
+			for _, resp := range responses[:n] {
+				if sent, ok := s.sent.LoadAndDelete(resp.Id); ok {
+					close(sent.(chan struct{}))
+				}
+			}
+			clear(responses[:n])
 			responses = responses[n:]
 		}
 		switch {
@@ -265,8 +273,24 @@ func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *rangepb.R
 		done(nil, decodeError(err))
 		return
 	}
-	s.async(timeout, done, func(ctx context.Context) (proto.Message, error) {
-		return out, s.router.readHere(ctx, id, req, out)
+	account := s.router.cfg.Responses.NewPeerAccount(q.MaxResponseBytes)
+	respondAndRelease := func(m proto.Message, err error) {
+		if account.Bytes() == 0 {
+			done(m, err)
+			return
+		}
+		defer account.Shrink(0)
+		sent := make(chan struct{})
+		s.sent.Store(q.Id, sent)
+		done(m, err)
+		proto.Reset(out) // only the encoded response is needed now
+		select {
+		case <-sent:
+		case <-s.ctx.Done():
+		}
+	}
+	s.async(timeout, respondAndRelease, func(ctx context.Context) (proto.Message, error) {
+		return out, s.router.readForPeer(ctx, id, req, out, account)
 	})
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/store"
@@ -52,7 +53,7 @@ func (r *Router) readWhenUnlocked(ctx context.Context, locked *apply.Locked, req
 		})
 		expired := err != nil
 		if !expired {
-			err = r.store.Read(id, req, out)
+			err = r.store.ReadCharged(id, req, out, memory.AccountOf(ctx))
 		}
 		if locked, _ = err.(*apply.Locked); locked == nil {
 			return err

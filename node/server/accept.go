@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -72,10 +73,10 @@ type connGate struct {
 	backlog  *backlog
 }
 
-func newConnGate(a Acceptor, logger *slog.Logger) connGate {
+func newConnGate(a Acceptor, responses *memory.Budget, logger *slog.Logger) connGate {
 	files := platform.MaxOpenFiles()
 	slots := openfiles.NewTable(files/openfiles.ClientsShare, files/openfiles.SpareShare, logger)
-	return connGate{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(logger)}
+	return connGate{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(responses, logger)}
 }
 
 // accept verifies the caller of a connection that starts with the given protocol. It returns the connection to hand to

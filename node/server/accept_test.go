@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"bytes"
 	"context"
-	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -47,7 +46,7 @@ func TestOneHostCannotTakeAllUndecidedConnections(t *testing.T) {
 }
 
 func TestSilentConnectionsDoNotKeepNodesOut(t *testing.T) {
-	m := newConnMux(listen(t), newConnGate(nodeAt{host: 200}, slog.New(slog.DiscardHandler)), time.Hour)
+	m := newConnMux(listen(t), newTestGate(nodeAt{host: 200}), time.Hour)
 	defer m.wait()
 	defer m.grpc.Close()
 	for i := range undecidedConnections {

@@ -215,7 +215,12 @@ func (s *Server) handle(
 		ctx, release = s.cancelWithoutLeader(pass.MarkLongLived(ctx), req)
 		defer release()
 	}
-	resp, err := room.respond(ctx, req, func() (any, error) { return s.runWithTimeout(ctx, method, req, handler) })
+	if err := room.reserveForWrite(ctx, s.services, req); err != nil {
+		return nil, err
+	}
+	resp, err := room.respond(ctx, req, func(ctx context.Context) (any, error) {
+		return s.runWithTimeout(ctx, method, req, handler)
+	})
 	s.services.setRouteTrailer(ctx, req)
 	if err == nil {
 		err = pass.CheckResponse(ctx, resp)

@@ -219,10 +219,8 @@ func (s *checkedStream) SendMsg(m any) error {
 	if err := s.pass.MeterSend(s.ctx, m); err != nil {
 		return err
 	}
-	if size := sizeOf(m); !s.room.tryHold(size) {
-		if err := s.room.await(s.ctx, size); err != nil {
-			return err
-		}
+	if err := s.room.hold(s.ctx, sizeOf(m)); err != nil {
+		return err
 	}
 	return s.ServerStream.SendMsg(s.room.attach(m))
 }

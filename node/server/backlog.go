@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
+	"github.com/cairndb/cairn/internal/memory"
 )
 
 // This file limits the memory of responses that clients have not read yet. gRPC queues a response of any size for each
@@ -20,13 +21,11 @@ import (
 //
 // All connections share the room of the node, so a few clients could make the others wait. Three rules prevent that.
 // Each connection may use connAllowanceBytes without taking room from the node. A client that reads slowly but steadily
-// counts only against its own connection. A client that has stopped reading is disconnected.
+// is moved to a separate part of the budget, while that has room. A client that has stopped reading is disconnected.
 
-// backlog is the node's budget for unread responses. It is safe for concurrent use.
+// backlog tracks the unread responses in the node's memory.Budget. It is safe for concurrent use.
 type backlog struct {
-	room     *semaphore.Weighted
-	reserve  *semaphore.Weighted // extra room that is taken only without waiting; see reserveBacklogBytes
-	retained *semaphore.Weighted // for responses that wait for room, and cannot be computed again
+	memory   *memory.Budget
 	logger   *slog.Logger
 	stopping context.Context // ends all waits, and closes the streams of batches
 	stop     context.CancelFunc
@@ -46,21 +45,24 @@ type connBudget struct {
 	isHTTP  bool
 
 	// Guarded by backlog.mu.
-	unread       int64     // bytes taken from the connection's room
-	charged      int64     // bytes taken from the node's room and reserve
-	borrowed     int64     // bytes taken from the reserve. Invariant: borrowed <= charged <= unread
-	unreadSince  time.Time // when the client last had nothing to read
-	lastProgress time.Time // when the client last read a chunk, or had nothing to read
+	unread       claim       // the sum over all unread responses
+	charged      memory.Hold // the room taken from the node. Invariant: charged.Bytes() <= unread.bytes
+	unreadSince  time.Time   // when the client last had nothing to read
+	lastProgress time.Time   // when the client last read a chunk, or had nothing to read
 	closed       bool
 }
 
-func newBacklog(logger *slog.Logger) *backlog {
+// claim is an amount of room.
+type claim struct {
+	bytes  int64 // in the budget of the node
+	weight int64 // in the budget of the connection, where a response counts at most responseWeightMax
+}
+
+func newBacklog(budget *memory.Budget, logger *slog.Logger) *backlog {
 	b := &backlog{
-		room:     semaphore.NewWeighted(nodeBacklogBytes),
-		reserve:  semaphore.NewWeighted(reserveBacklogBytes),
-		retained: semaphore.NewWeighted(nodeBacklogBytes),
-		logger:   logger,
-		holders:  make(map[*connBudget]struct{}),
+		memory:  budget,
+		logger:  logger,
+		holders: make(map[*connBudget]struct{}),
 	}
 	b.stopping, b.stop = context.WithCancel(context.Background())
 	return b
@@ -73,100 +75,94 @@ func (b *backlog) newConnBudget(socket net.Conn, http bool) *connBudget {
 		room:    semaphore.NewWeighted(connBacklogBytes),
 		batches: semaphore.NewWeighted(batch.ConnectionBytes),
 		isHTTP:  http,
+		charged: b.memory.NewHold(),
 	}
 }
 
-// weight returns the room that a message of the given size needs.
-func (r *connBudget) weight(size int) int64 {
-	if size <= smallResponseBytes {
-		return 0
-	}
+// copies returns the room that a response takes for each of its bytes.
+func (r *connBudget) copies() int64 {
 	if r.isHTTP {
-		size *= httpResponseCopies
+		return httpResponseCopies
 	}
-	return int64(min(size, responseWeightMax))
+	return 1
 }
 
-// tryAcquire takes room if that needs no wait, and reports whether it did.
-func (r *connBudget) tryAcquire(n int64) bool {
-	if !r.room.TryAcquire(n) {
-		return false
+// claimFor returns the room that a message of the given size needs.
+func (r *connBudget) claimFor(size int) claim {
+	if size <= smallResponseBytes {
+		return claim{}
 	}
+	bytes := min(int64(size)*r.copies(), r.backlog.memory.MaxResponse())
+	return claim{bytes: bytes, weight: min(bytes, responseWeightMax)}
+}
+
+// tryAdd adds a response to the unread ones if that needs no wait, and reports whether it did. The caller has taken
+// c.weight from the connection's room. The node's room comes from hold, which grows if necessary.
+func (r *connBudget) tryAdd(c claim, hold *memory.Hold) bool {
 	r.backlog.mu.Lock()
 	defer r.backlog.mu.Unlock()
 	switch {
-	case r.unread-r.charged+n <= connAllowanceBytes:
-		r.holdLocked(n, 0 /* charged */)
-	case r.backlog.room.TryAcquire(n):
-		r.holdLocked(n, n)
-	case r.backlog.reserve.TryAcquire(n):
-		r.borrowed += n
-		r.holdLocked(n, n)
+	case r.unread.bytes-r.charged.Bytes()+c.bytes <= connAllowanceBytes:
+		hold.Shrink(0)
+	case hold.TryGrow(c.bytes):
+		hold.Shrink(c.bytes)
+		hold.MoveTo(&r.charged)
 	default:
-		r.room.Release(n)
 		return false
 	}
-	return true
-}
-
-// acquire waits for room. It returns base.ErrStopped when the server stops.
-func (r *connBudget) acquire(ctx context.Context, n int64) error {
-	b := r.backlog
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	defer context.AfterFunc(b.stopping, func() { cancel(base.ErrStopped) })()
-	if r.room.Acquire(ctx, n) != nil {
-		return context.Cause(ctx)
-	}
-	b.addWaiting(1)
-	defer b.addWaiting(-1)
-	if b.room.Acquire(ctx, n) != nil {
-		r.room.Release(n)
-		return context.Cause(ctx)
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	r.holdLocked(n, n)
-	return nil
-}
-
-// holdLocked records that a response has taken room: n from the connection's budget, and charged from the node's.
-func (r *connBudget) holdLocked(n, charged int64) {
-	if r.unread == 0 {
+	if r.unread.bytes == 0 {
 		r.unreadSince = time.Now()
 		r.lastProgress = r.unreadSince
 		r.backlog.holders[r] = struct{}{}
 	}
-	r.charged += charged
-	if r.unread += n; r.closed {
-		r.releaseLocked(n)
+	r.unread.bytes += c.bytes
+	r.unread.weight += c.weight
+	if r.closed {
+		r.releaseLocked(c)
 	}
+	return true
 }
 
-// release frees up to n bytes of room.
-func (r *connBudget) release(n int64) {
+// acquire waits for c.weight of the connection's room, and then until hold, which must be empty, has c.bytes. It
+// returns base.ErrStopped when the server stops.
+func (r *connBudget) acquire(ctx context.Context, c claim, hold *memory.Hold) error {
+	b := r.backlog
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(b.stopping, func() { cancel(base.ErrStopped) })()
+	if r.room.Acquire(ctx, c.weight) != nil {
+		return context.Cause(ctx)
+	}
+	b.addWaiting(1)
+	defer b.addWaiting(-1)
+	err := hold.Await(ctx, c.bytes)
+	if err != nil {
+		r.room.Release(c.weight)
+	}
+	return err
+}
+
+// release frees the room of a response that was added.
+func (r *connBudget) release(c claim) {
 	r.backlog.mu.Lock()
 	defer r.backlog.mu.Unlock()
-	r.releaseLocked(n)
+	r.releaseLocked(c)
 }
 
-func (r *connBudget) releaseLocked(n int64) {
-	n = min(n, r.unread)
-	if r.unread -= n; r.unread == 0 {
+func (r *connBudget) releaseLocked(c claim) {
+	r.room.Release(r.unread.take(c).weight)
+	r.charged.Shrink(r.unread.bytes)
+	if r.unread.bytes == 0 {
 		delete(r.backlog.holders, r)
 	}
-	r.room.Release(n)
-	r.limitChargeLocked(r.unread)
 }
 
-// limitChargeLocked returns room to the node's budget, until the connection holds at most limit bytes of that budget.
-func (r *connBudget) limitChargeLocked(limit int64) {
-	if excess := r.charged - limit; excess > 0 {
-		repaid := min(excess, r.borrowed)
-		r.backlog.reserve.Release(repaid)
-		r.backlog.room.Release(excess - repaid)
-		r.charged, r.borrowed = limit, r.borrowed-repaid
-	}
+// take subtracts as much of want as c has, and returns that part.
+func (c *claim) take(want claim) claim {
+	part := claim{bytes: min(c.bytes, want.bytes), weight: min(c.weight, want.weight)}
+	c.bytes -= part.bytes
+	c.weight -= part.weight
+	return part
 }
 
 // recordProgress records that a chunk was written to the socket.
@@ -205,16 +201,16 @@ func (b *backlog) makeRoom() {
 		switch {
 		case b.waiting == 0:
 		case time.Since(r.lastProgress) >= stallTimeout:
-			if r.unread > connAllowanceBytes || r.charged > 0 {
-				stalled, bytes = append(stalled, r), bytes+r.unread
+			if r.unread.bytes > connAllowanceBytes || r.charged.Bytes() > 0 {
+				stalled, bytes = append(stalled, r), bytes+r.unread.bytes
 			}
 		case r.lastProgress.Sub(r.unreadSince) >= slowReadTime:
-			r.limitChargeLocked(0)
+			r.charged.SetAside(r.charged.Bytes())
 		}
 	}
 	b.checking = false
 	b.mu.Unlock()
-	if bytes >= nodeBacklogBytes/2 {
+	if bytes >= b.memory.MaxResponse() {
 		b.logger.Warn("closing connections whose clients do not read their responses",
 			"connections", len(stalled), "bytes", bytes, "example", stalled[0].socket.RemoteAddr().String())
 		for _, r := range stalled {

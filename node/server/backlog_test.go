@@ -23,6 +23,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -242,15 +243,17 @@ func TestClientsThatReadGetAllResponses(t *testing.T) {
 // Clients that have filled the backlog of the node must not delay those on other connections for long.
 func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := newBacklog(slog.New(slog.DiscardHandler))
+		b := newTestGate(nil).backlog
 		var slow []*connBudget
-		for range (nodeBacklogBytes + reserveBacklogBytes) / responseWeightMax {
+		for {
 			r := b.newConnBudget(nil, false) // closing it panics
-			r.tryAcquire(responseWeightMax)
+			if !tryHold(r, responseWeightMax) {
+				break
+			}
 			slow = append(slow, r)
 		}
 		other := b.newConnBudget(nil, false)
-		if !other.tryAcquire(100 << 10) {
+		if !tryHold(other, 100<<10) {
 			t.Error("a response of 100 KiB has to wait, want it sent at once")
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
@@ -262,15 +265,15 @@ func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
 				}
 			}
 		}()
-		if err := other.acquire(ctx, responseWeightMax); err != nil {
+		if err := (&reservation{budget: other}).hold(ctx, responseWeightMax); err != nil {
 			t.Errorf("large response beside clients on slow links: got %v, want room", err)
 		}
 		time.Sleep(stallTimeout)
 		for _, r := range append(slow, other) {
-			r.release(responseWeightMax / 2)
+			r.release(r.claimFor(responseWeightMax / 2))
 			r.close()
 		}
-		if !b.room.TryAcquire(nodeBacklogBytes) {
+		if b.memory.Stats().Held != 0 {
 			t.Error("the node lacks room after all connections were closed")
 		}
 	})
@@ -279,23 +282,63 @@ func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
 // Only a part of many stalled clients has room at a time, so closing them all takes many times stallTimeout.
 func TestNewResponseDoesNotWaitBehindAllStalledClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := newBacklog(slog.New(slog.DiscardHandler))
+		b := newTestGate(nil).backlog
 		for range 1000 {
 			socket := &closingConn{}
 			socket.receiver = b.newConnBudget(socket, false)
-			if r := socket.receiver; !r.tryAcquire(1 << 20) {
-				go func() { _ = r.acquire(t.Context(), 1<<20) }() // fails when the test ends
+			if r := socket.receiver; !tryHold(r, 1<<20) {
+				go func() { _ = (&reservation{budget: r}).hold(t.Context(), 1<<20) }() // fails when the test ends
 			}
 		}
 		time.Sleep(stallTimeout + time.Second)
 		for range 100 {
 			r := b.newConnBudget(nil, false)
-			if !r.tryAcquire(1 << 20) {
+			if !tryHold(r, 1<<20) {
 				t.Fatal("the response of another client has to wait, want it sent at once")
 			}
-			r.release(1 << 20)
+			r.release(r.claimFor(1 << 20))
 		}
 	})
+}
+
+// Large responses count with their whole size, and continue to count while their clients read slowly.
+func TestSlowClientsHoldLimitedMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const size = 30 << 20
+		b := newTestGate(nil).backlog
+		var admitted atomic.Int64
+		var slow []*connBudget
+		for range 100 {
+			r := b.newConnBudget(nil, false)
+			slow = append(slow, r)
+			go func() {
+				if (&reservation{budget: r}).hold(t.Context(), size) == nil {
+					admitted.Add(size)
+				}
+			}()
+		}
+		for range 60 {
+			time.Sleep(time.Second)
+			for _, r := range slow {
+				r.recordProgress()
+			}
+		}
+		if got, limit := admitted.Load(), int64(memory.DefaultLimit/4); got == 0 || got > limit {
+			t.Errorf("slow clients hold %d bytes, want between 1 and %d", got, limit)
+		}
+	})
+}
+
+func newTestGate(a Acceptor) connGate {
+	return newConnGate(a, memory.NewBudget(memory.DefaultLimit), slog.New(slog.DiscardHandler))
+}
+
+// tryHold adds an unread response to a connection, if that needs no wait.
+func tryHold(r *connBudget, size int) bool {
+	room := reservation{budget: r}
+	defer room.cancel()
+	defer room.attach(nil)
+	return room.tryHold(size)
 }
 
 // closingConn frees its room when it is closed, as the server of a connection does.

@@ -3,7 +3,6 @@ package server
 import (
 	"errors"
 	"io"
-	"log/slog"
 	"net"
 	"os"
 	"testing"
@@ -30,7 +29,7 @@ func TestProtocolOf(t *testing.T) {
 // startMux runs a mux until the test ends.
 func startMux(t *testing.T, timeout time.Duration) *connMux {
 	t.Helper()
-	m := newConnMux(listen(t), newConnGate(nil, slog.New(slog.DiscardHandler)), timeout)
+	m := newConnMux(listen(t), newTestGate(nil), timeout)
 	t.Cleanup(func() {
 		_ = m.grpc.Close()
 		m.wait()
@@ -140,7 +139,7 @@ func TestMuxIgnoresClosedConnections(t *testing.T) {
 
 // TestMuxClose: closing one listener ends Accept, and closes connections that were not accepted.
 func TestMuxClose(t *testing.T) {
-	m := newConnMux(listen(t), newConnGate(nil, slog.New(slog.DiscardHandler)), time.Hour)
+	m := newConnMux(listen(t), newTestGate(nil), time.Hour)
 	silent, unaccepted := dialMux(t, m, ""), dialMux(t, m, "GET /")
 	ended := make(chan error, 1)
 	go func() {
@@ -185,7 +184,7 @@ func (l *failingListener) Accept() (net.Conn, error) {
 }
 
 func TestMuxRetriesAfterTemporaryErrors(t *testing.T) {
-	m := newConnMux(&failingListener{listen(t), 3}, newConnGate(nil, slog.New(slog.DiscardHandler)), time.Minute)
+	m := newConnMux(&failingListener{listen(t), 3}, newTestGate(nil), time.Minute)
 	for _, l := range []*muxListener{m.grpc, m.http} {
 		if _, err := l.Accept(); !errors.Is(err, errBroken) {
 			t.Errorf("Accept: got %v, want %v", err, errBroken)

@@ -82,7 +82,7 @@ func (w *web) serve(h http.Handler, out http.ResponseWriter, r *http.Request) {
 	if budget := httpConnOf(r.Context()).budget; budget != nil {
 		number := strconv.FormatUint(w.requests.Add(1), 10)
 		w.budgets.Store(number, budget)
-		defer budget.release(connBacklogBytes) // frees all that the request has taken
+		defer budget.release(claim{math.MaxInt64, math.MaxInt64}) // frees all that the request has taken
 		defer w.budgets.Delete(number)
 		r = r.WithContext(context.WithValue(r.Context(), httpRequestKey{}, number))
 	}

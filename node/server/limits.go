@@ -47,21 +47,16 @@ const (
 	// headerFieldsMax limits the fields of a header, each of which takes about 100 bytes even if it is empty. Apache
 	// and Envoy permit 100.
 	headerFieldsMax = 128
-	// connBacklogBytes and nodeBacklogBytes limit the responses that clients have not read yet. The former fills a link
-	// of 100 MB/s with a round trip of 300 ms.
+	// connBacklogBytes limits the responses that the client of a connection has not read yet. It fills a link of
+	// 100 MB/s with a round trip of 300 ms.
 	connBacklogBytes = 32 << 20
-	nodeBacklogBytes = 128 << 20
-	// reserveBacklogBytes is for responses that find the node's backlog full. A response that is already waiting never
-	// takes from the reserve. So the reserve is free again when the first stalled clients have been disconnected,
-	// however many others still wait.
-	reserveBacklogBytes = 2 * responseWeightMax
 	// connAllowanceBytes is how much of its backlog a connection may use although that of the node is full. It is
 	// enough for the usual values and events, and less than the kernel buffers for a socket.
 	connAllowanceBytes = 256 << 10
 	// smallResponseBytes is the size up to which a response does not count against the backlog, because it is smaller
 	// than the call's own overhead. So leases, locks and health checks never wait.
 	smallResponseBytes = 4 << 10
-	// responseWeightMax is the most that one response counts against the backlog, so that a huge response does not
+	// responseWeightMax is the most that one response counts against its connection, so that a huge response does not
 	// delay all others.
 	responseWeightMax = connBacklogBytes / 4
 	// httpResponseCopies is the memory of a response over HTTP, in multiples of its size: the message, and its JSON.
@@ -72,8 +67,8 @@ const (
 	responseChunkBytes = 32 << 10
 	stallTimeout       = 3 * time.Second
 	stallCheckInterval = 250 * time.Millisecond
-	// slowReadTime is how long a client must keep reading before its unread responses stop counting against the node's
-	// backlog, and count only against its connection. A client that does not read stops making progress much sooner,
+	// slowReadTime is how long a client must keep reading before its unread responses are set aside, where they
+	// do not make the responses of other clients wait. A client that does not read stops making progress much sooner,
 	// when its buffers are full.
 	slowReadTime = time.Second
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/triggers"
 	"github.com/cairndb/cairn/node/authn"
@@ -33,6 +34,7 @@ type MetricsSnapshot struct {
 	Received, Sent       uint64 // bytes of messages from and to clients
 	LogLinesDropped      uint64
 	Expiries             []authn.Expiry // of the certificates in use, the earliest first
+	Memory               memory.Stats
 	// ClockOffset is how far the machine's clock is ahead. It is 0 unless the error is so large that the node ignores
 	// that clock.
 	ClockOffset time.Duration

@@ -27,6 +27,14 @@ func (s *sink) node(r *MetricsSnapshot) {
 	s.counter("cairn_log_lines_dropped_total",
 		"Log lines that were dropped because the reader of the log was too slow.",
 		r.LogLinesDropped)
+	s.gauge("cairn_memory_limit_bytes", "Memory for which this node has sized itself.", float64(r.Memory.Limit))
+	s.gauge("cairn_response_limit_bytes", "Size of the largest response that this node builds.",
+		float64(r.Memory.MaxResponse))
+	s.gauge("cairn_responses_bytes", "Memory reserved for responses that are being built or sent.",
+		float64(r.Memory.Held))
+	s.counter("cairn_response_waits_total", "Times that a response had to wait for memory.", r.Memory.Waits)
+	s.counter("cairn_responses_refused_total", "Requests that were refused because their response was too large.",
+		r.Memory.Refused)
 	s.counter("etcd_server_health_success", "Successful responses of /health.", r.Healthy)
 	s.counter("etcd_server_health_failures", "Failed responses of /health.", r.Unhealthy)
 	s.counter("etcd_network_client_grpc_received_bytes_total",

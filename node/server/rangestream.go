@@ -28,7 +28,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 	room := out.Context().Value(reservationKey{}).(*reservation)
 	defer room.cancel()
 	if req.CountOnly || !isKeyOrder(req) {
-		result, err := room.read(out.Context(), func() (any, error) { return s.Range(out.Context(), req) })
+		result, err := room.read(out.Context(), req, func(ctx context.Context) (any, error) { return s.Range(ctx, req) })
 		if err != nil {
 			return err
 		}
@@ -97,8 +97,8 @@ func (r *rangeStream) next() (bool, error) {
 
 // readPage reads a page with the time-out of a request, and reserves memory for sending it (responses.go).
 func (r *rangeStream) readPage() (resp *pb.RangeResponse, next []byte, err error) {
-	result, err := r.room.read(r.out.Context(), func() (page any, err error) {
-		ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.service.services.RequestTimeout, errServerTimeout)
+	result, err := r.room.read(r.out.Context(), r.page, func(ctx context.Context) (page any, err error) {
+		ctx, cancel := context.WithTimeoutCause(ctx, r.service.services.RequestTimeout, errServerTimeout)
 		defer cancel()
 		page, next, err = r.service.services.node().Router.Page(ctx, r.keyspace, r.page)
 		return page, mapServerTimeout(ctx, err)
@@ -146,6 +146,7 @@ func sendChunks(
 		if err := out.Send(&pb.RangeStreamResponse{RangeResponse: chunk}); err != nil {
 			return err
 		}
+		clear(kvs[:n]) // their room is freed when the chunk is written
 		kvs = kvs[n:]
 	}
 	if last != nil {

@@ -12,17 +12,22 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/node/router"
 )
 
 // This file reserves room for the responses of etcd's API. Room is a share of the memory budget for unread responses
-// (see backlog.go). The size of a response is known only when it exists, so a read that finds no room drops its result,
-// waits, and runs again.
+// (see backlog.go). A read takes room while it collects keys. If it finds no room, it drops its result, waits, and runs
+// again.
 
 // reservation is the room that a call holds for its next message. It is not safe for concurrent use.
 type reservation struct {
-	budget *connBudget // nil: the call has no limit
-	held   int64
+	budget  *connBudget     // nil: the call has no limit
+	account *memory.Account // the node's room for a response that is being built; nil until it is needed
+	weight  int64           // the connection's room for that response
+	held    claim           // the room of a finished response, which counts as unread
+	next    claim           // the part of held that the next message takes
 }
 
 // trackedMessage is a message whose room is freed when gRPC has written it. It implements mem.BufferPool, because gRPC
@@ -31,7 +36,7 @@ type trackedMessage struct {
 	mem.NopBufferPool
 	message any
 	budget  *connBudget
-	held    int64
+	held    claim
 	chunks  atomic.Int64 // the number of chunks that gRPC has yet to write
 }
 
@@ -39,7 +44,7 @@ type trackedMessage struct {
 type gatewayStream struct {
 	grpc.ClientStream
 	budget *connBudget
-	held   int64
+	held   claim
 }
 
 type reservationKey struct{}
@@ -55,25 +60,53 @@ func (s *Server) newReservation(ctx context.Context, method string) reservation 
 	if !isGateway(ctx) {
 		return reservation{budget: connOf(ctx).budget}
 	}
-	found, _ := s.web.budgets.Load(firstHeader(ctx, gatewayRequestHeader))
-	r, _ := found.(*connBudget) // nil if the HTTP request has ended
-	return reservation{budget: r}
+	if found, ok := s.web.budgets.Load(firstHeader(ctx, gatewayRequestHeader)); ok {
+		return reservation{budget: found.(*connBudget)}
+	}
+	// The HTTP request has ended. Nobody will read the response, but building it still takes memory.
+	ended := s.gate.backlog.newConnBudget(nil /* socket */, true /* http */)
+	ended.close()
+	return reservation{budget: ended}
+}
+
+// reserveForWrite waits until there is room for the keys that a write will return, or refuses the write.
+func (r *reservation) reserveForWrite(ctx context.Context, c *services, req any) error {
+	if r.budget == nil || isRepeatableRead(req) {
+		return nil
+	}
+	reads := router.LargeReads(req)
+	if len(reads) == 0 {
+		return nil
+	}
+	if txn, ok := req.(*pb.TxnRequest); ok {
+		if err := eval.CheckTxn(txn, c.evalLimits()); err != nil {
+			return err
+		}
+	}
+	_, err := r.build(ctx, func(ctx context.Context) (any, error) {
+		ctx, cancel := context.WithTimeoutCause(ctx, c.RequestTimeout+c.roundTrips(requestRoundTrips), errServerTimeout)
+		defer cancel()
+		return nil, mapServerTimeout(ctx, router.ChargeReads(ctx, c.node().Router, c.keyspace(ctx), reads))
+	})
+	return err
 }
 
 // respond runs the handler of a unary call, and returns its response when there is room for it.
-func (r *reservation) respond(ctx context.Context, req any, run func() (any, error)) (resp any, err error) {
+func (r *reservation) respond(ctx context.Context, req any, run func(context.Context) (any, error)) (any, error) {
 	if isRepeatableRead(req) {
-		return r.read(ctx, run)
+		return r.read(ctx, req, run)
 	}
-	if resp, err = run(); err != nil || r.tryHold(sizeOf(resp)) {
+	resp, err := run(ctx)
+	if err != nil || r.tryHold(sizeOf(resp)) {
 		return resp, err
 	}
-	size, retained := sizeOf(resp), r.budget.backlog.retained
-	if !retained.TryAcquire(r.budget.weight(size)) {
+	// The response cannot be computed again, so it needs memory while it waits.
+	size, retained := sizeOf(resp), r.budget.backlog.memory.NewHold()
+	if !retained.SetAside(r.budget.claimFor(size).bytes) {
 		return nil, errResponseDropped
 	}
-	defer retained.Release(r.budget.weight(size))
-	if err := r.await(ctx, size); err != nil && err != base.ErrStopped {
+	defer retained.Shrink(0)
+	if err := r.hold(ctx, size); err != nil && err != base.ErrStopped {
 		return nil, errResponseDropped
 	}
 	return resp, nil
@@ -90,10 +123,17 @@ func isRepeatableRead(req any) bool {
 	return false
 }
 
-// read returns the result of a read, and holds room for it. It runs the read at most twice.
-func (r *reservation) read(ctx context.Context, run func() (any, error)) (any, error) {
+// read returns the result of a read, and holds room for it.
+func (r *reservation) read(
+	ctx context.Context, req any, run func(context.Context) (any, error),
+) (resp any, err error) {
+	r.cancel()
 	for {
-		resp, err := run()
+		if r.budget == nil || !collectsKeys(req) {
+			resp, err = run(ctx)
+		} else {
+			resp, err = r.build(ctx, run)
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -101,53 +141,120 @@ func (r *reservation) read(ctx context.Context, run func() (any, error)) (any, e
 		if r.tryHold(size) {
 			return resp, nil
 		}
-		if err := r.await(ctx, size); err != nil {
+		// Keys take more room while they are collected than when they are encoded.
+		if err := r.await(ctx, r.budget.claimFor(max(size, int(r.account.Used()))).bytes); err != nil {
 			return nil, err
 		}
 	}
 }
 
-// tryHold grows or shrinks the reservation to fit a message, without waiting, and reports whether the message may be
-// sent. A call that already holds some room may always send, so that it does not wait twice if its result has grown.
+// collectsKeys reports whether a read may return several keys. The size of a single key is limited.
+func collectsKeys(req any) bool {
+	get, _ := req.(*pb.RangeRequest)
+	_, isTxn := req.(*pb.TxnRequest)
+	return isTxn || len(get.GetRangeEnd()) > 0
+}
+
+// build repeats a read until there is room for the keys that it collects. The room grows with each attempt, up to that
+// of the largest response.
+func (r *reservation) build(ctx context.Context, run func(context.Context) (any, error)) (any, error) {
+	r.openAccount()
+	for {
+		r.account.Rewind(0)
+		resp, err := run(memory.WithAccount(ctx, r.account))
+		if errors.Is(err, memory.ErrTooLarge) {
+			r.budget.backlog.memory.CountRefusal()
+		}
+		if !errors.Is(err, memory.ErrNoRoom) {
+			return resp, err
+		}
+		if err := r.await(ctx, r.account.RetryBytes()); err != nil {
+			return nil, err
+		}
+	}
+}
+
+func (r *reservation) openAccount() {
+	if r.account == nil {
+		r.account = new(r.budget.backlog.memory.NewAccount(r.budget.copies()))
+	}
+}
+
+// tryHold takes room for a message without waiting, and reports whether the message may be sent. If room is held
+// already, the message is a part of that response.
 func (r *reservation) tryHold(size int) bool {
 	if r.budget == nil {
 		return true
 	}
-	switch need := r.budget.weight(size); {
-	case need < r.held:
-		r.budget.release(r.held - need)
-		r.held = need
-	case need > r.held:
-		if !r.budget.tryAcquire(need - r.held) {
-			return r.held > 0
-		}
-		r.held = need
+	r.next = r.budget.claimFor(size)
+	if r.held.bytes > 0 {
+		return true
 	}
+	if r.next.bytes == 0 {
+		r.cancel()
+		return true
+	}
+	r.openAccount()
+	switch {
+	case r.weight > r.next.weight:
+		r.budget.room.Release(r.weight - r.next.weight)
+	case r.weight > 0: // the call does not wait for its connection again if its result has grown
+		r.next.weight = r.weight
+	case !r.budget.room.TryAcquire(r.next.weight):
+		return false
+	}
+	r.weight = r.next.weight
+	if !r.budget.tryAdd(r.next, &r.account.Hold) {
+		return false
+	}
+	r.held, r.weight = r.next, 0
 	return true
 }
 
-// await waits for room, after tryHold has failed.
-func (r *reservation) await(ctx context.Context, size int) error {
-	need := r.budget.weight(size)
-	if err := r.budget.acquire(ctx, need); err != nil {
-		return err
+// hold takes room for a message, and waits if necessary.
+func (r *reservation) hold(ctx context.Context, size int) error {
+	for !r.tryHold(size) { // succeeds after the wait
+		if err := r.await(ctx, r.next.bytes); err != nil {
+			return err
+		}
 	}
-	r.held = need
 	return nil
 }
 
-// attach passes the room on to a message, and returns what to give to gRPC. Over HTTP, the room is freed by
-// gatewayStream, or at the end of the request.
-func (r *reservation) attach(message any) any {
-	if r.held > 0 && !r.budget.isHTTP {
-		message = &trackedMessage{message: message, budget: r.budget, held: r.held}
+// await frees the call's room, and waits for the given amount.
+func (r *reservation) await(ctx context.Context, bytes int64) error {
+	r.cancel()
+	need := claim{bytes: bytes, weight: min(bytes, responseWeightMax)}
+	if err := r.budget.acquire(ctx, need, &r.account.Hold); err != nil {
+		return err
 	}
-	r.held = 0
+	r.weight = need.weight
+	return nil
+}
+
+// attach passes room on to the message for which it was taken, and returns what to give to gRPC. Over HTTP, the room is
+// freed by gatewayStream, or at the end of the request.
+func (r *reservation) attach(message any) any {
+	if part := r.held.take(r.next); part.bytes > 0 && !r.budget.isHTTP {
+		return &trackedMessage{message: message, budget: r.budget, held: part}
+	}
 	return message
 }
 
 // cancel frees the room that no message has taken.
-func (r *reservation) cancel() { r.tryHold(0 /* size */) }
+func (r *reservation) cancel() {
+	if r.account == nil {
+		return
+	}
+	r.account.Shrink(0)
+	if r.weight > 0 {
+		r.budget.room.Release(r.weight)
+	}
+	if r.held.bytes > 0 {
+		r.budget.release(r.held)
+	}
+	r.weight, r.held = 0, claim{}
+}
 
 // sizeOf returns the encoded size of a message.
 func sizeOf(message any) int {
@@ -190,13 +297,13 @@ func (t *trackedMessage) Put(chunk *[]byte) {
 
 // RecvMsg implements grpc.ClientStream.
 func (s *gatewayStream) RecvMsg(message any) error {
-	if s.held > 0 {
+	if s.held.bytes > 0 {
 		s.budget.release(s.held)
-		s.held = 0
+		s.held = claim{}
 	}
 	err := s.ClientStream.RecvMsg(message)
 	if err == nil {
-		s.held = s.budget.weight(sizeOf(message))
+		s.held = s.budget.claimFor(sizeOf(message))
 	}
 	return err
 }

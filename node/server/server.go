@@ -36,6 +36,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/internal/dial"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
@@ -51,6 +52,8 @@ type Config struct {
 	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
 	Tracer    *tracing.Tracer // nil: calls are not traced
+	// Responses limits the memory of responses. Default: a budget for memory.DefaultLimit.
+	Responses *memory.Budget
 	// Guard admits calls. Default: one that knows no users.
 	Guard *auth.Guard
 	// UnixMicros reads the wall clock. Default: that of the machine.
@@ -84,6 +87,9 @@ func (c *Config) EnsureDefaults() {
 	}
 	if c.Leaving == nil {
 		c.Leaving = func() bool { return false }
+	}
+	if c.Responses == nil {
+		c.Responses = memory.NewBudget(memory.DefaultLimit)
 	}
 	if c.Guard == nil {
 		c.Guard = auth.NewGuard(c.Logger, c.UnixMicros)
@@ -149,7 +155,7 @@ func NewServer(cfg Config) (*Server, error) {
 		health:   health.NewServer(),
 		calls:    newCalls(),
 		ending:   make(chan struct{}),
-		gate:     newConnGate(cfg.Acceptor, cfg.Logger),
+		gate:     newConnGate(cfg.Acceptor, cfg.Responses, cfg.Logger),
 	}
 	s.methods = sync.OnceValues(s.declareMethods)
 	s.counts.record = s.services.recordEvent

@@ -120,6 +120,7 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	defer b.Close()
 	data := eval.NewApplier(b)
 	defer data.Close() // must close before the batch; a failed read has already reported any error
+	data.LimitResponses(int(a.store.cfg.Memory.ResponseBytes()))
 	splitsOrMerges := false
 	for i := range queue {
 		r, err := a.replica(&queue[i], &a.results[i])

@@ -50,7 +50,7 @@ func (s *Store) changesOf(r *replica, view *apply.View, req *rangepb.ChangesRequ
 		resp.Next, resp.Compacted = resp.Revision+1, 0
 		return resp, nil
 	}
-	maxBytes := uint64(watchPullBytes)
+	maxBytes := uint64(s.cfg.Memory.ScaleCache(watchPullBytes))
 	if req.MostBytes > 0 {
 		maxBytes = min(maxBytes, req.MostBytes)
 	}

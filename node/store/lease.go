@@ -4,6 +4,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 )
 
 // Lease is a leader lease, as seen by one read. The read checks it before and after it reads the engine.
@@ -58,12 +59,12 @@ func (l Lease) CaughtUp() bool {
 
 // ReadLeased evaluates a linearizable read without any messages, on the caller's goroutine. It returns false if this
 // node does not hold the leader lease of the range, or has not applied all committed entries; out is then undefined.
-func (s *Store) ReadLeased(id base.RangeID, req, out proto.Message) (bool, error) {
+func (s *Store) ReadLeased(id base.RangeID, req, out proto.Message, account *memory.Account) (bool, error) {
 	lease, ok := s.Lease(id)
 	if !ok || !lease.CaughtUp() {
 		return false, nil
 	}
-	err := s.Read(id, req, out)
+	err := s.ReadCharged(id, req, out, account)
 	if !lease.Valid() {
 		return false, nil
 	}

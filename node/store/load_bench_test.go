@@ -47,7 +47,7 @@ func benchStore(b *testing.B) *Store {
 	<-ready
 	benchPuts(b, s, 100)
 	for deadline := time.Now().Add(10 * time.Second); ; {
-		served, err := s.ReadLeased(leftRange, &pb.RangeRequest{Key: []byte("key000001")}, &pb.RangeResponse{})
+		served, err := s.ReadLeased(leftRange, &pb.RangeRequest{Key: []byte("key000001")}, &pb.RangeResponse{}, nil)
 		must(b, err)
 		if served {
 			return s
@@ -84,7 +84,7 @@ func BenchmarkReadLeased(b *testing.B) {
 	b.RunParallel(func(p *testing.PB) {
 		req, resp := &pb.RangeRequest{Key: []byte("key000001")}, &pb.RangeResponse{}
 		for p.Next() {
-			if served, err := s.ReadLeased(leftRange, req, resp); !served || err != nil {
+			if served, err := s.ReadLeased(leftRange, req, resp, nil); !served || err != nil {
 				b.Fatalf("got served %t, error %v; want true", served, err)
 			}
 		}
@@ -124,7 +124,7 @@ func BenchmarkReadLeasedHot(b *testing.B) {
 			s.MeasureLoads(1)
 		default:
 		}
-		_, err := s.ReadLeased(leftRange, req, resp)
+		_, err := s.ReadLeased(leftRange, req, resp, nil)
 		must(b, err)
 		t := s.replica(leftRange).load.Load()
 		hot = t.nextSample.Load() != noSample
@@ -134,7 +134,7 @@ func BenchmarkReadLeasedHot(b *testing.B) {
 	b.RunParallel(func(p *testing.PB) {
 		req, resp := &pb.RangeRequest{Key: []byte("key000001")}, &pb.RangeResponse{}
 		for p.Next() {
-			if served, err := s.ReadLeased(leftRange, req, resp); !served || err != nil {
+			if served, err := s.ReadLeased(leftRange, req, resp, nil); !served || err != nil {
 				b.Fatalf("got served %t, error %v; want true", served, err)
 			}
 		}

@@ -35,7 +35,7 @@ func (n *splitNode) sendLoad(id base.RangeID, puts int, threshold float64, lette
 		if i%10 == 9 {
 			n.turn()
 		}
-		if served, err := n.store.ReadLeased(id, &pb.RangeRequest{Key: key}, &pb.RangeResponse{}); !served ||
+		if served, err := n.store.ReadLeased(id, &pb.RangeRequest{Key: key}, &pb.RangeResponse{}, nil); !served ||
 			err != nil {
 			n.t.Fatalf("read: got served %t, error %v; want true", served, err)
 		}
@@ -105,7 +105,7 @@ func TestNoSplitHelpsOneHotKey(t *testing.T) {
 		until := n.now.Add(LoadInterval)
 		for range 200 {
 			if served, err := n.store.ReadLeased(leftRange, &pb.RangeRequest{Key: []byte("a")},
-				&pb.RangeResponse{}); !served || err != nil {
+				&pb.RangeResponse{}, nil); !served || err != nil {
 				t.Fatalf("read: got served %t, error %v; want true", served, err)
 			}
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -28,16 +29,32 @@ import (
 // replica was removed or replaced by a snapshot, or if the range's span changed: another range may compact keys that
 // left the span.
 func (s *Store) Read(id base.RangeID, req, out proto.Message) error {
+	return s.ReadCharged(id, req, out, nil /* account */)
+}
+
+// ReadCharged is like Read, and charges the response to an account, which may be nil. Reads of Cairn's own keyspaces
+// are free, so that they never wait for clients.
+func (s *Store) ReadCharged(id base.RangeID, req, out proto.Message, account *memory.Account) error {
 	for {
 		r, view, err := s.beginRead(id)
 		if err != nil {
 			return err
 		}
-		err = s.evaluate(view, req, out)
-		if s.readIsValid(id, r, view) {
-			if err == nil {
-				s.countRead(id, r, req, out)
-			}
+		var meter eval.Meter
+		var usedBefore int64
+		if account != nil && base.KeyspaceID(view.Descriptor.KeyspaceId) >= base.KeyspaceDefault {
+			meter, usedBefore = account, account.Used()
+		}
+		err = s.evaluate(view, req, out, meter)
+		valid := s.readIsValid(id, r, view)
+		if valid && err == nil {
+			s.countRead(id, r, req, out)
+			return nil
+		}
+		if meter != nil {
+			account.Rewind(usedBefore)
+		}
+		if valid {
 			return err
 		}
 	}
@@ -77,12 +94,13 @@ func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool 
 		desc.SameSpan(current.Descriptor, view.Descriptor)
 }
 
-func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
+func (s *Store) evaluate(view *apply.View, req, out proto.Message, meter eval.Meter) error {
 	if rangeReq, ok := req.(*pb.RangeRequest); desc.IsFrozen(view.Descriptor) && !(ok && rangeReq.Serializable) {
 		// A merge may complete at any moment, and the keys then get writes in another range.
 		return desc.FrozenError(view.Descriptor)
 	}
 	env := view.Env()
+	env.Meter = meter
 	switch req := req.(type) {
 	case *pb.RangeRequest:
 		resp, err := eval.Range(s.eng, env, req)

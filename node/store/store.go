@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/segments"
@@ -50,6 +51,8 @@ type Config struct {
 	DeleteBytes uint64
 	// LogKeepEntries and LogKeepBytes limit the part of a log that is kept for slow followers.
 	LogKeepEntries, LogKeepBytes uint64
+	// Memory is the memory of the node, for which caches and buffers are sized.
+	Memory memory.Limit
 	// SegmentBytes is the size of a log segment.
 	SegmentBytes int
 	// ClusterVersion is the finalized version that is stored durably on this node. See SetClusterVersion.
@@ -191,7 +194,7 @@ func New(cfg Config) (*Store, error) {
 		loads:    allLoadStats{byRange: make(map[base.RangeID]*loadStats)},
 	}
 	s.nextID.Store(s.FirstID())
-	s.versions = versioncache.New(versionCacheBytes, cfg.Seed)
+	s.versions = versioncache.New(cfg.Memory.ScaleCache(versionCacheBytes), cfg.Seed)
 	s.SetClusterVersion(cfg.ClusterVersion)
 	s.exec = &goroutineExecutor{store: s}
 	s.quarantine.store = s

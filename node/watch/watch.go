@@ -14,6 +14,7 @@ import (
 
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
@@ -34,6 +35,7 @@ type Config struct {
 	Subscribe func(watchhub.Subscription)
 	Now       func() base.Instant
 	Seed      uint64
+	Memory    memory.Limit // of the node; the queues and caches are sized for it
 	// ProgressInterval is the interval of progress notifications, for watches that requested them; 0:
 	// watchhub.WatchProgressInterval.
 	ProgressInterval time.Duration
@@ -79,7 +81,12 @@ func New(cfg Config) (*Watches, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("watch: %w", err)
 	}
-	hc := watchhub.Config{ProgressInterval: cfg.ProgressInterval, Rand: base.NewRand(cfg.Seed)}
+	hc := watchhub.Config{
+		ProgressInterval: cfg.ProgressInterval,
+		Rand:             base.NewRand(cfg.Seed),
+		QueuedBytes:      cfg.Memory.Scale(watchhub.WatchQueuedBytes),
+		TotalTailBytes:   cfg.Memory.Scale(watchhub.TotalTailBytes),
+	}
 	if err := hc.Validate(); err != nil {
 		return nil, fmt.Errorf("watch: %w", err)
 	}

@@ -1,0 +1,23 @@
+package memory
+
+// Limits and sizes, each with its reason.
+const (
+	// MinLimit is the least memory for which a node sizes itself. Its largest response then still holds a frame.
+	MinLimit Limit = 128 << 20
+	// DefaultLimit applies if the memory of the process is unknown. It is also the most that a node takes by default
+	// from a database with which it shares a process or a container.
+	DefaultLimit Limit = 1 << 30
+	// sharedFraction is the divisor for a node's share of memory that also belongs to a database.
+	sharedFraction = 4
+	// ampleLimit is the memory at which the buffers of watches, about 400 MiB in all, have their full sizes.
+	ampleLimit Limit = 4 << 30
+	// responsesFraction is the divisor for the main pool of a Budget. All pools together are about twice as large, and
+	// a response exists twice while it is encoded. So responses take at most about half of the memory.
+	responsesFraction = 8
+	// freeBytes is how much an Account may use without asking its Budget, so that small reads take no lock.
+	freeBytes = 64 << 10
+	// A read that has found no room waits for retryFactor times what it had collected, and at least for retryBytes.
+	// So the attempts that are abandoned cost little more than the last one, and the usual page needs one retry.
+	retryFactor = 4
+	retryBytes  = 2 << 20
+)
