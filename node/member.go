@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/segments"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/configsync"
@@ -25,6 +26,7 @@ import (
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/watch"
+	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -47,6 +49,7 @@ type member struct {
 	delivery    *configsync.Delivery
 	ops         *operations.Manager
 	maintenance *maintenance.Maintenance
+	space       *maintenance.SpaceMonitor
 	console     *console.Console
 }
 
@@ -86,6 +89,7 @@ func (n *Node) addReplicationParts(m *member) error {
 	if err != nil {
 		return err
 	}
+	space := n.reserve.Space()
 	m.store, err = store.New(store.Config{
 		Engine:          n.disk.Engine,
 		Node:            self,
@@ -94,6 +98,8 @@ func (n *Node) addReplicationParts(m *member) error {
 		Loops:           n.cfg.Loops,
 		Memory:          n.cfg.Memory,
 		Clock:           n.faults.clock,
+		SegmentBytes:    int(space.LogFileBytes(segments.SegmentBytes)),
+		LogKeepBytes:    uint64(space.LogFileBytes(raftgroup.LogKeepBytes)),
 		LockedAt:        n.lockedAt,
 		SupportInterval: n.cfg.SupportInterval,
 		SupportDuration: n.cfg.SupportDuration,
@@ -196,6 +202,14 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Logger:     log,
 		Founders:   n.cfg.BootstrapExpect,
 	})
+	m.space = maintenance.NewSpaceMonitor(maintenance.SpaceConfig{
+		Node:      self,
+		Engine:    n.disk.Engine,
+		Reserve:   n.reserve,
+		Store:     m.store,
+		Shortages: m.router.Shortages(),
+		Logger:    log,
+	})
 	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{
 		Identity:   n.disk.Identity(),
@@ -229,8 +243,10 @@ func (n *Node) startMember(m *member) error {
 		Replicas: []store.ReplicaObserver{
 			m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer, symptoms,
 		},
-		Applies: []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
-		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router, Silence: m.shards,
+		Applies: []store.ApplyObserver{
+			m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops, m.space,
+		},
+		Events: m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router, Silence: m.shards,
 		Transfers: m.leases,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
@@ -255,7 +271,7 @@ func (n *Node) startMember(m *member) error {
 		m.router.Learn(view.Descriptor)
 	}
 	for _, part := range []interface{ Start() }{
-		m.events, m.router, m.watches, m.leases, m.shards, m.ranges, m.members,
+		m.events, m.router, m.space, m.watches, m.leases, m.shards, m.ranges, m.members,
 		m.authority, m.users, m.maintenance, m.placement, m.delivery,
 	} {
 		part.Start()
@@ -280,9 +296,10 @@ func (n *Node) startMember(m *member) error {
 		RoundTrip:   m.store.RoundTrip,
 		Bundle:      n.bundleFiles(m),
 		Warnings: []func() []*clusterpb.Warning{
+			m.maintenance.Divergences.Warnings,
+			m.space.Warnings,
 			n.creds.Warnings,
 			symptoms.warnings,
-			m.maintenance.Divergences.Warnings,
 		},
 	})
 	m.ops.Start() // after Provide, because it asks the server for the status of the cluster

@@ -52,6 +52,7 @@ type Node struct {
 	keyspaceByPort    map[int]string // keyspaces of these listeners, by port
 
 	engine    *engine.Pebble
+	reserve   *engine.Reserve
 	disk      *store.Disk
 	lockedAt  base.Instant // when this process locked the store; the previous process had ended by then
 	diskBytes uint64       // size of the store's file system at the start; 0 if unknown
@@ -145,11 +146,13 @@ func (n *Node) open() (err error) {
 	if err := maintenance.CheckStoreVersion(n.cfg.StoreDir); err != nil {
 		return fmt.Errorf("cannot open the store in %s: %w", n.cfg.StoreDir, err)
 	}
+	n.reserve = engine.NewReserve(n.cfg.StoreDir)
 	eng, err := engine.OpenPebble(engine.PebbleConfig{
 		Dir:        n.cfg.StoreDir,
 		CacheBytes: min(engine.BlockCacheBytes, int64(n.cfg.Memory/blockCacheFraction)),
 		Logger:     n.cfg.Logger,
 		OnFatal:    n.fail,
+		Reserve:    n.reserve,
 		Faults:     n.faults.disk,
 	})
 	if err != nil {
@@ -358,7 +361,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		n.running.Wait()
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
 			for _, part := range []interface{ Stop() }{
-				m.console, m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops,
+				m.console, m.space, m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops,
 				m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events,
 			} {
 				part.Stop()

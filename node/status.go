@@ -251,6 +251,8 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 	}
 	_, out.LiveBytes = m.store.DiskUsage()
 	out.VersionCacheBytes, out.EntryCacheBytes = m.store.CacheBytes()
+	space := m.space.State()
+	out.DiskShort, out.DiskReserved, out.RefusedForSpace = space.Short, space.Reserved, m.router.Shortages().Refused()
 	out.EventBytes = m.events.Bytes()
 	proposals := m.store.Proposals()
 	out.Committed, out.Applied = proposals.Committed, proposals.Applied

@@ -50,7 +50,7 @@ func (c *Config) EnsureDefaults() {
 	c.MaxInflightBytes = cmp.Or(c.MaxInflightBytes, maxInflightBytes)
 	c.MaxInflightMessages = cmp.Or(c.MaxInflightMessages, maxInflightMessages)
 	c.LogKeepEntries = cmp.Or(c.LogKeepEntries, logKeepEntries)
-	c.LogKeepBytes = cmp.Or(c.LogKeepBytes, logKeepBytes)
+	c.LogKeepBytes = cmp.Or(c.LogKeepBytes, LogKeepBytes)
 }
 
 // Validate returns all errors of the configuration, joined.

@@ -26,12 +26,12 @@ const (
 	// FrameQueueBytes, so that one range cannot fill the queue of a peer.
 	maxInflightMessages = 256
 	maxInflightBytes    = 16 << 20
-	// logKeepEntries and logKeepBytes limit the applied entries that remain in the log, so that a follower that was
+	// logKeepEntries and LogKeepBytes limit the applied entries that remain in the log, so that a follower that was
 	// briefly away catches up from the log instead of a snapshot. The number of entries is etcd's default
 	// (SnapshotCatchUpEntries). The size is a sixth of the capacity of the log segments (kv/segments), so that most
 	// entries are truncated before they would have to be moved to the storage engine.
 	logKeepEntries = 5_000
-	logKeepBytes   = 8 << 20
+	LogKeepBytes   = 8 << 20
 	// recentEntriesBytes limits the applied entries that a leader caches for followers that are slightly behind: some
 	// hundred entries, or a few batches at full load.
 	recentEntriesBytes = 128 << 10

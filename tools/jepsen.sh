@@ -58,6 +58,7 @@ define quick-ranges --for 50s --workload spread,spread-append,spread-bank,cross-
 	--nemesis splits-merges,kill-one
 define quick-members --for 60s --workload register,spread,placement,liveness \
 	--nemesis decommission-leader,rolling,fail-one,moves
+define quick-disks --for 40s --small-disks --nodes 3 --workload register,append,bank,cross-bank --nemesis small-disks
 define quick-watch --for 50s "${watches[@]}" --clients 60 --nemesis kill-leader,pause-leader,splits-merges
 define quick-shards --for 60s --database mixed --clients 12 \
 	--nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent

@@ -37,7 +37,7 @@ type runFlags struct {
 	length, pause            time.Duration
 	workloads, nemeses       []string
 	mix, loopback, endurance bool
-	busyAdmin                bool
+	busyAdmin, smallDisks    bool
 	seed                     uint64
 	report, output           string
 	binary, database         string
@@ -96,6 +96,7 @@ Nemeses that this machine cannot run are skipped.`,
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
 		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes during the run")
+	fs.BoolVar(&f.smallDisks, "small-disks", false, "put each store on a file system that nemeses can fill; needs root")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
 	fs.BoolVar(&f.endurance, "endurance", false,
 		"measure memory, files and latency after each stage, and fail if one keeps growing; "+
@@ -114,6 +115,7 @@ Nemeses that this machine cannot run are skipped.`,
 	fs.DurationVar(&f.maxRecovery, "max-recovery", limits.Recovery,
 		"maximum time after a fault until all clients succeed")
 	fs.StringVarP(&f.output, "output", "o", "text", "text or json")
+	c.MarkFlagsMutuallyExclusive("small-disks", "database")
 	for _, name := range []string{"nodes", "for", "workload", "nemesis", "database", "topology", "mix", "endurance"} {
 		c.MarkFlagsMutuallyExclusive("scenario", name)
 	}
@@ -257,6 +259,9 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[j
 	if f.splits.Partition == "" {
 		missing[jepsen.Cuts] = "needs --splits"
 	}
+	if !f.smallDisks {
+		missing[jepsen.SmallDisks] = "needs --small-disks"
+	}
 	maps.Copy(missing, topologies[f.topology].MissingCapabilities())
 	return missing
 }
@@ -324,17 +329,18 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 	}
 	stores := filepath.Join(dir, "cluster")
 	cfg := jepsen.Config{
-		Nodes:     f.nodes,
-		Dir:       stores,
-		Binary:    f.binary,
-		Loopback:  f.loopback,
-		Database:  jepsen.Database(f.database),
-		Topology:  topologies[f.topology],
-		Splits:    f.splits,
-		Flaw:      jepsen.Flaw(f.flaw),
-		Endurance: f.endurance,
-		BusyAdmin: f.busyAdmin,
-		Logger:    f.logger,
+		Nodes:      f.nodes,
+		Dir:        stores,
+		Binary:     f.binary,
+		Loopback:   f.loopback,
+		Database:   jepsen.Database(f.database),
+		Topology:   topologies[f.topology],
+		Splits:     f.splits,
+		Flaw:       jepsen.Flaw(f.flaw),
+		Endurance:  f.endurance,
+		SmallDisks: f.smallDisks,
+		BusyAdmin:  f.busyAdmin,
+		Logger:     f.logger,
 	}
 	if f.scenario != nil {
 		if err := f.scenario.Apply(&cfg, &o); err != nil {

@@ -91,6 +91,13 @@ groups:
         annotations:
           summary: "Large responses on {{ $labels.instance }} keep waiting for memory."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/memory.md
+      - alert: CairnDiskShort
+        expr: cairn_disk_short == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is short of disk space. Puts are refused if a range needs this node for its quorum."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/disk.md
       - alert: CairnQuotaAlmostReached
         expr: cairn_store_bytes / etcd_server_quota_backend_bytes > 0.8
         for: 5m

@@ -37,6 +37,8 @@ tests:
       - {series: 'cairn_responses_refused_total{job="cairn-bad"}', values: 0+1x40}
       - {series: 'cairn_response_waits_total{job="cairn-ok"}', values: 0+5x40}
       - {series: 'cairn_response_waits_total{job="cairn-bad"}', values: 0+600x40}
+      - {series: 'cairn_disk_short{job="cairn-ok"}', values: 0x39 1}
+      - {series: 'cairn_disk_short{job="cairn-bad"}', values: 1x40}
       - {series: 'cairn_store_bytes{job="cairn-ok"}', values: 70x40}
       - {series: 'cairn_store_bytes{job="cairn-bad"}', values: 85x40}
       - {series: 'etcd_server_quota_backend_bytes{job="cairn-ok"}', values: 100x40}
@@ -121,6 +123,7 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnDiskAlmostFull"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnResponsesTooLarge"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnResponsesWaitForMemory"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnDiskShort"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnQuotaAlmostReached"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnNoLeader"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnShardsWithoutLeader"}', value: 2}

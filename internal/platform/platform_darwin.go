@@ -1,6 +1,7 @@
 package platform
 
 import (
+	"errors"
 	"os"
 	"syscall"
 
@@ -20,3 +21,6 @@ func CommandLine(pid int) ([]byte, error) { return unix.SysctlRaw("kern.procargs
 
 // KnownSameFile returns false, so that the caller uses os.Stat. Only Linux has a cheaper way.
 func KnownSameFile(string, os.FileInfo) bool { return false }
+
+// Allocate is not supported.
+func Allocate(*os.File, int64) error { return errors.ErrUnsupported }

@@ -32,3 +32,12 @@ func KnownSameFile(path string, info os.FileInfo) bool {
 	return found.Mask&unix.STATX_INO != 0 && found.Ino == want.Ino &&
 		unix.Mkdev(found.Dev_major, found.Dev_minor) == uint64(want.Dev)
 }
+
+// Allocate extends a file to the given size, and takes its disk space. Not every file system supports that.
+func Allocate(f *os.File, size int64) error {
+	for {
+		if err := unix.Fallocate(int(f.Fd()), 0 /* mode */, 0 /* offset */, size); err != unix.EINTR {
+			return err
+		}
+	}
+}

@@ -49,3 +49,6 @@ func CommandLine(int) ([]byte, error)      { return nil, errNoNodes }
 
 // KnownSameFile returns false, so that the caller uses os.Stat. Only Linux has a cheaper way.
 func KnownSameFile(string, os.FileInfo) bool { return false }
+
+// Allocate is not supported.
+func Allocate(*os.File, int64) error { return errors.ErrUnsupported }

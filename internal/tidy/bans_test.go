@@ -34,6 +34,7 @@ var clock = []string{"Now", "Since", "Until", "After", "AfterFunc", "NewTimer", 
 // does not run them.
 var clockAllowed = map[string]string{
 	"kv/engine/diskfaults.go":   "injects delays of a slow disk in tests of real processes",
+	"kv/engine/reserve.go":      "pauses compactions on a full disk",
 	"client/clock.go":           "a session renews its lease, and tracks how long it is valid",
 	"client/pause.go":           "backoff between retries, with jitter against synchronized clients",
 	"internal/batch/sender.go":  "a client renews its streams, and pauses after one has broken",

@@ -1,5 +1,7 @@
 package engine
 
+import "time"
+
 // Limits, sizes and intervals, each with its reason.
 const (
 	// openTablesMax limits the tables that are kept open. It is Pebble's default.
@@ -18,4 +20,21 @@ const (
 	WriteBackBytes = 512 << 10
 	// SnapshotsInFlight limits the snapshots that a node sends concurrently, and those that it receives.
 	SnapshotsInFlight = 2
+	// The reserve takes 1/reserveFraction of the file system, and at most maxReserveBytes. A memtable takes at most
+	// 1/logFileFraction. So the reserve holds 16 memtables: the flushes of a restart, and a compaction out of level 0.
+	reserveFraction = 8
+	maxReserveBytes = 256 << 20
+	logFileFraction = 128
+	// compactionFraction is the divisor for the share of a large store that one compaction may rewrite.
+	compactionFraction = 16
+	// ampleFreeBytes is the free space above which no reserve is created. Filling it takes a fast disk several seconds.
+	ampleFreeBytes = 8 << 30
+	// reserveStepBytes is how much of the reserve a failed write frees. It is small, because the process that has filled
+	// the disk may take what is left over. A write is tried 2^reserveRetryLayers times, which frees enough for any write.
+	reserveStepBytes   = 512 << 10
+	reserveRetryLayers = 5
+	// spaceCheckBytes is how much a compaction or a snapshot writes between two measurements of the free space.
+	spaceCheckBytes = 256 << 10
+	// postponeTime is the pause after a compaction has found no space. Pebble would repeat the compaction at once.
+	postponeTime = 2 * time.Second
 )

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -26,6 +27,8 @@ type PebbleConfig struct {
 	// Faults, if not nil, injects faults into FS.
 	Faults     *DiskFaults
 	CacheBytes int64 // size of the block cache
+	// Reserve, if not nil, is the reserve in Dir. The engine then also adapts to the size of the file system.
+	Reserve *Reserve
 	// ReadOnly opens an existing store without changing anything except its lock file. Writes fail.
 	ReadOnly bool
 	// MustExist makes OpenPebble fail if Dir holds no store, instead of creating a store. ReadOnly implies it.
@@ -78,6 +81,9 @@ type Pebble struct {
 	lock      *pebble.Lock
 	dir       *os.File // holds the lock of the directory itself; nil if there is none
 
+	spaceAtOpen Space       // the zero value without a reserve
+	lacksSpace  atomic.Bool // the last piece of a manual compaction has failed with ErrNoSpace
+
 	logs       openLogs
 	synced     syncedFile
 	walFailure atomic.Pointer[error] // the first error of any WAL file
@@ -109,7 +115,8 @@ const (
 const (
 	compactAtSublevels    = 4
 	stopWritesAtSublevels = 16
-	baseLevelBytes        = 2 * memtableBytes
+	tablesPerMemtable     = 8 // gives Pebble's default size of tables for a memtable of full size
+	baseLevelMemtables    = 2
 )
 
 // Data blocks are small, because most reads are of a single key and decompress a whole block. Index blocks are large,
@@ -129,6 +136,10 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 	p := &Pebble{cfg: cfg, lifecycle: newLifecycle(), logs: openLogs{onDisk: onDisk}}
 	if err := p.lockDir(); err != nil {
 		return nil, err
+	}
+	if cfg.Reserve != nil {
+		p.spaceAtOpen = cfg.Reserve.Space()
+		p.cfg.FS = cfg.Reserve.wrap(cfg.FS, p.StagingDir())
 	}
 	if err := p.checkBeforeOpen(); err != nil {
 		return nil, errors.Join(err, p.unlock())
@@ -150,7 +161,7 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 	if cfg.ReadOnly {
 		return p, nil
 	}
-	if err := errors.Join(cfg.FS.RemoveAll(p.StagingDir()), cfg.FS.MkdirAll(p.StagingDir(), 0o755)); err != nil {
+	if err := errors.Join(p.cfg.FS.RemoveAll(p.StagingDir()), p.cfg.FS.MkdirAll(p.StagingDir(), 0o755)); err != nil {
 		return nil, errors.Join(err, p.Close())
 	}
 	return p, nil
@@ -240,9 +251,9 @@ func (p *Pebble) openDB() error {
 	}
 }
 
-// memtableSize returns memtableBytes, or less if the memtables would not fit into a small cache.
+// memtableSize returns memtableBytes, or less if the memtables would not fit into a small cache or on a small disk.
 func (p *Pebble) memtableSize() int64 {
-	return max(minMemtableBytes, min(memtableBytes, p.cfg.CacheBytes/maxMemtables))
+	return max(minMemtableBytes, min(p.spaceAtOpen.LogFileBytes(memtableBytes), p.cfg.CacheBytes/maxMemtables))
 }
 
 func (p *Pebble) options() *pebble.Options {
@@ -260,7 +271,7 @@ func (p *Pebble) options() *pebble.Options {
 		MemTableStopWritesThreshold: maxMemtables,
 		L0CompactionThreshold:       2 * compactAtSublevels, // Pebble counts each sublevel twice here
 		L0StopWritesThreshold:       stopWritesAtSublevels,
-		LBaseMaxBytes:               baseLevelBytes,
+		LBaseMaxBytes:               baseLevelMemtables * p.memtableSize(),
 		// The WAL is rarely synced. Without this option, the sync that closes a WAL file would write a memtable's worth
 		// of data, and block commits meanwhile.
 		WALBytesPerSync: WriteBackBytes,
@@ -268,6 +279,7 @@ func (p *Pebble) options() *pebble.Options {
 	// The default scheduler also polls ten times a second, in case the number of concurrent compactions may grow. Here
 	// that number is constant, and the polling would be a third of an idle node's wake-ups.
 	opts.Experimental.CompactionScheduler = pebble.NewConcurrencyLimitSchedulerWithNoPeriodicGrantingForTest()
+	opts.TargetFileSizes[0] = p.memtableSize() / tablesPerMemtable
 	for i := range opts.Levels {
 		opts.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		opts.Levels[i].BlockSize = blockBytes
@@ -307,7 +319,7 @@ func (p *Pebble) Compact(ctx context.Context, s Span) error {
 		case <-ctx.Done():
 		}
 	}()
-	err := p.db.Compact(ctx, s.Start, s.End, false /* parallelize */)
+	err := p.compactInPieces(ctx, s)
 	select {
 	case <-p.lifecycle.failed:
 		return p.lifecycle.cause()
@@ -317,6 +329,44 @@ func (p *Pebble) Compact(ctx context.Context, s Span) error {
 		return ctx.Err() // not an error of the store
 	}
 	return wrap("store", err)
+}
+
+// compactInPieces compacts a span a few tables at a time. A compaction frees its input only when its output is
+// complete, so a single one could need as much space as the whole span. If a piece finds no space, the later pieces may
+// still free some.
+func (p *Pebble) compactInPieces(ctx context.Context, s Span) (err error) {
+	levels, err := p.db.SSTables(pebble.WithKeyRangeFilter(s.Start, s.End))
+	if err != nil {
+		return err
+	}
+	tables := slices.Concat(levels...)
+	slices.SortFunc(tables, func(a, b pebble.SSTableInfo) int {
+		return comparer.Compare(a.Largest.UserKey, b.Largest.UserKey)
+	})
+	bounds, size := [][]byte{s.Start}, int64(0)
+	for _, t := range tables {
+		size += int64(t.Size)
+		end, previous := t.Largest.UserKey, bounds[len(bounds)-1]
+		if size >= baseLevelMemtables*p.memtableSize() &&
+			comparer.Compare(previous, end) < 0 && comparer.Compare(end, s.End) < 0 {
+			bounds, size = append(bounds, end), 0
+		}
+	}
+	bounds = append(bounds, s.End)
+	for i, end := range bounds[1:] {
+		// Each piece may flush. If level 0 cannot be compacted, further flushes would finally block all writes.
+		if p.lacksSpace.Load() && p.db.Metrics().Levels[0].Sublevels >= stopWritesAtSublevels/2 {
+			return ErrNoSpace
+		}
+		pieceErr := p.db.Compact(ctx, bounds[i], end, false /* parallelize */)
+		p.lacksSpace.Store(errors.Is(pieceErr, ErrNoSpace))
+		if errors.Is(pieceErr, ErrNoSpace) {
+			err = pieceErr
+		} else if pieceErr != nil {
+			return pieceErr
+		}
+	}
+	return err
 }
 
 // Size implements Engine.

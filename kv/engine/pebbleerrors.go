@@ -82,9 +82,9 @@ func (p *Pebble) listener() *pebble.EventListener {
 }
 
 // onBackgroundError handles an error of Pebble's background work. Pebble retries compactions that were cancelled by an
-// ingestion, so these are not failures.
+// ingestion or for lack of space, so these are not failures.
 func (p *Pebble) onBackgroundError(err error) {
-	if !errors.Is(err, pebble.ErrCancelledCompaction) {
+	if !errors.Is(err, pebble.ErrCancelledCompaction) && !errors.Is(err, ErrNoSpace) {
 		p.failAndBlock(fmt.Errorf("background work in the store: %w", err))
 	}
 }

@@ -2,10 +2,10 @@ package segments
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// segmentBytes is the size at which the next segment begins, and keepSegments is the number of full segments that
+	// SegmentBytes is the size at which the next segment begins, and keepSegments is the number of full segments that
 	// are kept. Together they exceed the longest log of a range (40 MiB), so the entries of a busy range are truncated
 	// before their segment is released.
-	segmentBytes = 8 << 20
+	SegmentBytes = 8 << 20
 	keepSegments = 6
 	// growBytes is the step in which a new file is extended with zeros. If a write does not grow the file, its sync
 	// need not update the file's metadata, which halves the bytes written. Larger steps would waste space in small

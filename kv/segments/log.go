@@ -59,7 +59,7 @@ type activeSegment struct {
 // Open reads the log and calls visit for each record, in order. The record is valid only during the call. Open returns
 // a *base.Corruption if a segment is missing or damaged. It creates no file: the first Sync does.
 func Open(cfg Config, visit func(Ref, []byte) error) (*Log, error) {
-	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, segmentBytes)
+	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, SegmentBytes)
 	l := &Log{cfg: cfg, dir: cfg.Engine.Segments(), files: make(map[uint64]engine.File)}
 	if err := l.load(visit); err != nil {
 		return nil, errors.Join(err, l.Close())

@@ -17,7 +17,7 @@ const Namespaces Capability = "namespaces"
 func AllNemeses() []Nemesis {
 	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(),
 		diskNemeses(), machineNemeses(), membershipNemeses(), operatorNemeses(), storeCopyNemeses(), rangeNemeses(),
-		shardNemeses(), singleFaults(), drills(), cutNemeses(), postgresNemeses())
+		shardNemeses(), singleFaults(), drills(), cutNemeses(), postgresNemeses(), smallDiskNemeses())
 }
 
 // MissingCapabilities tests which capabilities this machine lacks, and returns them with the reasons.

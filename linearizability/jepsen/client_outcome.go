@@ -68,6 +68,7 @@ func noEffectMessages() []string {
 		text(rpctypes.ErrGRPCUnhealthy),     // no range is known for the keys
 		text(rpctypes.ErrGRPCStopped),       // the node is stopping, and did not accept the request
 		text(rpctypes.ErrGRPCRequestTooManyRequests),
+		text(rpctypes.ErrGRPCNoSpace),
 	}
 }
 

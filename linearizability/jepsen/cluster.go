@@ -37,6 +37,8 @@ type Config struct {
 	BusyAdmin bool
 	// Endurance makes Run an endurance run: see docs/contributing/endurance.md. Database must be Agent or empty.
 	Endurance bool
+	// SmallDisks puts each store on a small file system, which needs root. Database must be empty.
+	SmallDisks bool
 	// Secure makes the nodes use TLS, and admit new nodes only with a token.
 	Secure bool
 	// Flags are added to the command line of cairn start.
@@ -71,6 +73,7 @@ type Cluster struct {
 	cutter         *cutter        // nil without Config.Splits
 	sql            *sqlClient     // the group's client; nil without PostgreSQL
 	admin          *administrator // nil without Config.BusyAdmin
+	disks          []tmpfs        // empty without Config.SmallDisks
 	sockets        string         // directory with short links to the nodes' directories
 	spare          *Node          // joins only in the nemesis join-one
 	faultsOverlap  atomic.Bool    // concurrent nemeses are active
@@ -237,6 +240,9 @@ func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, erro
 	n := &Node{
 		Name: name, Index: i, IP: host, ClientAddr: address, Dir: filepath.Join(dir, name),
 		Log: filepath.Join(dir, name+".log"), binary: c.binary, store: filepath.Join(dir, name),
+	}
+	if err := c.mountSmallDisk(n); err != nil {
+		return nil, err
 	}
 	if _, err := os.Stat(n.Dir); err == nil {
 		return nil, fmt.Errorf("cluster: %s exists: use an empty directory", n.Dir)
@@ -437,11 +443,14 @@ func (c *Cluster) Findings() (found []error) {
 	return found
 }
 
-// Close kills all processes and removes their network. Stores and logs remain, except those of PostgreSQL.
+// Close kills all processes and removes their network. Logs remain, and so do the stores that are not in memory.
 func (c *Cluster) Close() error {
 	var errs []error
 	for _, n := range c.allNodes() {
 		errs = append(errs, n.end(syscall.SIGKILL))
+	}
+	for _, disk := range c.disks {
+		errs = append(errs, syscall.Unmount(disk.dir, syscall.MNT_DETACH))
 	}
 	if c.cutter != nil {
 		c.cutter.close()

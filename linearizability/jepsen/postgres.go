@@ -100,7 +100,8 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 			n.args = append(n.args, "--support-duration", adminLease.String())
 		}
 		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
-		err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755), m.mount(0 /* flags */, diskBytes))
+		err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755),
+			m.tmpfs().mount(0 /* flags */, diskBytes))
 		if err != nil {
 			return err
 		}

@@ -176,9 +176,9 @@ const maxSpareSegments = 16
 // skips to the next segment until a postmaster has exited.
 func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
-	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return n.machine.free() }
+	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return n.machine.tmpfs().free() }
 	before, err := n.machine.pids(rolePostmaster)
-	if err = errors.Join(err, n.machine.fill()); err != nil || !c.isOnlyNemesis() {
+	if err = errors.Join(err, n.machine.tmpfs().fill()); err != nil || !c.isOnlyNemesis() {
 		return what, heal, err
 	}
 	for range maxSpareSegments {

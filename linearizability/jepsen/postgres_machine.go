@@ -128,47 +128,4 @@ func (m *machine) remove(pattern string) error {
 	return err
 }
 
-func (m *machine) ballast() string { return filepath.Join(m.disk, "ballast") }
-
-// mount mounts the disk or, with MS_REMOUNT, changes its size.
-func (m *machine) mount(flags uintptr, bytes int64) error {
-	if err := syscall.Mount("tmpfs", m.disk, "tmpfs", flags, fmt.Sprint("mode=755,size=", bytes)); err != nil {
-		return fmt.Errorf("mount %s: %w", m.disk, err)
-	}
-	return nil
-}
-
-// ballastLimit is the free space that fill leaves when it shrinks the disk. Filling the whole disk would take seconds.
-const ballastLimit = 64 << 20
-
-// fill shrinks the disk, and allocates the remaining space to the file ballast.
-func (m *machine) fill() error {
-	var fs syscall.Statfs_t
-	if err := syscall.Statfs(m.disk, &fs); err != nil {
-		return err
-	}
-	if err := m.mount(syscall.MS_REMOUNT, int64(fs.Blocks-fs.Bfree)*int64(fs.Bsize)+ballastLimit); err != nil {
-		return err
-	}
-	f, err := os.Create(m.ballast())
-	if err != nil {
-		return err
-	}
-	defer func() { _ = f.Close() }() // nothing is buffered
-	for size, step := int64(0), int64(ballastLimit); step >= int64(os.Getpagesize()); {
-		switch err := syscall.Fallocate(int(f.Fd()), 0, size, step); {
-		case err == nil:
-			size += step
-		case errors.Is(err, syscall.ENOSPC):
-			step /= 2
-		case !errors.Is(err, syscall.EINTR):
-			return fmt.Errorf("fill %s: %w", m.disk, err)
-		}
-	}
-	return nil
-}
-
-// free undoes fill.
-func (m *machine) free() error {
-	return errors.Join(m.mount(syscall.MS_REMOUNT, diskBytes), os.RemoveAll(m.ballast()))
-}
+func (m *machine) tmpfs() tmpfs { return tmpfs{m.disk, diskBytes} }

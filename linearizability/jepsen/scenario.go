@@ -195,6 +195,7 @@ func (s *Scenario) missingCapabilities() map[Capability]string {
 	const why = "not in this scenario"
 	missing := s.Topology.MissingCapabilities()
 	for capability, has := range map[Capability]bool{
+		SmallDisks:      false,
 		Secure:          s.Secure,
 		Cuts:            s.Splits.enabled(),
 		NoDatabase:      s.Database == "",

@@ -26,7 +26,8 @@ func TestSeedsDrawValidScenariosWithEveryNemesisAndChore(t *testing.T) {
 		}
 	}
 	for _, n := range AllNemeses() {
-		if !drawn[n.Name] && !slices.Contains(n.Needs, PostgresServers) && !slices.Contains(n.Needs, Cuts) {
+		if !drawn[n.Name] && !slices.Contains(n.Needs, PostgresServers) && !slices.Contains(n.Needs, Cuts) &&
+			!slices.Contains(n.Needs, SmallDisks) {
 			t.Errorf("no seed draws the nemesis %s", n.Name)
 		}
 	}

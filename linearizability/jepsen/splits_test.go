@@ -32,7 +32,9 @@ func TestSeedsWithSplitsDrawEveryKindAndNemesis(t *testing.T) {
 	if want := 4 * 2 * 2 * 3; len(kinds) != want {
 		t.Errorf("got %d combinations of group, partition, automatic cuts and database, want %d", len(kinds), want)
 	}
-	impossible := func(c Capability) bool { return c == PostgresServers || c == NoDatabase || c == Ranges }
+	impossible := func(c Capability) bool {
+		return c == PostgresServers || c == NoDatabase || c == Ranges || c == SmallDisks
+	}
 	for _, n := range AllNemeses() {
 		if !drawn[n.Name] && !slices.ContainsFunc(n.Needs, impossible) {
 			t.Errorf("no seed draws the nemesis %s", n.Name)

@@ -16,8 +16,8 @@ import (
 // exitPermanent is the exit code of a node that would fail again if it were restarted unchanged.
 const exitPermanent = 10
 
-// A node whose disk is full exits with a clear message. Once there is space again, it restarts with all acknowledged
-// writes.
+// A node that has used up its reserve on a full disk exits with a clear message. Once there is space again, it restarts
+// with all acknowledged writes.
 func TestFullDisk(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("SKIPPED: a small file system can be mounted by root only; run this test as root, as CI does")
@@ -51,9 +51,13 @@ func TestFullDisk(t *testing.T) {
 	for i := range value {
 		value[i] = byte(i * i >> 3)
 	}
-	for ; acked < 1000; acked++ {
-		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
-		_, err := cl.Put(ctx, fmt.Sprintf("full/%04d", acked), string(value))
+	for ; acked < 5; acked++ {
+		mustPut(t, cl, fmt.Sprintf("full/%04d", acked), string(value))
+	}
+	c.fill(p)
+	for range 1000 { // deletions are never refused, and their keys take space in the log
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		_, err := cl.Delete(ctx, randomValue(len(value)))
 		cancel()
 		if err != nil {
 			break

@@ -46,6 +46,12 @@ const (
 	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader. It is well
 	// below etcdctl's time-out of 5 s.
 	defragmentCatchUp = time.Second
+	// spaceInterval is the interval at which the free disk space is measured. busySpaceInterval applies while a disk
+	// without ample space gets writes, of which a node applies a few megabytes in that time.
+	spaceInterval     = time.Second
+	busySpaceInterval = 10 * time.Millisecond
+	// reclaimRetry is the pause after a compaction of the engine has found no space. An attempt costs seconds of I/O.
+	reclaimRetry = 10 * time.Second
 	// quotaInterval is the interval at which a store's size is checked. A store can exceed its quota by what is written
 	// during one interval.
 	quotaInterval = 250 * time.Millisecond

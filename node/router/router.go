@@ -65,6 +65,7 @@ type Router struct {
 
 	pings       pings
 	outages     outages
+	shortages   Shortages
 	changeSlots chan struct{} // limits concurrent reads of change pages
 	nextReplica atomic.Uint64 // round-robin counter for the node that is asked for changes
 	nextForRoot atomic.Int64  // index of the node that askRoot asks first
@@ -110,6 +111,7 @@ func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 		ctx:         ctx,
 		cancel:      cancel,
 	}
+	r.shortages = Shortages{router: r, reported: make(map[base.NodeID]base.Instant)}
 	r.nextID.Store(s.FirstID())
 	return r
 }
@@ -205,6 +207,9 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 		}
 		var resp proto.Message
 		if to.node == r.cfg.Node {
+			if err := r.shortages.admit(to.id, data); err != nil {
+				return nil, err
+			}
 			resp, err = r.store.Propose(ctx, raftgroup.Proposal{Range: to.id, Data: data})
 		} else if resp, err = newResponse(cmd); err == nil {
 			err = r.stream(to.node).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_PROPOSE, data, resp)

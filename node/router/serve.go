@@ -188,6 +188,9 @@ func (s *servedStream) serve(q *rangepb.Request) {
 	case q.Kind == rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE:
 		done(r.serveTxnActive(q.Body))
 		return
+	case q.Kind == rangepb.RequestKind_REQUEST_KIND_DISK_SHORT:
+		done(r.shortages.serveReport(s.from, q.Body))
+		return
 	case !r.store.Has(id):
 		done(nil, r.Absent(id))
 		return
@@ -195,6 +198,10 @@ func (s *servedStream) serve(q *rangepb.Request) {
 	switch q.Kind {
 	case rangepb.RequestKind_REQUEST_KIND_PROPOSE:
 		if err := checkCommand(q.Body); err != nil {
+			done(nil, err)
+			return
+		}
+		if err := r.shortages.admit(id, q.Body); err != nil {
 			done(nil, err)
 			return
 		}

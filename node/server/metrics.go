@@ -60,6 +60,10 @@ type Member struct {
 	EntryCacheBytes            int64
 	EventBytes                 int64
 
+	DiskShort       bool
+	DiskReserved    int64  // size of the reserve file
+	RefusedForSpace uint64 // writes
+
 	ClientLeases                 int    // the client leases whose expiry this node tracks
 	LeasesExpired, LeasesRenewed uint64 // expiries and keep-alives on this node since it started
 

@@ -208,6 +208,11 @@ func (s *sink) store(m *Member) {
 		"Bytes written to the write-ahead log and to tables.", st.GetBytesWritten())
 	s.counter("cairn_store_compactions_total", "Compactions of the storage engine.", st.GetCompactions())
 	s.gauge("cairn_store_bytes", "Size of the store on disk.", float64(st.GetDiskBytes()))
+	s.gauge("cairn_disk_short", "1 if the file system of the store is short of space.", boolValue(m.DiskShort))
+	s.gauge("cairn_disk_reserve_bytes", "Space that the store holds in reserve for a full disk.",
+		float64(m.DiskReserved))
+	s.counter("cairn_disk_refused_writes_total", "Writes that this node refused because disks were short of space.",
+		m.RefusedForSpace)
 	s.gauge("cairn_store_memtable_bytes", "Size of the memtables.", float64(st.GetMemtableBytes()))
 	s.gauge("cairn_store_version_cache_bytes", "Size of the cache of the latest versions of keys.",
 		float64(m.VersionCacheBytes))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 
 	"golang.org/x/time/rate"
 
@@ -29,7 +30,12 @@ type compactor struct {
 	rate   *rate.Limiter      // limits the versions read per second
 	ctx    context.Context
 	cancel context.CancelFunc
+
+	finished atomic.Uint64
 }
+
+// CompactionsFinished returns how often the store has removed the compacted history of a range since its start.
+func (s *Store) CompactionsFinished() uint64 { return s.compactor.finished.Load() }
 
 // AwaitCompaction waits until the versions below the applied compaction marks are removed. It does not wait for a range
 // that changes meanwhile, or is in the middle of a bulk deletion.
@@ -113,6 +119,7 @@ func (c *compactor) compact(id base.RangeID) error {
 			return err
 		}
 	}
+	c.finished.Add(1)
 	c.store.notifyApplied(Applied{Range: id}) // the range may be small enough to merge now
 	c.store.cfg.Logger.Debug("compacted", "range", id, "revision", mark)
 	return nil

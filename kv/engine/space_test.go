@@ -1,0 +1,28 @@
+package engine
+
+import "testing"
+
+func TestSpaceRules(t *testing.T) {
+	for name, c := range map[string]struct {
+		total, free, reserved, store int64 // MiB
+		wasShort, wantShort          bool
+		wantReserve                  int64
+	}{
+		"unknown":                   {},
+		"ample":                     {total: 100_000, free: 9000},
+		"filling":                   {total: 100_000, free: 8000, wantReserve: 256},
+		"just enough":               {total: 100_000, free: 256, reserved: 256, wantReserve: 256},
+		"just short":                {total: 100_000, free: 255, reserved: 256, wantShort: true, wantReserve: 256},
+		"stays short":               {total: 100_000, free: 550, wasShort: true, wantShort: true, wantReserve: 256},
+		"recovers":                  {total: 100_000, free: 576, wasShort: true, wantReserve: 256},
+		"large store":               {total: 100_000, free: 1000, store: 16_000, wantShort: true, wantReserve: 256},
+		"small disk":                {total: 256, free: 64, wantReserve: 32},
+		"the last space stays free": {total: 100_000, free: 100, reserved: 70, wantShort: true, wantReserve: 70},
+	} {
+		s := Space{Total: c.total << 20, Free: c.free << 20, Reserved: c.reserved << 20}
+		short, reserve := s.IsShort(c.store<<20, c.wasShort), s.wantedReserve()>>20
+		if short != c.wantShort || reserve != c.wantReserve {
+			t.Errorf("%s: got short=%t and %d MiB, want %t and %d", name, short, reserve, c.wantShort, c.wantReserve)
+		}
+	}
+}
