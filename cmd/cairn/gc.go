@@ -16,8 +16,8 @@ const (
 	heapFloor = 64 << 20
 )
 
-// softLimitPercent is the share of a cgroup's limit at which the collector runs regardless of gcPercent. The rest is for
-// the program's code, the kernel's buffers, and what is allocated during a collection.
+// softLimitPercent is the share of a cgroup's limit at which the collector runs regardless of gcPercent. The rest is
+// for the program's code, the kernel's buffers, and what is allocated during a collection.
 const softLimitPercent = 70
 
 // limitMemory configures the garbage collector, and returns the memory of the node. startsDatabase is set if the node

@@ -209,10 +209,10 @@ func exitCodeReference(root *cobra.Command) string {
 
 // metricSections assigns each metric to the first section whose pattern matches its name.
 var metricSections = []struct{ title, pattern string }{
-	{"This node", `^cairn_(build|node|certificates?|clock|cpu|timer|log|events)_`},
+	{"This node", `^cairn_(build|node|certificates?|clock|cpu|memory|timer|log|events)_`},
 	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases)`},
 	{"Shards of your database", `^cairn_shard_`},
-	{"Requests and client leases", `^cairn_(keyspace|put|requests|client)_|^grpc_`},
+	{"Requests and client leases", `^cairn_(keyspace|put|requests|responses?|client)_|^grpc_`},
 	{"Watches", `^cairn_watch`},
 	{"Storage", `^cairn_(store|disk|sync|loop)_`},
 	{"Ranges, placement and operations", `^cairn_(ranges|replicas|splits|snapshot|placement|operations)`},

@@ -29,8 +29,9 @@ const (
 	compactionFraction = 16
 	// ampleFreeBytes is the free space above which no reserve is created. Filling it takes a fast disk several seconds.
 	ampleFreeBytes = 8 << 30
-	// reserveStepBytes is how much of the reserve a failed write frees. It is small, because the process that has filled
-	// the disk may take what is left over. A write is tried 2^reserveRetryLayers times, which frees enough for any write.
+	// reserveStepBytes is how much of the reserve a failed write frees. It is small, because the process that has
+	// filled the disk may take what is left over. A write is tried 2^reserveRetryLayers times, which frees enough
+	// for any write.
 	reserveStepBytes   = 512 << 10
 	reserveRetryLayers = 5
 	// spaceCheckBytes is how much a compaction or a snapshot writes between two measurements of the free space.

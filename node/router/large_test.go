@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/router/routertest"
 )
@@ -37,8 +38,12 @@ func TestResponsesOfTransactionsAreBounded(t *testing.T) {
 	} {
 		n, req := c.Nodes[x.via], &pb.TxnRequest{Success: slices.Clip(reads)}
 		if x.key == "" {
-			if _, err := n.ReadTxn(c.Context(), sharded, req); !errors.Is(err, eval.ErrResponseTooLarge) {
-				t.Errorf("%s: got %v, want %v", x.name, err, eval.ErrResponseTooLarge)
+			want := eval.ErrResponseTooLarge
+			if n == remote {
+				want = memory.ErrTooLarge // the serving node's budget ends the read first
+			}
+			if _, err := n.ReadTxn(c.Context(), sharded, req); !errors.Is(err, want) {
+				t.Errorf("%s: got %v, want %v", x.name, err, want)
 			}
 			continue
 		}

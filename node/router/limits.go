@@ -47,10 +47,10 @@ const (
 	// fewKeys is the highest limit with which a read in a transaction is not measured in advance. Locks and elections
 	// read one key.
 	fewKeys = 4
-	// shortageLifetime is how long a node counts as short of disk space after it has said so, which it does every second.
+	// shortageLifetime is how long a node counts as short of disk space after its last report.
 	// It exceeds downAfterSilence, so that a node that exits on a full disk never counts as healthy in between.
 	shortageLifetime = 6 * time.Second
-	// downAfterSilence is how long a node must be silent until Shortages no longer counts on its disk. It is longer than
-	// the pauses of a busy machine.
+	// downAfterSilence is how long a node must be silent until Shortages no longer counts on its disk. It is longer
+	// than the pauses of a busy machine.
 	downAfterSilence = 2 * time.Second
 )

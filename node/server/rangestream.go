@@ -28,7 +28,9 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 	room := out.Context().Value(reservationKey{}).(*reservation)
 	defer room.cancel()
 	if req.CountOnly || !isKeyOrder(req) {
-		result, err := room.read(out.Context(), req, func(ctx context.Context) (any, error) { return s.Range(ctx, req) })
+		result, err := room.read(out.Context(), req, func(ctx context.Context) (any, error) {
+			return s.Range(ctx, req)
+		})
 		if err != nil {
 			return err
 		}

@@ -63,7 +63,7 @@ func (s *Server) newReservation(ctx context.Context, method string) reservation 
 	if found, ok := s.web.budgets.Load(firstHeader(ctx, gatewayRequestHeader)); ok {
 		return reservation{budget: found.(*connBudget)}
 	}
-	// The HTTP request has ended. Nobody will read the response, but building it still takes memory.
+	// The HTTP request has ended. No client will read the response, but building it still takes memory.
 	ended := s.gate.backlog.newConnBudget(nil /* socket */, true /* http */)
 	ended.close()
 	return reservation{budget: ended}
