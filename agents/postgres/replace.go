@@ -89,10 +89,16 @@ func (a *Agent) Discard(ctx context.Context, id shard.ID, replacement uint64) er
 	all := &in.replacer
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	if replacement < all.id || in.state.Load().Staged == (staging{Replacement: replacement, Discarded: true}) {
+	switch staged := in.state.Load().Staged; {
+	case staged == staging{Replacement: replacement, Discarded: true}:
 		return nil
+	case replacement >= all.id:
+		all.id, all.steps = replacement, nil
+	case staged.Replacement == 0 || staged.Replacement > replacement || staged.Discarded:
+		return nil
+	default: // a later attempt has only run its check, which starts again when Cairn next asks for it
+		clear(all.steps)
 	}
-	all.id, all.steps = replacement, nil
 	if err := all.stop(ctx); err != nil {
 		return err
 	}
@@ -146,6 +152,9 @@ func (in *instance) runStep(ctx context.Context, s *step) (result shard.Progress
 		return result, errReleased
 	}
 	if s.Step != shard.StepCheck && s.Step != shard.StepFinish && in.state.Load().Staged.Replacement != s.ID {
+		if err := in.reclaimData(ctx); err != nil { // the Discard of an earlier attempt may not have arrived
+			return result, err
+		}
 		if err := in.removeStaged(ctx); err != nil {
 			return result, err
 		}

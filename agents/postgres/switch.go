@@ -26,7 +26,7 @@ import (
 // keptParameters let an operator start data that was set aside, without any effect on the shard or on its archive.
 var keptParameters = map[string]string{
 	"archive_mode": "off", "restore_command": "", "primary_conninfo": "", "synchronous_standby_names": "",
-	"cairn.lease_file": "", "recovery_min_apply_delay": "0",
+	"cairn.lease_file": "", "recovery_min_apply_delay": "0", "max_logical_replication_workers": "0",
 }
 
 // Switch implements shard.Replacer.
@@ -191,6 +191,8 @@ func (in *instance) discardStaged(ctx context.Context) error {
 		return errors.Join(err, in.removeStaged(ctx))
 	}
 	in.replacer.start(func(ctx context.Context) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout) // a dry run must not end this task
+		defer cancel()
 		err := in.removeStaged(ctx)
 		if err == nil {
 			err = in.update(func(s *state) { s.Staged = staging{} })
