@@ -269,6 +269,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	in.setArchiveParameters(p, st)
 	if a.cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
 		p["archive_mode"], p["archive_command"], p["archive_cleanup_command"] = "off", "", ""
+		p["max_logical_replication_workers"] = "0" // a subscription would take the changes from the original's slot
 	}
 	if in.wantsDelay() {
 		p["hot_standby_feedback"] = "off" // see startDelay

@@ -95,6 +95,7 @@ func (u *upgrade) isolated(s server, more ...string) []string {
 	return slices.Concat(u.configOption(), []string{
 		"--data_directory=" + s.data, "--external_pid_file=" + s.path("postmaster.external"), "--archive_mode=off",
 		"--restore_command=", "--synchronous_standby_names=", "--logging_collector=off", "--log_destination=stderr",
+		"--max_logical_replication_workers=0", // a subscription would confirm rows that no standby receives
 	}, more)
 }
 

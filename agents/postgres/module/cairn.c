@@ -3,6 +3,7 @@
  *
  * The agent keeps the lease in a mapped file (docs/how-to/agents.md). This module checks it at login, around each statement and before each commit, so
  * a primary that was paused or cut off stops even if its agent cannot act.
+ * The same holds for background workers. Subscriptions and logical WAL senders tell other systems only of commits that the standbys have.
  * It also keeps a commit invisible until the standbys have it, and refuses a tablespace that would stop a standby.
  */
 #include "postgres.h"
@@ -16,13 +17,23 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "access/parallel.h"
 #include "access/xact.h"
 #include "access/xlog.h"
 #include "executor/executor.h"
 #include "fmgr.h"
 #include "libpq/auth.h"
+#include "libpq/libpq.h"
 #include "miscadmin.h"
+#include "port/pg_bswap.h"
+#include "postmaster/bgworker.h"
+#include "postmaster/interrupt.h"
+#include "replication/logicalworker.h"
+#include "replication/origin.h"
+#include "replication/slot.h"
+#include "replication/syncrep.h"
 #include "replication/walsender.h"
+#include "replication/walsender_private.h"
 #include "storage/pmsignal.h"
 #include "tcop/tcopprot.h"
 #include "tcop/utility.h"
@@ -40,6 +51,10 @@ void _PG_init(void);
 /* A lease that is renewed late on a busy machine should delay clients, not fail them. The word WAIT adds to this. */
 #define LEASE_WAIT_MS 250
 
+/* A logical WAL sender polls for the standbys' answer: first at the latency of a LAN, and rarely if they are gone. */
+#define MIN_QUORUM_POLL_US 100
+#define MAX_QUORUM_POLL_US 20000
+
 /* Longer than the agent takes to check a tablespace on all standbys. */
 #define AGENT_WAIT_SECONDS 20
 
@@ -48,6 +63,7 @@ static int shard;
 static bool unverified;
 static char *managed;
 static char *epoch; /* only read by agents */
+static bool guards_workers; /* only read by agents, which warn of subscriptions if an older module lacks it */
 
 static const _Atomic uint64_t *words;
 static bool is_client;  /* this process serves a session other than an agent's or a standby's */
@@ -56,11 +72,33 @@ static bool committing; /* cancellation and termination are postponed */
 static ClientAuthentication_hook_type next_login;
 static ExecutorRun_hook_type next_run;
 static ProcessUtility_hook_type next_utility;
+static const PQcommMethods *next_methods;
+static PQcommMethods sender_methods;
+
+/* A parallel worker needs no check, because its leader has one. */
+static bool
+is_primary_worker(void)
+{
+	return MyBgworkerEntry != NULL && !IsParallelWorker() && !RecoveryInProgress();
+}
+
+/* is_subscriber reports whether this worker applies changes of another server. Extensions do so under an origin. */
+static bool
+is_subscriber(void)
+{
+	return is_primary_worker() && (IsLogicalWorker() || replorigin_session_origin != InvalidRepOriginId);
+}
 
 static bool
 needs_lease_check(void)
 {
-	return is_client && lease_file[0] != '\0';
+	return lease_file[0] != '\0' && (is_client || is_primary_worker());
+}
+
+static bool
+commits_need_standbys(void)
+{
+	return GetConfigOption("synchronous_standby_names", false, false)[0] != '\0';
 }
 
 static bool
@@ -116,7 +154,10 @@ await_lease(void)
 	return true;
 }
 
-/* check raises an error unless the server may serve this session now. */
+/*
+ * check raises an error unless the server may serve this session now. A worker exits instead, and is started again.
+ * After an error, a subscription with disable_on_error would stay off.
+ */
 static void
 check(void)
 {
@@ -125,7 +166,7 @@ check(void)
 	for (uint64_t ms = 0; RecoveryInProgress() ? unverified : !has_lease();)
 	{
 		if (!keep_waiting(&ms))
-			ereport(ERROR, errcode(ERRCODE_CANNOT_CONNECT_NOW),
+			ereport(is_client ? ERROR : FATAL, errcode(ERRCODE_CANNOT_CONNECT_NOW),
 					RecoveryInProgress() ? errmsg("this server was the primary, and does not follow the new one yet") : errmsg("this server is not the leader: it has no lease"),
 					errhint("Connect to the current leader. \"cairn shard show\" names it."));
 		CHECK_FOR_INTERRUPTS();
@@ -150,6 +191,24 @@ postpone_signals(bool on)
 		CHECK_FOR_INTERRUPTS(); /* one that has already arrived */
 }
 
+/*
+ * A subscriber confirms its commits to the publisher, which never sends them again. So each commit must wait for the
+ * standbys, whatever the subscription says. A subscriber also confirms its position when it connects, which is safe
+ * only with the lease. Its first transaction, in which it reads the subscription, comes before that.
+ */
+static void
+before_commit(bool writes)
+{
+	if (!needs_lease_check() || !(is_client || writes || is_subscriber()))
+		return;
+	if (!committing) /* COMMIT PREPARED has taken effect already, and must not be refused */
+		check();
+	if (is_subscriber() && synchronous_commit < SYNCHRONOUS_COMMIT_REMOTE_FLUSH && commits_need_standbys())
+		SetConfigOption("synchronous_commit", "on", PGC_BACKEND, PGC_S_OVERRIDE);
+	if (writes)
+		postpone_signals(true);
+}
+
 static void
 on_transaction(XactEvent event, void *arg)
 {
@@ -157,15 +216,12 @@ on_transaction(XactEvent event, void *arg)
 	{
 		case XACT_EVENT_PRE_COMMIT:
 		case XACT_EVENT_PRE_PREPARE:
-			if (!committing) /* COMMIT PREPARED has taken effect already, and must not be refused */
-				check();
-			if (needs_lease_check() && (event == XACT_EVENT_PRE_PREPARE || TransactionIdIsValid(GetTopTransactionIdIfAny())))
-				postpone_signals(true);
+			before_commit(event == XACT_EVENT_PRE_PREPARE || TransactionIdIsValid(GetTopTransactionIdIfAny()));
 			break;
 		case XACT_EVENT_COMMIT:
 		case XACT_EVENT_PREPARE:
 			/* Without synchronous standbys, a commit counts only if the lease outlasted it. It cannot fail any more, so the client gets no answer. */
-			if (committing && GetConfigOption("synchronous_standby_names", false, false)[0] == '\0' && !await_lease())
+			if (committing && !commits_need_standbys() && !await_lease())
 			{
 				whereToSendOutput = DestNone;
 				ProcDiePending = InterruptPending = true;
@@ -180,6 +236,53 @@ on_transaction(XactEvent event, void *arg)
 	}
 }
 
+/* await_quorum returns when enough standbys have flushed the WAL up to lsn. It fails if the lease ends before that. */
+static void
+await_quorum(XLogRecPtr lsn)
+{
+	static XLogRecPtr replicated;
+
+	if (lsn <= replicated)
+		return;
+	lsn = Min(lsn, GetFlushRecPtr(NULL)); /* a consumer may have asked to start beyond the end */
+	for (long us = MIN_QUORUM_POLL_US; needs_lease_check() && commits_need_standbys(); us = Min(2 * us, MAX_QUORUM_POLL_US))
+	{
+		LWLockAcquire(SyncRepLock, LW_SHARED);
+		replicated = WalSndCtl->lsn[SYNC_REP_WAIT_FLUSH];
+		LWLockRelease(SyncRepLock);
+		if (lsn <= replicated)
+			return;
+		if (us == MAX_QUORUM_POLL_US) /* a primary that shuts down in order has no lease, but its standbys answer */
+			check();
+		pg_usleep(us);
+		CHECK_FOR_INTERRUPTS();
+		if (ConfigReloadPending)
+		{
+			ConfigReloadPending = false;
+			ProcessConfigFile(PGC_SIGHUP);
+			SyncRepInitConfig();
+		}
+	}
+}
+
+/*
+ * A logical consumer cannot follow a change of timeline. It would keep a commit that a failover discards, and skip as
+ * much of the new primary's WAL. Both its data ('w') and its keepalives ('k') start with the position that it adopts.
+ */
+static void
+on_stream_message(char type, const char *message, size_t length)
+{
+	uint64 lsn;
+
+	if (type == 'd' && length > sizeof(lsn) && (message[0] == 'w' || message[0] == 'k') &&
+		MyReplicationSlot != NULL && SlotIsLogical(MyReplicationSlot) && !RecoveryInProgress())
+	{
+		memcpy(&lsn, message + 1, sizeof(lsn));
+		await_quorum(pg_ntoh64(lsn));
+	}
+	next_methods->putmessage_noblock(type, message, length);
+}
+
 /* The error precedes the confirmation of the login. Otherwise libpq would not try its next host. */
 static void
 on_login(Port *port, int status)
@@ -189,6 +292,13 @@ on_login(Port *port, int status)
 	if (next_login)
 		next_login(port, status);
 	is_client = !local_agent && strcmp(port->user_name, "cairn") != 0 && (!am_walsender || am_db_walsender);
+	if (am_db_walsender)
+	{
+		next_methods = PqCommMethods;
+		sender_methods = *next_methods;
+		sender_methods.putmessage_noblock = on_stream_message;
+		PqCommMethods = &sender_methods;
+	}
 	if (status == STATUS_OK)
 		check();
 }
@@ -272,6 +382,7 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 		   DestReceiver *dest, QueryCompletion *completion)
 {
 	Node *statement = plan->utilityStmt;
+	bool commits = IsA(statement, TransactionStmt) && castNode(TransactionStmt, statement)->kind == TRANS_STMT_COMMIT;
 
 	if (!IsA(statement, TransactionStmt))
 		check();
@@ -285,6 +396,9 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 	if (IsA(statement, CreateTableSpaceStmt))
 		check_tablespace(castNode(CreateTableSpaceStmt, statement)->location);
 	(next_utility ? next_utility : standard_ProcessUtility)(plan, text, read_only, context, params, env, dest, completion);
+	/* The commit itself follows. postgres_fdw commits on the foreign server before on_transaction is called. */
+	if (commits && IsTransactionState())
+		check();
 }
 
 void
@@ -297,6 +411,7 @@ _PG_init(void)
 	DefineCustomStringVariable("cairn.epoch", "Epoch at which this server leads.", NULL, &epoch, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("cairn.unverified", "This standby may have commits that were never acknowledged.", NULL, &unverified, false, PGC_SIGHUP, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("cairn.managed", "Parameters that the agent manages.", NULL, &managed, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
+	DefineCustomBoolVariable("cairn.guards_workers", "The module also fences background workers.", NULL, &guards_workers, true, PGC_INTERNAL, 0, NULL, NULL, NULL);
 	MarkGUCPrefixReserved("cairn");
 
 	next_login = ClientAuthentication_hook;
