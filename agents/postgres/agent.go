@@ -37,7 +37,7 @@
 //	delay.go      delay an observer; incoming.go links the files of pg_receivewal
 //	rebuild.go    initdb, clone, rewind
 //	replace.go    run the steps of a restore or an upgrade; switch.go puts their data in place
-//	restore.go    restore a backup; restore_plan.go, restore_check.go and restore_replay.go have its parts
+//	restore.go    restore a backup; the files restore_*.go have its parts
 //	upgrade.go    major upgrades; upgrade_check.go comes first, and upgrade_tools.go runs pg_upgrade
 //	backoff.go    pauses between clones and restarts
 //	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
@@ -48,11 +48,13 @@
 //	slots.go      replication slots
 //	repository.go take and list backups; backup/ runs the tool
 //	archive.go    keep the WAL archive complete, with inherit.go and spool.go; segments.go names the files
+//	              and archive_fence.go keeps other servers out
+//	retention.go  let a standby give up WAL before its disk is full
 //	catchup.go    give a standby data and WAL from the repository
 //	settings.go   the configuration files of a server; autoconf.go keeps the agent's parameters out of backups
 //	document.go   settings from Cairn, and reading them back
 //	adopt.go      take over a running server, and hand it back
-//	config.go     the agent's configuration file
+//	config.go     the agent's configuration file; secrets.go finds the keys that it exposes
 //	routing.go    virtual IP addresses (package vip), and the role hook (package hook)
 //	http.go       health checks and metrics
 //	module/       the part of fencing that runs inside the server
@@ -128,6 +130,11 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	if len(a.cfg.VirtualIPs) > 0 { // not part of Check, which the node runs without the agent's capabilities
 		if err := vip.CheckCapability(); err != nil {
 			return nil, fmt.Errorf("virtual_ips: %w", err)
+		}
+	}
+	for _, path := range []string{cfg.PasswordFile, cfg.SuperuserPasswordFile} {
+		if isPublic(path) { // only logged, because that is usual for a secret that is mounted into a container
+			log.Warn("every account can read a password file: give it to the agent's user, with mode 600", "path", path)
 		}
 	}
 	a.settings.Store(a.local.with(a.document))

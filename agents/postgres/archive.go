@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -54,12 +55,16 @@ type archiveProgress struct {
 	Gaps  []archiveGap `json:",omitempty"`
 	// InRepository is set if the archive is that of the section backup, and not that of a plain archive_command.
 	InRepository bool `json:",omitempty"`
+	// ArchivedTimeline is that of the primary's state. A standby may read the repository only a minute later.
+	ArchivedTimeline shard.Epoch `json:",omitempty"`
 }
 
 // archiveGap is the range [From, To) of LSNs, which neither the archive nor the primary had.
 type archiveGap struct {
 	From, To uint64
 	Found    time.Time
+	// Foreign is set if the archive has another server's segments under the same names. No copy can fill such a gap.
+	Foreign bool `json:",omitempty"`
 }
 
 // archiveState is what the agent knows about a copy's archive.
@@ -68,6 +73,8 @@ type archiveState struct {
 	// accepted is the system identifier for which prepareRepository has succeeded. A primary archives nothing before
 	// that, because some tools would overwrite the WAL of another database.
 	accepted uint64
+	permit   archivePermit
+	budget   walBudget // only while the copy follows
 	// unusedSince is the time since when a standby has seen that its primary archives to no repository, or zero.
 	unusedSince time.Time
 
@@ -118,6 +125,7 @@ func (in *instance) archive() backup.Archive {
 		archiver.Mode = cmp.Or(p["archive_mode"], archiver.Mode)
 		archiver.Command = cmp.Or(p["archive_command"], archiver.Command)
 	}
+	archiver.Command = cmp.Or(in.agent.settings.Load().plainArchiveCommand(), archiver.Command) // see archivePermit
 	if archiver.Mode != "on" || archiver.Command == "" {
 		return nil
 	}
@@ -129,23 +137,26 @@ func (in *instance) setArchiveParameters(p map[string]string, st *state) {
 	if st.raisesWALKeepSize(p["wal_keep_size"]) {
 		p["wal_keep_size"] = fmt.Sprint(st.KeepWALBytes>>20, "MB")
 	}
+	a := in.archiving.load()
+	maps.Copy(p, a.budget.limits(p))
+	if plain := in.agent.settings.Load().plainArchiveCommand(); plain != "" {
+		p["archive_command"] = a.permit.command(st, plain)
+	}
 	repository := in.repository()
 	if repository == nil {
 		return
 	}
-	p["archive_mode"], p["archive_command"], p["archive_library"] = "on", repository.ArchiveCommand(), ""
+	p["archive_mode"], p["archive_library"] = "on", ""
+	p["archive_command"] = a.permit.command(st, repository.ArchiveCommand())
 	p["archive_timeout"] = cmp.Or(p["archive_timeout"], "60s")
-	if st.Primary && !st.Released && in.archiving.load().accepted != st.SystemID {
+	if st.Primary && !st.Released && a.accepted != st.SystemID {
 		p["archive_command"] = "" // the server keeps its segments meanwhile
 	}
 }
 
 // raisesWALKeepSize reports whether the unarchived WAL needs more than a value of wal_keep_size.
 func (s *state) raisesWALKeepSize(value string) bool {
-	number, unit := 0.0, "MB"
-	_, _ = fmt.Sscanf(value, "%f%s", &number, &unit) // the unit is optional, and PostgreSQL has checked the value
-	factor := map[string]float64{"B": 1, "kB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30, "TB": 1 << 40}[unit]
-	return !s.Released && float64(s.KeepWALBytes) > number*factor
+	return !s.Released && float64(s.KeepWALBytes) > parseWALSize(value)
 }
 
 // keepUnarchived makes the server keep the WAL from p.Next to end, and as much again for the time until the next call.

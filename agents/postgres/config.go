@@ -61,6 +61,8 @@ type Config struct {
 	RestoreFrom *backup.Config `yaml:"restore_from"`
 
 	Settings `yaml:",inline"`
+
+	file string // the absolute path that ReadConfig has read, if any
 }
 
 // Settings are the part of Config that can change while the agent runs, and that "cairn config rollout" can override
@@ -85,6 +87,7 @@ func ReadConfig(path string) (Config, error) {
 	if err != nil {
 		return Config{}, fmt.Errorf("%s: %w", path, err)
 	}
+	c.file = filepath.Join(dir, filepath.Base(path))
 	return c, nil
 }
 

@@ -198,6 +198,12 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 	if st.raisesWALKeepSize(parameters["wal_keep_size"]) {
 		delete(parameters, "wal_keep_size")
 	}
+	for name := range in.archiving.load().budget.limits(parameters) {
+		delete(parameters, name)
+	}
+	if in.agent.fencesArchive() {
+		delete(parameters, "archive_command")
+	}
 	differences, err := queryDifferences(ctx, conn, parameters, leads)
 	if err != nil {
 		return err

@@ -158,7 +158,11 @@ func (in *instance) held(ctx context.Context) (shard.Held, error) {
 	if err != nil {
 		return shard.Held{}, err
 	}
+	progress, _ := in.server.readProgress() // zero without an archive
 	return shard.Held{
-		Position: end.Position, Whole: true, History: uint64(end.Epoch), LeadDelay: in.leadDelay(end),
+		Position:  end.Position,
+		Whole:     true,
+		History:   uint64(max(end.Epoch, in.state.Load().ArchivedTimeline, progress.ArchivedTimeline)),
+		LeadDelay: in.leadDelay(end),
 	}, nil
 }

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,9 +23,8 @@ type archiveKeeper struct {
 	*instance
 	started time.Time
 
-	backups       []backup.Backup
-	newestSegment string    // see backup.Info
-	checkedAt     time.Time // when both were read; zero after a failure
+	backups   []backup.Backup
+	checkedAt time.Time // when they were read; zero after a failure
 
 	branch   branch // zero until resume has succeeded
 	progress archiveProgress
@@ -63,7 +63,10 @@ func (in *instance) keepArchive(ctx context.Context, c shard.Copy) {
 
 func (k *archiveKeeper) step(ctx context.Context) error {
 	p, archive := k.primary.Load(), k.archive()
-	leads := p != nil && p.established.Load()
+	leads, err := p.permitArchiving()
+	if err != nil {
+		return err
+	}
 	// A standby has the file once its primary has set up the repository.
 	if archive == nil || !leads && (k.isObserver() || !exists(k.server.path(progressFile))) {
 		return nil
@@ -74,7 +77,10 @@ func (k *archiveKeeper) step(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		k.backups, k.newestSegment = info.Backups, info.NewestSegment
+		k.backups = info.Backups
+		if err := k.recordArchivedTimeline(ctx, info); err != nil {
+			return err
+		}
 	}
 	if recheck {
 		k.checkedAt = time.Now()
@@ -85,7 +91,8 @@ func (k *archiveKeeper) step(ctx context.Context) error {
 	if err := k.resume(); err != nil {
 		return err
 	}
-	var err error
+	k.progress.ArchivedTimeline = k.state.Load().ArchivedTimeline
+	skipErr := k.skipTakenNames(ctx)
 	if k.progress.Timeline != k.branch.timeline {
 		err = k.archiveInherited(ctx, p, archive)
 	}
@@ -98,7 +105,7 @@ func (k *archiveKeeper) step(ctx context.Context) error {
 	if ctx.Err() != nil { // the data directory may have been replaced
 		return ctx.Err()
 	}
-	return errors.Join(err, k.server.writeProgress(k.progress), k.gapError(), k.secondWriterError())
+	return errors.Join(cmp.Or(err, skipErr), k.server.writeProgress(k.progress), k.gapError(), k.secondWriterError())
 }
 
 // resume continues from the progress that the server has copied from its former primary. If there is none, all local
@@ -140,7 +147,7 @@ func (k *archiveKeeper) archiveInherited(ctx context.Context, p *primary, archiv
 	}
 	for ; b.isInherited(progress.Next); progress.Next += b.segmentBytes {
 		if err := k.pushSegment(ctx, archive, progress.Next); isAbsent(err) {
-			progress.addGap(progress.Next, progress.Next+b.segmentBytes)
+			progress.addGap(archiveGap{From: progress.Next, To: progress.Next + b.segmentBytes})
 		} else if err != nil {
 			return err
 		}
@@ -267,7 +274,7 @@ func (k *archiveKeeper) followArchiver() {
 // reviewGaps removes the gaps that another copy has filled, and the old gaps that no backup precedes.
 func (k *archiveKeeper) reviewGaps(ctx context.Context, archive backup.Archive) error {
 	for i := range k.progress.Gaps {
-		for g := &k.progress.Gaps[i]; g.From < g.To; g.From += k.branch.segmentBytes {
+		for g := &k.progress.Gaps[i]; g.From < g.To && !g.Foreign; g.From += k.branch.segmentBytes {
 			if err := k.pushSegment(ctx, archive, g.From); isAbsent(err) {
 				break
 			} else if err != nil {
@@ -283,12 +290,20 @@ func (k *archiveKeeper) reviewGaps(ctx context.Context, archive backup.Archive) 
 }
 
 // reviewHistory archives the history of the primary's timeline again if the repository lacks it, as one does that the
-// operator has created since the promotion. A restore needs that file.
+// operator has created since the promotion. A restore needs that file, and not the one of another server.
 func (k *archiveKeeper) reviewHistory(ctx context.Context, archive backup.Archive) error {
-	if t := k.branch.timeline; t > 1 && t == k.progress.Timeline && k.repository() != nil {
-		return k.pushUnlessArchived(ctx, archive, k.server.path("pg_wal", historyName(t)))
+	t := k.branch.timeline
+	if t == 1 || t != k.progress.Timeline || k.repository() == nil {
+		return nil
 	}
-	return nil
+	same, err := k.matchesArchive(ctx, historyName(t))
+	switch {
+	case isAbsent(err):
+		return k.pushUnlessArchived(ctx, archive, k.server.path("pg_wal", historyName(t)))
+	case err == nil && !same:
+		return foreignTimelineError(t)
+	}
+	return err
 }
 
 // gapError describes a gap that no backup follows.
@@ -297,7 +312,12 @@ func (k *archiveKeeper) gapError() error {
 		follows := func(b backup.Backup) bool {
 			return uint64(b.StartLSN) >= g.To && uint64(b.StopLSN) <= k.branch.end(shard.Epoch(b.Timeline))
 		}
-		if g.From < g.To && !slices.ContainsFunc(k.backups, follows) {
+		switch {
+		case g.From >= g.To || slices.ContainsFunc(k.backups, follows):
+		case g.Foreign:
+			return fmt.Errorf("the segments %s to %s were not archived, because another server has used their names: "+
+				"stop that server, and take a new backup", k.branch.segment(g.From), k.branch.segment(g.To-1))
+		default:
 			return fmt.Errorf("the segments %s to %s were not archived, and the primary lacks them: "+
 				"start the former primary's node, or take a new backup",
 				k.branch.segment(g.From), k.branch.segment(g.To-1))
@@ -309,13 +329,10 @@ func (k *archiveKeeper) gapError() error {
 // secondWriterError describes an archived timeline above the primary's own, such as that of a backup that was started
 // by hand. Cairn cannot fence such a server.
 func (k *archiveKeeper) secondWriterError() error {
-	var newest shard.Epoch
-	_, _ = fmt.Sscanf(k.newestSegment, "%8X", &newest) // not every tool reports it
-	if newest <= k.branch.timeline {
-		return nil
+	if newest := k.state.Load().ArchivedTimeline; newest > k.branch.timeline && k.repository() != nil {
+		return foreignTimelineError(newest)
 	}
-	return fmt.Errorf("another server has archived timeline %d, which a restore would follow instead of timeline %d: "+
-		"move to a new stanza, and take a backup", newest, k.branch.timeline)
+	return nil
 }
 
 func (k *archiveKeeper) inheritedBacklog() backlog {
@@ -326,10 +343,11 @@ func (k *archiveKeeper) inheritedBacklog() backlog {
 	return b
 }
 
-func (p *archiveProgress) addGap(from, to uint64) {
-	if n := len(p.Gaps); n > 0 && p.Gaps[n-1].To == from {
-		p.Gaps[n-1].To = to
-	} else if !p.isInGap(from) {
-		p.Gaps = append(p.Gaps, archiveGap{From: from, To: to, Found: time.Now()})
+func (p *archiveProgress) addGap(g archiveGap) {
+	if n := len(p.Gaps); n > 0 && p.Gaps[n-1].To == g.From && p.Gaps[n-1].Foreign == g.Foreign {
+		p.Gaps[n-1].To = g.To
+	} else if !p.isInGap(g.From) {
+		g.Found = time.Now()
+		p.Gaps = append(p.Gaps, g)
 	}
 }

@@ -120,6 +120,10 @@ const (
 	topicPassword
 	topicArchive
 	topicBackupOptions
+	topicRetention
+	topicSecrets
+	topicSubscriptions
+	topicUnchecked
 	topicPeers
 	topicDifferences
 	topicDelay

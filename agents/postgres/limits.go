@@ -143,6 +143,17 @@ const (
 	// fullDiskBytes is the free space below which a copy cannot take over. It holds four segments of WAL, and a
 	// promotion needs two at once.
 	fullDiskBytes = 64 << 20
+	// A standby gives up replayed WAL to keep standbyReserveFactor times the space free at which its disk would be
+	// almost full. It thus has time for a restartpoint.
+	standbyReserveFactor = 2
+	// Its budget for WAL moves in steps of reserve/walBudgetSteps, because each change reloads the server.
+	walBudgetSteps = 4
+	// minTrimBytes is the least WAL for whose removal a standby asks its primary for a checkpoint: two segments.
+	minTrimBytes = 32 << 20
+	// trimTimeout limits that checkpoint and the restartpoint. It is the default of checkpoint_timeout.
+	trimTimeout = 5 * time.Minute
+	// uncheckedAfter is how long the checks for a takeover may fail without a warning: longer than a restart.
+	uncheckedAfter = 2 * inspectTimeout
 	// inspectTimeout limits one round of the checks for a takeover, and the check of a new tablespace. Both log in to
 	// several standbys.
 	inspectTimeout = 15 * time.Second

@@ -33,6 +33,7 @@ func (in *instance) measure(ctx context.Context) {
 				"move it away, or give it to the user %s",
 				unreadable, in.agent.superuser)
 		}
+		in.setWarning(topicSecrets, in.agent.cfg.exposedSecrets())
 		in.setWarning(topicStopped, in.server.checkProcesses())
 		if err := in.server.rotateLog(); err != nil {
 			in.log.Warn("cannot rotate the server's log", "error", err)

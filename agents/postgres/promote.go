@@ -147,6 +147,7 @@ func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *ses
 		defer close(stopped)
 		cancel(in.drivePromotion(attempt))
 	}()
+	var timeline uint64
 	err := poll(attempt, func() (bool, error) {
 		conn, err := local.get(attempt)
 		if errors.Is(err, errNotRunning) {
@@ -157,6 +158,8 @@ func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *ses
 		standby := true
 		if err = conn.QueryRow(attempt, "select pg_is_in_recovery()").Scan(&standby); err == nil && standby {
 			err = unblockReplay(attempt, conn)
+		} else if err == nil {
+			err = conn.QueryRow(attempt, "select "+sqlTimeline).Scan(&timeline)
 		}
 		if conn.IsClosed() { // replay ends sessions that are in its way
 			return false, nil
@@ -168,8 +171,7 @@ func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *ses
 	if err != nil {
 		return context.Cause(attempt)
 	}
-	var timeline uint64
-	if err := local.conn.QueryRow(ctx, "select "+sqlTimeline).Scan(&timeline); err == nil && timeline != c.History {
+	if timeline != c.History {
 		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
 	}
 	return os.RemoveAll(in.server.path("promote"))

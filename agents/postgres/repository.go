@@ -24,8 +24,14 @@ func (a *Agent) BackUp(ctx context.Context, id shard.ID, e shard.Epoch, incremen
 	} else if !a.cfg.Backup.TakesBackups() {
 		return errNoRepository
 	}
-	if p := in.primary.Load(); p == nil || p.epoch != e || !p.established.Load() {
+	p := in.primary.Load()
+	if p == nil || p.epoch != e || !p.established.Load() {
 		return fmt.Errorf("the server does not lead at epoch %d", e)
+	}
+	leased, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	if err := poll(leased, p.permitArchiving); err != nil {
+		return fmt.Errorf("wait for the primary's lease: %w", err)
 	}
 	if _, err := in.prepareRepository(ctx); err != nil {
 		return err
@@ -213,6 +219,13 @@ func (in *instance) removeScratch() {
 
 // findArchived returns nil if the archive has an intact segment or a history file of that name.
 func (in *instance) findArchived(ctx context.Context, archive backup.Archive, name string) error {
+	return in.readArchived(ctx, archive, name, func(string) error { return nil })
+}
+
+// readArchived is like findArchived, and passes the path of a temporary copy of the file to read.
+func (in *instance) readArchived(
+	ctx context.Context, archive backup.Archive, name string, read func(path string) error,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
 	dir, err := os.MkdirTemp(in.dir, scratchPattern)
@@ -221,10 +234,15 @@ func (in *instance) findArchived(ctx context.Context, archive backup.Archive, na
 	}
 	defer os.RemoveAll(dir)
 	path, id := filepath.Join(dir, name), in.state.Load().SystemID
-	if err := archive.Fetch(ctx, name, path); err != nil || filepath.Ext(name) == ".history" || id == 0 {
+	if err := archive.Fetch(ctx, name, path); err != nil {
 		return err
 	}
-	return checkSegment(path, id)
+	if filepath.Ext(name) != ".history" && id != 0 {
+		if err := checkSegment(path, id); err != nil {
+			return err
+		}
+	}
+	return read(path)
 }
 
 // isAbsent reports whether an error of findArchived is final: the archive has no intact file, or can never be asked.

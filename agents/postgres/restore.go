@@ -60,7 +60,7 @@ func (in *instance) runRestore(ctx context.Context, s *step) (result shard.Progr
 		result.Notes, err = r.complete(ctx)
 	case shard.StepFinish:
 		if in.repository() != nil {
-			err = r.flushArchive(ctx)
+			_, err = r.flushArchive(ctx)
 		}
 		return result, err
 	}
@@ -114,13 +114,17 @@ func (r *restore) savePlan(plan restorePlan) error {
 // restoreBackup writes the files of the backup to the staged directories.
 func (r *restore) restoreBackup(ctx context.Context) error {
 	if r.step.isSource() && r.plan.InPlace {
-		if err := r.flushArchive(ctx); err != nil { // the archive may have the target all the same
+		archived, err := r.flushArchive(ctx)
+		if err != nil { // the archive may have the target all the same
 			r.log.Warn("restoring without the primary's latest WAL", "reason", err)
 		}
 		if err := r.makePlan(ctx); err != nil {
 			return err
 		}
-		_, err := r.primaryPosition(ctx)
+		if r.target.isLatest() {
+			r.plan.MinEnd = archived
+		}
+		_, err = r.primaryPosition(ctx)
 		r.plan.Lossless = r.target.isLatest() && err == nil
 	}
 	if err := r.removeStaged(ctx); err != nil {
@@ -226,32 +230,34 @@ func (r *restore) connectPrimary(ctx context.Context) (*pgx.Conn, error) {
 	return r.connectPeer(ctx, c.Leader.Endpoint)
 }
 
-// flushArchive returns when the primary has archived all its WAL, including what it has inherited.
-func (r *restore) flushArchive(ctx context.Context) error {
+// flushArchive waits until the primary has archived all its WAL, including what it has inherited. It returns the
+// end of that WAL.
+func (r *restore) flushArchive(ctx context.Context) (uint64, error) {
 	r.step.report("waiting for the primary's archiver", 0, 0)
 	ctx, cancel := context.WithTimeout(ctx, flushArchiveTimeout)
 	defer cancel()
 	conn, err := r.connectPrimary(ctx)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	defer conn.Close(ctx)
 	var timeline shard.Epoch
 	if err := conn.QueryRow(ctx, "select "+sqlTimeline).Scan(&timeline); err != nil {
-		return err
+		return 0, err
 	}
 	lsn, err := switchSegmentOn(ctx, conn)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	err = poll(ctx, func() (bool, error) {
 		p, err := queryProgress(ctx, conn)
 		return p != nil && p.Timeline == timeline && p.Next >= lsn, err
 	})
 	if err != nil {
-		return fmt.Errorf("the primary has not archived its WAL up to %s (%w): see cairn status", formatLSN(lsn), err)
+		return 0, fmt.Errorf("the primary has not archived its WAL up to %s (%w): see cairn status",
+			formatLSN(lsn), err)
 	}
-	return nil
+	return lsn, nil
 }
 
 // stopShard shuts the primary down, which archives its last segment. A later restore can then undo this one. A
@@ -264,6 +270,9 @@ func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
 	control, err := r.server.controlData(ctx)
 	switch {
 	case errors.Join(stopErr, err) == nil && control["Database cluster state"] == "shut down" && !r.server.archiving():
+		if r.target.isLatest() && !r.step.isSource() {
+			return nil, r.checkArchivedUpTo(ctx, parseLSN(control["Latest checkpoint location"]))
+		}
 		return nil, nil
 	case r.target.isLatest():
 		return nil, fmt.Errorf("the primary could not archive its last commits: repair the archive, "+
@@ -297,6 +306,9 @@ func (r *restore) completeOnce(ctx context.Context) error {
 		if err := r.watch(ctx, r.replay); err != nil {
 			return err
 		}
+		if err := r.checkNothingIsLost(ctx); err != nil {
+			return err
+		}
 	}
 	for _, l := range r.staged.tablespaceLinks() { // the replay of DROP TABLESPACE could not remove the link
 		if !exists(filepath.Join(l.location, r.staged.versionDir())) {
@@ -305,5 +317,9 @@ func (r *restore) completeOnce(ctx context.Context) error {
 			}
 		}
 	}
-	return errors.Join(r.staged.markRestored(r.plan.End.Epoch, time.Now()), r.savePlan(r.plan))
+	var abandoned shard.Epoch
+	if r.plan.InPlace {
+		abandoned = shard.Epoch(r.step.History)
+	}
+	return errors.Join(r.staged.markRestored(r.plan.End.Epoch, abandoned, time.Now()), r.savePlan(r.plan))
 }

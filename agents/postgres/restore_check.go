@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/backup"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -48,6 +49,9 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	} else if r.plan.InPlace && r.target.lsn != 0 {
 		notes = append(notes, "The database loses all commits after the target.")
 	}
+	if !r.plan.InPlace {
+		notes = append(notes, fmt.Sprintf("The replay follows timeline %d.", r.plan.Timeline))
+	}
 	if r.agent.cfg.RestoreFrom != nil {
 		notes = append(notes, "The repository is only read. The restored database will not archive its WAL.")
 	} else if !r.plan.InPlace {
@@ -73,9 +77,24 @@ func (r *restore) makePlan(ctx context.Context) error {
 	if r.agent.cfg.RestoreFrom == nil && !r.takeOver {
 		r.server.markFormerBackups(info.Backups)
 	}
-	r.plan, err = planRestore(ctx, info, origin.History, r.target)
-	r.plan.InPlace = r.agent.cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.state.Load().SystemID)
-	return err
+	facts := restoreFacts{info: info, histories: map[shard.Epoch]string{}}
+	inPlace := r.agent.cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.state.Load().SystemID)
+	if inPlace {
+		progress, _ := r.server.readProgress() // a copy without data knows no gaps
+		facts.present, facts.gaps = r.presentBranch(ctx), progress.Gaps
+	}
+	for {
+		r.plan, err = planRestore(facts, r.target)
+		r.plan.InPlace = inPlace
+		timeline, ok := errors.AsType[unreadHistory](err)
+		if !ok {
+			return err
+		}
+		facts.histories[shard.Epoch(timeline)], err = origin.History(ctx, uint32(timeline))
+		if err != nil && !errors.Is(err, backup.ErrNotFound) {
+			return fmt.Errorf("read the history of timeline %d: %w", uint64(timeline), err)
+		}
+	}
 }
 
 // checkOwner refuses to restore another database than the shard's, if the result would archive to that database's

@@ -2,7 +2,6 @@ package postgres
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -23,10 +22,17 @@ import (
 // them. PostgreSQL copies the comment to the history of every later timeline:
 //
 //	1	0/3000148	no recovery target specified
+//	# abandoned timeline 3
 //	# restored by cairn-postgres at 2026-03-01T12:00:00Z
 //	2	0/50001C0	no recovery target specified
 
-const restoreComment = "# restored by cairn-postgres at "
+const (
+	restoreComment   = "# restored by cairn-postgres at "
+	abandonedComment = "# abandoned timeline " // missing if the restore was not in place, or made by version 0.3
+)
+
+// timelineOption names the timeline to follow, for a restore that has no present data to ask.
+const timelineOption = "timeline"
 
 // takeOverOption lets a group restore another database from the repository to which the group itself archives.
 const takeOverOption = "take-over-repository"
@@ -35,6 +41,8 @@ const takeOverOption = "take-over-repository"
 type restoreTarget struct {
 	time time.Time // commits up to and including this time are replayed
 	lsn  uint64    // records that start before this LSN are replayed
+
+	timeline shard.Epoch // see timelineOption; usually 0
 }
 
 // restorePlan is what the source of a restore decides for all copies.
@@ -47,13 +55,32 @@ type restorePlan struct {
 	Lossless bool
 
 	NewestTimeline shard.Epoch // in the archive, used or not
-	NewestSegment  string      // see backup.Info
+	NewestSegment  string      // see backup.Info; empty if it is on another branch
+
+	// Invariant: MinEnd <= End.Offset <= MaxEnd, where 0 is no bound. The primary has archived its WAL up to MinEnd.
+	// After MaxEnd, the archive may have WAL that is not part of the shard's history.
+	MinEnd, MaxEnd uint64
 
 	End shard.Position // of the restored WAL; zero until the replay has reached the target
 }
 
-// historyReader returns a history file of the archive, or backup.ErrNotFound.
-type historyReader func(ctx context.Context, timeline uint32) (string, error)
+// restoreFacts are the input of planRestore.
+type restoreFacts struct {
+	info      backup.Info
+	histories map[shard.Epoch]string // the archive's history files that were read; "" for one that it lacks
+	// present is the branch of the shard's latest primary, or zero if the repository is that of another database. Its
+	// History is empty if only the number is known.
+	present source
+	gaps    []archiveGap
+}
+
+// unreadHistory is the error with which planRestore asks for one more of restoreFacts.histories. An archive may have
+// hundreds of them, and a plan needs few.
+type unreadHistory shard.Epoch
+
+func (t unreadHistory) Error() string {
+	return fmt.Sprintf("the history of timeline %d was not read", uint64(t))
+}
 
 // parseRestoreOptions parses shard.Replacement.Options.
 func parseRestoreOptions(options map[string]string) (target restoreTarget, takeOver bool, err error) {
@@ -70,12 +97,18 @@ func parseRestoreOptions(options map[string]string) (target restoreTarget, takeO
 			}
 		case "latest":
 			targets++
+		case timelineOption:
+			number, parseErr := strconv.ParseUint(value, 10, 32)
+			target.timeline = shard.Epoch(number)
+			if parseErr != nil || number == 0 {
+				err = fmt.Errorf("%q is not the number of a timeline", value)
+			}
 		case takeOverOption:
 			if takeOver, err = strconv.ParseBool(value); err != nil {
 				err = fmt.Errorf("%q is neither true nor false", value)
 			}
 		default:
-			err = fmt.Errorf("unknown option (valid option: %s)", takeOverOption)
+			err = fmt.Errorf("unknown option (valid options: %s, %s)", takeOverOption, timelineOption)
 		}
 		if err != nil {
 			return target, false, fmt.Errorf("%s: %w", name, err)
@@ -99,81 +132,204 @@ func (t restoreTarget) String() string {
 	return t.time.UTC().Format(time.RFC3339Nano)
 }
 
-// planRestore chooses the timeline and the backup for a target.
-func planRestore(ctx context.Context, info backup.Info, read historyReader, target restoreTarget) (restorePlan, error) {
-	plan := restorePlan{NewestSegment: info.NewestSegment}
-	newest, err := newestTimeline(ctx, info, read)
+// planRestore chooses the timeline and the backup for a target. It does no I/O.
+func planRestore(f restoreFacts, target restoreTarget) (plan restorePlan, err error) {
+	if plan.NewestTimeline, err = f.newestTimeline(); err != nil {
+		return plan, err
+	}
+	if target.timeline != 0 && target.timeline != f.present.Timeline {
+		f.present, f.gaps = source{Timeline: target.timeline}, nil
+	}
+	latest, err := f.latestBranch(plan.NewestTimeline)
+	if err != nil {
+		return plan, err
+	} else if target.timeline != 0 && latest.Timeline != target.timeline {
+		return plan, fmt.Errorf("the archive has no timeline %d", target.timeline)
+	}
+	branch, err := f.branchAt(latest, target.time)
 	if err != nil {
 		return plan, err
 	}
-	branch, err := branchAt(ctx, read, newest, target.time)
+	b, err := chooseBackup(f.info.Backups, branch, target)
 	if err != nil {
 		return plan, err
 	}
-	branch.SystemID = info.SystemID
-	b, err := chooseBackup(info.Backups, branch, target)
-	plan.Backup, plan.Bytes, plan.Timeline, plan.NewestTimeline = b.Name, b.Bytes, branch.Timeline, newest
-	return plan, err
+	plan.Backup, plan.Bytes, plan.Timeline = b.Name, b.Bytes, branch.Timeline
+	if branch.Timeline != latest.Timeline { // nothing more is known about a branch that a restore has abandoned
+		return plan, nil
+	}
+	if forkLSN(branch.History, branch.Timeline, segmentTimeline(f.info.NewestSegment)) != 0 {
+		plan.NewestSegment = f.info.NewestSegment
+	}
+	for _, g := range f.gaps {
+		if g.Foreign && g.To > uint64(b.StartLSN) {
+			plan.MaxEnd = min(cmp.Or(plan.MaxEnd, g.From), g.From)
+		}
+	}
+	if plan.MaxEnd != 0 && (target.isLatest() || target.lsn > plan.MaxEnd) {
+		return plan, foreignWALError(plan.MaxEnd)
+	}
+	return plan, f.useArchivedTimeline(&plan, branch)
 }
 
-// continuesAfter reports whether the archive is known to have later WAL than a segment, on the branch of a target. The
-// newest segment says nothing about a branch that a restore has abandoned.
-func (p restorePlan) continuesAfter(segment string, target restoreTarget) bool {
-	return segment < p.NewestSegment && (target.isLatest() || p.Timeline == p.NewestTimeline)
+// continuesAfter reports whether the archive is known to have later WAL than a segment, on the plan's branch.
+func (p restorePlan) continuesAfter(segment string) bool { return segment < p.NewestSegment }
+
+// checkEnd refuses a replay that has ended outside the bounds of the plan.
+func (p restorePlan) checkEnd(lsn uint64) error {
+	switch {
+	case p.MaxEnd != 0 && lsn > p.MaxEnd:
+		return foreignWALError(p.MaxEnd)
+	case lsn < p.MinEnd:
+		return lossError(lsn, p.MinEnd)
+	}
+	return nil
+}
+
+func foreignWALError(after uint64) error {
+	return fmt.Errorf("after %s, the archive has the WAL of another server than the primary: "+
+		"take a new backup, or give up all later commits with --to-lsn %[1]s", formatLSN(after))
+}
+
+func (f restoreFacts) history(t shard.Epoch) (string, error) {
+	history, ok := f.histories[t]
+	if !ok {
+		return "", unreadHistory(t)
+	}
+	return history, nil
+}
+
+// ownBackups returns the backups since the last major upgrade.
+func (f restoreFacts) ownBackups() []backup.Backup {
+	return slices.DeleteFunc(slices.Clone(f.info.Backups), func(b backup.Backup) bool {
+		return cmp.Or(b.SystemID, f.info.SystemID) != f.info.SystemID
+	})
 }
 
 // newestTimeline returns the highest timeline of which the archive has a segment or a history file.
-func newestTimeline(ctx context.Context, info backup.Info, read historyReader) (shard.Epoch, error) {
-	newest := uint32(1)
-	_, _ = fmt.Sscanf(info.NewestSegment, "%8X", &newest) // not every tool reports it
-	for _, b := range info.Backups {
-		if cmp.Or(b.SystemID, info.SystemID) == info.SystemID {
-			newest = max(newest, b.Timeline)
-		}
+func (f restoreFacts) newestTimeline() (shard.Epoch, error) {
+	newest := max(1, segmentTimeline(f.info.NewestSegment))
+	for _, b := range f.ownBackups() {
+		newest = max(newest, shard.Epoch(b.Timeline))
 	}
 	for t := newest + 1; t <= newest+maxTimelineGap; t++ {
-		if _, err := read(ctx, t); err == nil {
-			newest = t
-		} else if !errors.Is(err, backup.ErrNotFound) {
+		if history, err := f.history(t); err != nil {
 			return 0, err
+		} else if history != "" {
+			newest = t
 		}
 	}
-	return shard.Epoch(newest), nil
+	return newest, nil
 }
 
-// branchAt returns the last timeline, and its history, of the branch that was in use at a time. The zero time selects
-// the present branch.
-func branchAt(ctx context.Context, read historyReader, newest shard.Epoch, at time.Time) (source, error) {
-	for t := newest; t > 1; t-- {
-		history, err := read(ctx, uint32(t))
-		switch {
-		case errors.Is(err, backup.ErrNotFound) && t < newest, history == placeholder:
-		case err != nil:
-			return source{}, fmt.Errorf("read the history of timeline %d: %w", t, err)
-		case at.IsZero() || !lastRestore(history).After(at):
-			return source{Timeline: t, History: history}, nil
+// latestBranch returns the branch of the last primary. Only without a present branch is that the archive's newest one.
+func (f restoreFacts) latestBranch(newest shard.Epoch) (source, error) {
+	if f.present.History != "" {
+		f.present.SystemID = f.info.SystemID
+		return f.present, nil
+	}
+	limit := cmp.Or(f.present.Timeline, newest)
+	branch, err := f.branchUpTo(limit)
+	if err != nil {
+		return branch, err
+	}
+	if branch.Timeline < newest && newest <= limit && f.histories[newest] == "" {
+		return branch, fmt.Errorf("the archive lacks the history of its timeline %d: "+
+			"to give up that timeline, add --option %s=%d", newest, timelineOption, branch.Timeline)
+	}
+	backups := f.ownBackups()
+	if f.present.Timeline != 0 || len(backups) == 0 {
+		return branch, nil
+	}
+	last := backups[len(backups)-1]
+	if restored, _ := lastRestore(branch.History); !branch.descendsFrom(last) && restored.Before(last.Started) {
+		return branch, fmt.Errorf("the archive's newest timeline %d does not continue backup %s of timeline %d: "+
+			"name the timeline of the last primary with --option %s=NUMBER",
+			branch.Timeline, last.Name, last.Timeline, timelineOption)
+	}
+	return branch, nil
+}
+
+// branchUpTo returns the highest timeline that was used and archived, up to a limit.
+func (f restoreFacts) branchUpTo(limit shard.Epoch) (source, error) {
+	for t := limit; t > 1; t-- {
+		if history, err := f.history(t); err != nil || history != "" && history != placeholder {
+			return source{SystemID: f.info.SystemID, Timeline: t, History: history}, err
 		}
 	}
-	return source{Timeline: 1}, nil
+	return source{SystemID: f.info.SystemID, Timeline: 1}, nil
 }
 
-// lastRestore returns when the branch with this history began, or the zero time for the first branch.
-func lastRestore(history string) (at time.Time) {
+// branchAt goes back from the latest branch to the one that was in use at a time. The zero time selects the latest.
+func (f restoreFacts) branchAt(branch source, at time.Time) (_ source, err error) {
+	for err == nil && !at.IsZero() {
+		restored, abandoned := lastRestore(branch.History)
+		if !restored.After(at) {
+			break
+		}
+		branch, err = f.branchUpTo(min(cmp.Or(abandoned, branch.Timeline), branch.Timeline-1))
+	}
+	return branch, err
+}
+
+// useArchivedTimeline limits a plan to the newest timeline of its branch whose history the archive has, because
+// PostgreSQL reads the history from there. The file may be missing since a failover, or be that of another server.
+func (f restoreFacts) useArchivedTimeline(plan *restorePlan, latest source) error {
+	ours := branch{timeline: latest.Timeline, history: latest.History}
+	for ; plan.Timeline > 1; plan.Timeline-- {
+		t := plan.Timeline
+		if ours.end(t) == 0 {
+			continue
+		}
+		if history, err := f.history(t); err != nil {
+			return err
+		} else if slices.Equal(forks(history), forks(ours.historyOf(t))) {
+			break
+		}
+	}
+	if fork := ours.end(plan.Timeline); plan.Timeline != latest.Timeline {
+		plan.MaxEnd = min(cmp.Or(plan.MaxEnd, fork), fork)
+	}
+	return nil
+}
+
+// forks returns the positions at which the ancestors in a history file end.
+func forks(history string) (ends []shard.Position) {
+	for line := range strings.Lines(history) {
+		var ancestor shard.Epoch
+		var lsn string
+		if _, err := fmt.Sscan(line, &ancestor, &lsn); err == nil {
+			ends = append(ends, shard.Position{Epoch: ancestor, Offset: parseLSN(lsn)})
+		}
+	}
+	return ends
+}
+
+// lastRestore returns when the branch with this history began, or the zero time for the first branch. abandoned is the
+// timeline that the shard had until then, or 0 if it is unknown.
+func lastRestore(history string) (at time.Time, abandoned shard.Epoch) {
+	previous := ""
 	for line := range strings.Lines(history) {
 		if text, ok := strings.CutPrefix(line, restoreComment); ok {
 			at, _ = time.Parse(time.RFC3339, strings.TrimSpace(text)) // markRestored has written it
+			abandoned = 0
+			_, _ = fmt.Sscanf(previous, abandonedComment+"%d", &abandoned) // the line is optional
 		}
+		previous = line
 	}
-	return at
+	return at, abandoned
 }
 
 // markRestored puts the restoreComment into the history of the next timeline. A promotion starts that history with a
 // copy of its parent's file, even for timeline 1, which usually has none.
-func (s server) markRestored(parent shard.Epoch, now time.Time) error {
+func (s server) markRestored(parent, abandoned shard.Epoch, now time.Time) error {
 	path := s.path("pg_wal", historyName(parent))
 	history, err := os.ReadFile(path)
 	if err != nil && parent > 1 {
 		return err
+	}
+	if abandoned != 0 {
+		history = fmt.Appendf(history, "%s%d\n", abandonedComment, abandoned)
 	}
 	_, err = writeFile(path, string(history)+restoreComment+now.UTC().Format(time.RFC3339Nano)+"\n")
 	return err

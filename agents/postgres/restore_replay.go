@@ -76,6 +76,9 @@ func (r *restore) replay(ctx context.Context) error {
 		return fmt.Errorf("the replay has ended at %s on timeline %d, unlike on the first copy: "+
 			"all nodes must share one repository", formatLSN(end.Offset), end.Epoch)
 	}
+	if err := r.plan.checkEnd(end.Offset); err != nil {
+		return err
+	}
 	r.plan.End = end
 	if err := errors.Join(r.staged.cutWAL(end), os.Remove(r.staged.path("recovery.signal"))); err != nil {
 		return err
@@ -131,7 +134,7 @@ func (r *restore) replayTo(ctx context.Context, target restoreTarget) (end shard
 			if err != nil || exact || end.Offset == target.lsn {
 				return end, err
 			}
-		case atArchiveEnd && r.plan.continuesAfter(lastSegment, target): // the next run finds where the gap starts
+		case atArchiveEnd && r.plan.continuesAfter(lastSegment): // the next run finds where the gap starts
 			stop, atGap = stopAtLSN(parseLSN(lastRecord[1]), true /* inclusive */), true
 		case atArchiveEnd && !target.time.IsZero():
 			where := lastRecord[1]

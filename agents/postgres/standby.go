@@ -90,6 +90,8 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 func (s *standby) run(ctx context.Context) error {
 	defer s.local.close()
 	defer s.leader.close()
+	stopTrimming := s.trimWAL(ctx)
+	defer stopTrimming()
 	if s.copy.Upstream != "" {
 		var watcher sync.WaitGroup
 		defer watcher.Wait()

@@ -50,6 +50,9 @@ type state struct {
 
 	FromBackup   bool   `json:",omitempty"` // the copy was cloned from a backup, and has not been whole since
 	KeepWALBytes uint64 `json:",omitempty"` // the wal_keep_size that covers the unarchived WAL
+	// ArchivedTimeline is the highest timeline that the agent has found in the archive. The next leader gets a higher
+	// one, because another server may have written it.
+	ArchivedTimeline shard.Epoch `json:",omitempty"`
 
 	// Superseded is set if the shard was recovered without a quorum, and this data has not led since. It may have
 	// acknowledged commits that the leader lacks, even on a timeline with the same number. So it is never rewound or

@@ -19,12 +19,12 @@ import (
 // A running server hides many faults: it keeps the settings that it has loaded, and the connections that it has. The
 // faults would appear only at the next failover. So the agent keeps looking for them. An obstacle would make a takeover
 // fail, and Cairn refuses a hand-over because of it. A risk lets a takeover succeed but do harm, and only raises an
-// alert. If the server does not answer a check, the previous result stays.
+// alert. If the server does not answer a check, the previous result stays, and a warning says so after a while.
 
 // riskTopics are the warnings that set shard.Status.AtRisk.
 var riskTopics = []topic{
 	topicDisk, topicSettings, topicUnreadable, topicPassword, topicArchive, topicPeers, topicDifferences, topicStopped,
-	topicVirtualIP, topicVirtualIPSetup, topicHook,
+	topicVirtualIP, topicVirtualIPSetup, topicHook, topicRetention, topicSubscriptions, topicUnchecked,
 }
 
 // inspector runs the checks beside the task of a copy. It has its own session, so a blocked check does not delay the
@@ -51,11 +51,17 @@ func (in *instance) inspectRegularly(ctx context.Context, c shard.Copy) {
 		in.clearWarning(topicDifferences)
 		go in.serveTablespaceChecks(ctx)
 	}
+	checkedAt := time.Now()
 	for last := in.status(); wait(ctx, upkeepInterval) == nil; {
+		var err error
 		if in.state.Load().Phase == whole {
-			if err := i.inspect(ctx); err != nil {
-				in.log.Debug("cannot check whether the copy could take over", "error", err)
-			}
+			err = i.inspect(ctx)
+		}
+		if err == nil || !in.isHealthy() || in.isObserver() { // a copy that is down has another warning
+			checkedAt = time.Now()
+			in.clearWarning(topicUnchecked)
+		} else if ctx.Err() == nil && time.Since(checkedAt) > uncheckedAfter {
+			in.warn(topicUnchecked, "the agent cannot check whether a failover would work: %v", err)
 		}
 		if now := in.status(); now.Obstacle != last.Obstacle || now.AtRisk != last.AtRisk {
 			last = now
@@ -87,7 +93,8 @@ func (i *inspector) inspect(task context.Context) error {
 	if len(found) == 0 {
 		i.probeStandbys(ctx)
 	}
-	return errors.Join(i.repeatReload(ctx, conn), i.checkArchive(ctx, conn), i.recordLinkedTablespaces())
+	return errors.Join(i.repeatReload(ctx, conn), i.checkArchive(ctx, conn), i.checkSubscriptions(ctx, conn),
+		i.recordLinkedTablespaces())
 }
 
 // obstacleCheck returns why the copy could not take over, or "".
@@ -143,6 +150,26 @@ func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 		return fmt.Sprintf("less than %d MiB are free for %s: make room", fullDiskBytes>>20, wal), nil
 	}
 	return "", nil
+}
+
+// checkSubscriptions warns if a primary confirms rows to a publisher before its standbys have them. The module prevents
+// that since it has the parameter cairn.guards_workers.
+func (i *inspector) checkSubscriptions(ctx context.Context, conn *pgx.Conn) error {
+	var names []string
+	if err := conn.QueryRow(ctx, `
+		select array_agg(subname::text order by subname) from pg_subscription
+		where subenabled and lower(subsynccommit) not in ('on', 'true', 'yes', '1', 'remote_apply')
+		      and not pg_is_in_recovery() and current_setting('synchronous_standby_names') <> ''
+		      and current_setting('cairn.guards_workers', true) is null`).Scan(&names); err != nil {
+		return err
+	}
+	if len(names) == 0 {
+		i.clearWarning(topicSubscriptions)
+		return nil
+	}
+	i.warn(topicSubscriptions, "a failover may lose rows of subscription %s, because the server lacks the current "+
+		"module: run ALTER SUBSCRIPTION … SET (synchronous_commit = on)", strings.Join(names, ", "))
+	return nil
 }
 
 // repeatReload reloads the server again if its replication settings differ from the files. That happens if the files
@@ -209,7 +236,7 @@ func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Con
 	}
 	differences := slices.DeleteFunc(ours.shortfalls(theirs), func(name string) bool {
 		_, rolledOut := s.agent.document.Parameters[name] // a rollout reaches the primary last
-		return rolledOut
+		return rolledOut || name == "archive_command" && s.agent.fencesArchive()
 	})
 	s.agent.applying.Unlock()
 	var risks []string

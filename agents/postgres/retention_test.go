@@ -1,0 +1,62 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"syscall"
+	"testing"
+)
+
+func (m *machine) freeMiB() int64 {
+	var disk syscall.Statfs_t
+	m.cluster.must(syscall.Statfs(m.path("pg"), &disk))
+	return int64(disk.Bavail) * int64(disk.Bsize) >> 20
+}
+
+// The archive is down, and all disks have less room than the quarter that a standby may fill with unarchived WAL.
+func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		disk := m.ownDir("pg")
+		if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", disk)); err != nil {
+			t.Skip("SKIPPED: needs the right to mount:", err)
+		}
+		t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
+		c.must(exec.Command("chown", superuser(), disk).Run())
+		m.parameters["archive_mode"], m.parameters["archive_command"] = "on", "test ! -e "+c.dir+"/down"
+		m.start()
+	}
+	c.create()
+	old := c.healthy()
+	old.exec("create table t (v text)")
+	old.archiveAll()
+	for _, m := range c.machines { // unlike a large file, this takes no memory
+		size := fmt.Sprintf("remount,size=%dm", 2048-m.freeMiB()+200)
+		c.must(exec.Command("mount", "-o", size, m.path("pg")).Run())
+	}
+	c.must(os.WriteFile(c.dir+"/down", nil, 0o644))
+	rows := 0
+	for ; old.freeMiB() >= 32; rows++ {
+		old.writeSegments(1)
+		for _, m := range c.others(old) {
+			m.awaitValue("select count(*) from t", fmt.Sprint(rows+1))
+			c.await("room on "+m.name, func() error {
+				if free := m.freeMiB(); free < 80 {
+					return fmt.Errorf("got %d MiB, and %d MiB on the primary", free, old.freeMiB())
+				}
+				return nil
+			})
+		}
+	}
+	c.awaitProblem("no room for the WAL that the archive lacks")
+	t.Logf("free MiB: %d on the primary, %d on a standby", old.freeMiB(), c.others(old)[0].freeMiB())
+	for err := error(nil); err == nil; { // until the primary crashes
+		_, err = old.query("select pg_logical_emit_message(true, 'test', '')", "select pg_switch_wal()")
+	}
+	p := c.successor(old)
+	p.exec("insert into t values ('new')")
+	p.awaitValue("select count(*) from t", fmt.Sprint(rows+1))
+}
