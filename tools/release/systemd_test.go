@@ -75,6 +75,7 @@ func TestUnderSystemd(t *testing.T) {
 	// Up to version 0.2, a drop-in ran the node as postgres, and the node started the agent. That still works.
 	m.configurePostgres()
 	m.run(`mkdir /etc/systemd/system/cairn.service.d
+		chmod 644 /etc/cairn/postgres.yaml # as the page of that version said
 		printf '[Service]\nUser=postgres\nStateDirectory=cairn-postgres\nMemoryDenyWriteExecute=no\n' \
 			>/etc/systemd/system/cairn.service.d/postgres.conf
 		echo CAIRN_TOKEN=$(cairn token create --bootstrap) >>/etc/default/cairn
