@@ -58,6 +58,12 @@ func CheckPromotion(st *clusterpb.ShardStatus, acceptLoss bool) (best *clusterpb
 		return nil, refuse("the copies do not end with an orderly shutdown of %s, so they may lack its last writes",
 			"start it and shut it down again; if it is lost, make sure that it stays down, and add --accept-data-loss")
 	}
+	for _, c := range st.Copies { // an observer cannot lead, but it proves that the primary has written more
+		if PositionOf(c.Position).Compare(PositionOf(best.Position)) > 0 && !acceptLoss {
+			return nil, refuse("a copy that cannot lead has later writes of %s than the voting copies",
+				"start that primary, let the copies catch up, and shut it down again; or add --accept-data-loss")
+		}
+	}
 	return best, nil
 }
 

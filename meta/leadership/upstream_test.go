@@ -71,6 +71,7 @@ func TestCheckPromotion(t *testing.T) {
 		"one copy reaches the primary": {[]report{{offset: 9}, {running: true}}, true, 0},
 		"an earlier shutdown":          {[]report{{offset: 5, shutDown: true}, {offset: 9}}, false, 0},
 		"one copy saw a restart":       {[]report{{offset: 9, shutDown: true}, {offset: 9}}, false, 0},
+		"a non-voter has more":         {[]report{{offset: 5, shutDown: true}, {}, {}, {offset: 9}}, false, 0},
 		"no data":                      {[]report{{}, {}}, true, 0},
 	} {
 		st := &clusterpb.ShardStatus{Descriptor_: followingShard()}
