@@ -38,6 +38,7 @@
 #include "tcop/tcopprot.h"
 #include "tcop/utility.h"
 #include "utils/guc.h"
+#include "utils/pidfile.h"
 
 PG_MODULE_MAGIC;
 
@@ -130,6 +131,21 @@ has_lease(void)
 	return e != 0 && t.tv_sec * 1000000000ull + t.tv_nsec < words[DEADLINE] && words[EPOCHS + shard] == e;
 }
 
+/* A worker with its own handler for SIGTERM would not notice a shutdown while it waits, and would delay a hand-over. */
+static bool
+server_is_stopping(void)
+{
+	char text[4 * MAXPGPATH] = "";
+	int fd = open("postmaster.pid", O_RDONLY | O_CLOEXEC);
+	bool stopping;
+
+	if (fd < 0)
+		return false;
+	stopping = read(fd, text, sizeof(text) - 1) > 0 && strstr(text, "\n" PM_STATUS_STOPPING "\n") != NULL;
+	close(fd);
+	return stopping;
+}
+
 /* keep_waiting sleeps briefly, unless the lease is not expected any more. It adds the time to *ms. */
 static bool
 keep_waiting(uint64_t *ms)
@@ -137,7 +153,7 @@ keep_waiting(uint64_t *ms)
 	int pause = *ms < LEASE_WAIT_MS ? 1 : 20; /* hundreds of sessions may wait on a machine that is short of CPU */
 	uint64_t patience = words == NULL || RecoveryInProgress() ? 0 : words[WAIT] / 1000000;
 
-	if (*ms >= LEASE_WAIT_MS + patience)
+	if (*ms >= LEASE_WAIT_MS + patience || (!is_client && server_is_stopping()))
 		return false;
 	pg_usleep(pause * 1000L);
 	*ms += pause;
