@@ -45,6 +45,9 @@ func TestSubscriptionLosesNoRowInFailover(t *testing.T) {
 		return contains(old.exec("select bool_or(wait_event = 'SyncRep') from pg_stat_activity")+
 			publisher.exec("select bool_or(confirmed_flush_lsn >= '"+lsn+"') from pg_replication_slots"), "t")
 	})
+	old.signal("cairn-postgres\x00run", syscall.SIGSTOP) // it would kill the worker
+	old.killPostmaster()                                 // this ends the worker's wait
+	publisher.awaitValue("select bool_or(active) from pg_replication_slots", "f")
 	old.kill()
 	p := c.successor(old)
 	publisher.exec("insert into t values ('c')")

@@ -236,6 +236,9 @@ on_transaction(XactEvent event, void *arg)
 			break;
 		case XACT_EVENT_COMMIT:
 		case XACT_EVENT_PREPARE:
+			/* The death of the postmaster ends the wait for the standbys. A worker would go on, and confirm the commit. */
+			if (committing && !is_client && !PostmasterIsAliveInternal())
+				_exit(1);
 			/* Without synchronous standbys, a commit counts only if the lease outlasted it. It cannot fail any more, so the client gets no answer. */
 			if (committing && !commits_need_standbys() && !await_lease())
 			{
