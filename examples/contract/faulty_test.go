@@ -116,6 +116,11 @@ type database struct {
 }
 
 func startDatabase(t *testing.T, size int) *database {
+	return startWrapped(t, size, func(f *faulty) shard.Storage { return f })
+}
+
+// startWrapped lets a test add optional interfaces to the storages.
+func startWrapped(t *testing.T, size int, wrap func(*faulty) shard.Storage) *database {
 	d := &database{storages: map[*node]*faulty{}}
 	d.cluster = newCluster(t, size, func(n *node) (shard.Storage, func()) {
 		db, err := shardkv.Open(filepath.Join(n.dir, "data"))
@@ -128,7 +133,7 @@ func startDatabase(t *testing.T, size int) *database {
 		}
 		go db.Serve(l)
 		d.storages[n] = &faulty{DB: db}
-		return d.storages[n], func() { _ = db.Close() }
+		return wrap(d.storages[n]), func() { _ = db.Close() }
 	})
 	return d
 }
@@ -136,12 +141,17 @@ func startDatabase(t *testing.T, size int) *database {
 // newDatabase returns a database whose only key has the value "first".
 func newDatabase(t *testing.T, size int, g client.ShardGroupOptions) *database {
 	d := startDatabase(t, size)
+	d.fill(g)
+	return d
+}
+
+// fill creates the group, and writes the first value.
+func (d *database) fill(g client.ShardGroupOptions) {
 	d.create(g)
 	d.use(func(kv *shardkv.Client) {
 		d.await("a write succeeds", func() bool { return kv.Put(d.ctx, "key", []byte("first")) == nil })
 	})
 	d.awaitReplicated()
-	return d
 }
 
 func (d *database) use(f func(*shardkv.Client)) {

@@ -217,9 +217,12 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	c.policy, c.replacing = f.Policy, isReplacing(f.Descriptor)
 	s.updateBackups(c)
 	c.mu.Unlock()
-	if !isWitness && len(s.overlapping(c)) == 0 {
+	// Transfer and Fence lead away from a storage that has failed, so they must not depend on its answer.
+	if !isWitness && len(s.overlapping(c)) == 0 && next.Action != leadership.Transfer {
+		err := c.setPaused(ctx, view.Descriptor.Shard.Paused)
+		findsSuccessor := next.Action == leadership.Fence && !view.Descriptor.Shard.Paused
 		// A detached agent needs no retry, because it wakes its copies when it attaches.
-		if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) {
+		if err != nil && !errors.Is(err, errDetached) && !findsSuccessor {
 			return false, err
 		}
 	}

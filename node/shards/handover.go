@@ -2,6 +2,7 @@ package shards
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -41,7 +42,7 @@ func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 	return s.requestHandOver(id, to, false /* forced */)
 }
 
-// ForceHandOver is like HandOver, but ignores obstacles. The storage can still refuse.
+// ForceHandOver is like HandOver, but ignores obstacles. The storage can still refuse, but see failOverIfForced.
 func (s *Shards) ForceHandOver(id base.RangeID, to base.ReplicaID) {
 	s.requestHandOver(id, to, true /* forced */)
 }
@@ -69,6 +70,8 @@ func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool
 	start := st.Role == raftgroup.Leader && c.handOver.successor() == 0 && !time.Now().Before(c.handOver.retryAt)
 	if start {
 		c.handOver.target, c.handOver.until, c.handOver.forced = to, time.Now().Add(handOverTimeout), forced
+	} else if forced && c.handOver.successor() == to {
+		c.handOver.forced = true
 	}
 	c.mu.Unlock()
 	if start {
@@ -82,7 +85,7 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	d := f.Descriptor
 	epoch, to := shard.Epoch(d.ShardLeader.Epoch), s.member(c, d, desc.Replica(d, step.To))
 	// An obstacle may also appear during the preparation, which can take a minute.
-	if s.cancelIfUnfit(c, f, step.To) || !s.prepareYield(ctx, c, epoch, to) || s.cancelIfUnfit(c, f, step.To) {
+	if s.cancelIfUnfit(c, f, step.To) || !s.prepareYield(ctx, c, f, to) || s.cancelIfUnfit(c, f, step.To) {
 		return nil
 	}
 	s.store.KeepAwake(c.id) // wake the range now, while the copy still serves clients
@@ -132,7 +135,7 @@ func (s *Shards) cancelIfUnfit(c *localCopy, f leadership.Facts, to base.Replica
 // prepareYield lets the storage do the slow part of a hand-over. That time does not count against the deadline of the
 // hand-over. If the storage refuses, prepareYield pauses before it cancels the hand-over. Otherwise the requester would
 // retry in a tight loop.
-func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, to shard.Member) (ok bool) {
+func (s *Shards) prepareYield(ctx context.Context, c *localCopy, f leadership.Facts, to shard.Member) (ok bool) {
 	supervisor, ok := c.group.Storage.(shard.Supervisor)
 	if !ok {
 		return true
@@ -140,7 +143,10 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 	call, cancel := context.WithTimeout(ctx, prepareTimeout)
 	defer cancel()
 	c.updateUnlessRestarted(func() { c.handOver.until = time.Now().Add(prepareTimeout) })
-	err := supervisor.PrepareYield(call, c.shard, e, to)
+	err := supervisor.PrepareYield(call, c.shard, shard.Epoch(f.Descriptor.ShardLeader.Epoch), to)
+	if err != nil && s.failOverIfForced(ctx, c, f, err) {
+		return false
+	}
 	if reason := reasonOf(err); ctx.Err() == nil && reason != c.handOver.refusal {
 		if c.handOver.refusal = reason; err != nil {
 			s.recordEvent(c.shardName, &eventpb.Event{
@@ -161,6 +167,30 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 		c.handOver.target = 0
 	}
 	return err == nil
+}
+
+// failOverIfForced is called when the leader's storage has failed a call that precedes Yield. If the hand-over is
+// forced, and the reports blame the leader's copy and not the successor's, it ends the epoch and returns true. The
+// successor then starts an ordinary election, which needs no answer from this storage.
+func (s *Shards) failOverIfForced(ctx context.Context, c *localCopy, f leadership.Facts, cause error) bool {
+	if errors.Is(ctx.Err(), context.Canceled) || f.Descriptor.Shard.Paused || leadership.DatabaseElects(f.Descriptor) {
+		return false
+	}
+	c.mu.Lock()
+	id := c.handOver.target
+	to := desc.Replica(f.Descriptor, id)
+	// The request may have expired during the call.
+	forced := c.handOver.forced && (f.Successor != 0 || c.handOver.successor() != 0)
+	proceed := forced && c.status.Obstacle != "" && to != nil && desc.CanLead(f.Descriptor, to) &&
+		!slices.Contains(f.Down, id) && follower(&c.status, to).CaughtUp && c.peerObstacles[id].reason == ""
+	if proceed {
+		c.handOver.until = time.Now().Add(handOverTimeout)
+	}
+	c.mu.Unlock()
+	if proceed {
+		s.onFailed(c, "a forced transfer has ended the epoch, because the copy cannot hand over: "+reasonOf(cause))
+	}
+	return proceed
 }
 
 // acquireSlot limits the number of concurrent hand-overs. A shard serves no clients during its hand-over, and too many

@@ -54,6 +54,8 @@ const (
 	// several syncs. The leader adds the time of transferRoundTrips network round trips.
 	transferRetry      = 500 * time.Millisecond
 	transferRoundTrips = 4
+	// loanPoll is the interval at which a leader looks for the end of a revoked loan. It adds to a failover.
+	loanPoll = 5 * time.Millisecond
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
 	// leaveTimeout limits a request to leave the in-sync set, and the time for which a stopping node waits for the

@@ -254,6 +254,7 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) 
 	}
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
 	failed := c.started && st.Failure != ""
+	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
 	c.status, c.statusAt, c.started = st, requestedAt, c.started && !failed
 	rebuilding := c.started && !st.Held.Whole
 	mustLeave := rebuilding && !c.rebuilding && c.mayLeave

@@ -208,6 +208,7 @@ func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, 
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if err := c.group.Storage.Confirm(ctx, goal); err != nil {
+		s.failOverIfForced(ctx, c, f, err)
 		return fmt.Errorf("the storage has not confirmed the members: %s", reasonOf(err))
 	}
 	c.updateUnlessRestarted(func() { c.core.OnConfirmed(step.Epoch, goal.Generation) })
@@ -239,6 +240,15 @@ func (c *localCopy) setPaused(ctx context.Context, paused bool) error {
 // transfer transfers the leadership of the range, and waits for the change of role that cancels ctx.
 func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Step) {
 	s.cfg.Logger.Debug("transferring leadership", "shard", c.shardName, "to", step.To, "reason", step.Reason)
+	// The replica ignores the request while its lease is lent, and the next attempt would go to another voter. A loan
+	// that was revoked ends with the agent's next answer, or else at its deadline.
+	for c.serving.Load() == nil && s.store.LentUntil(c.id) > s.store.Now() {
+		select {
+		case <-time.After(loanPoll):
+		case <-ctx.Done():
+			return
+		}
+	}
 	s.store.Transfer(c.id, step.To)
 	c.updateUnlessRestarted(func() { c.core.OnTransfer(step.Epoch) })
 	select {
