@@ -36,8 +36,10 @@ type Config struct {
 
 // Storage implements shard.Storage. It runs one etcd server for each copy.
 type Storage struct {
-	cfg     Config
-	mu      sync.Mutex
+	cfg       Config
+	following sync.Mutex // serializes Follow, and the deletion in Drop
+
+	mu      sync.Mutex // never held during I/O, so that Status answers while a disk hangs
 	servers map[shard.ID]*server
 }
 
@@ -78,10 +80,13 @@ func Open(cfg Config) (*Storage, error) {
 // Close stops the servers.
 func (s *Storage) Close() {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, srv := range s.servers {
-		srv.stop()
+	all := slices.Collect(maps.Values(s.servers))
+	s.mu.Unlock()
+	var wg sync.WaitGroup
+	for _, srv := range all {
+		wg.Go(srv.stop) // a server that hangs must not keep the others from passing on their leadership
 	}
+	wg.Wait()
 }
 
 // Fence implements shard.Storage.
@@ -98,9 +103,9 @@ func (s *Storage) Follow(_ context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if srv := s.servers[c.ID]; srv != nil {
+	s.following.Lock()
+	defer s.following.Unlock()
+	if srv, err := s.server(c.ID); err == nil {
 		return srv.follow(p, c.Notify)
 	}
 	if err := p.Self.checkPorts(); err != nil {
@@ -115,6 +120,8 @@ func (s *Storage) Follow(_ context.Context, c shard.Copy) error {
 	if err := srv.follow(p, c.Notify); err != nil {
 		return err
 	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	s.servers[c.ID], srv.memberUnused = srv, !c.Lost
 	srv.start()
 	return nil
@@ -171,6 +178,8 @@ func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 		}
 		srv.stop()
 	}
+	s.following.Lock()
+	defer s.following.Unlock()
 	s.mu.Lock()
 	delete(s.servers, id)
 	s.mu.Unlock()

@@ -16,6 +16,8 @@ const (
 	// statusTimeout is how long a server may take to report its status before it counts as down. The timeout is short,
 	// because etcd serves the status from memory.
 	statusTimeout = time.Second
+	// maxSilentPolls is the number of such time-outs in a row that cause a warning. A start takes less time.
+	maxSilentPolls = 4
 	// requestTimeout limits a request that needs a quorum. etcd drops proposals silently during an election, or during
 	// another change of members.
 	requestTimeout = 3 * time.Second

@@ -36,12 +36,15 @@ type server struct {
 	membershipMu sync.Mutex // held while the leader changes members
 	confirmed    placement  // from the last call of Confirm; the leader changes members only towards this placement
 
-	mu        sync.Mutex
-	placement placement // from the last call of Follow
-	voters    int       // the number of voters that the local member last reported, or 0 if unknown
-	status    shard.Status
-	failure   string // why etcd last exited
-	notify    func()
+	saving sync.Mutex // serializes save
+
+	mu          sync.Mutex // never held during I/O
+	silentPolls int        // the polls in a row that the running etcd has not answered
+	placement   placement  // from the last call of Follow
+	voters      int        // the number of voters that the local member last reported, or 0 if unknown
+	status      shard.Status
+	failure     string // why etcd last exited
+	notify      func()
 }
 
 var errDataLost = errors.New("the data directory has disappeared")
@@ -146,7 +149,7 @@ func (s *server) run(ctx context.Context, flags []string) {
 	wg.Wait()
 	err := context.Cause(running)
 	s.update(func(st *shard.Status) {
-		s.failure = ""
+		s.failure, s.silentPolls, st.Warnings = "", 0, nil
 		st.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
 		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
 			s.log.Warn("etcd has stopped", "reason", err)
@@ -157,11 +160,10 @@ func (s *server) run(ctx context.Context, flags []string) {
 }
 
 func (s *server) exec(ctx context.Context, flags []string) error {
-	s.mu.Lock()
+	p := s.currentPlacement()
+	self, name := p.Self, p.name()
 	// Save the placement again, because the whole directory may have disappeared.
-	self, name, err := s.placement.Self, s.placement.name(), s.save()
-	s.mu.Unlock()
-	if err != nil {
+	if err := s.save(); err != nil {
 		return err
 	}
 	log, err := os.OpenFile(s.path("etcd.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
@@ -193,7 +195,13 @@ func (s *server) poll(ctx context.Context) error {
 	p := s.currentPlacement()
 	own, err := statusOf(ctx, p.Self)
 	if err != nil {
-		s.update(func(st *shard.Status) { st.Leader, st.Followers = 0, nil })
+		s.update(func(st *shard.Status) {
+			st.Leader, st.Followers = 0, nil
+			s.silentPolls++
+			if s.silentPolls >= maxSilentPolls {
+				st.Warnings = []string{"etcd runs, but does not answer: check its disk, and " + s.path("etcd.log")}
+			}
+		})
 		return nil
 	}
 	if !s.hasData() { // etcd would continue to acknowledge writes to deleted files
@@ -206,6 +214,7 @@ func (s *server) poll(ctx context.Context) error {
 	leads := own.Leader == own.Header.MemberId
 	s.update(func(st *shard.Status) {
 		st.Leader, st.Term, st.Bytes = 0, shard.Epoch(own.RaftTerm), own.DbSize
+		s.silentPolls = 0
 		st.Warnings = own.Errors // such as the alarm NOSPACE, during which etcd answers but refuses all writes
 		st.Held = shard.Held{Position: shard.Position{Epoch: st.Term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {
@@ -266,6 +275,13 @@ func (s *server) leave(ctx context.Context) error {
 }
 
 func (s *server) follow(p placement, notify func()) error {
+	if err := s.setPlacement(p, notify); err != nil {
+		return err
+	}
+	return s.save()
+}
+
+func (s *server) setPlacement(p placement, notify func()) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch old := s.placement; {
@@ -278,7 +294,7 @@ func (s *server) follow(p placement, notify func()) error {
 		return fmt.Errorf("generation %d is outdated", p.Generation)
 	}
 	s.placement, s.notify, s.status.Failure, s.status.Held.Missing = p, notify, "", false
-	return s.save()
+	return nil
 }
 
 func (s *server) currentPlacement() placement {
@@ -298,8 +314,10 @@ func (s *server) update(f func(*shard.Status)) {
 	}
 }
 
-// save replaces the stored placement atomically. s.mu is held.
+// save replaces the stored placement atomically.
 func (s *server) save() error {
+	s.saving.Lock()
+	defer s.saving.Unlock()
 	if err := os.MkdirAll(s.dir, 0o700); err != nil {
 		return err
 	}
@@ -307,7 +325,7 @@ func (s *server) save() error {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(json.NewEncoder(f).Encode(s.placement), f.Sync(), f.Close()); err != nil {
+	if err := errors.Join(json.NewEncoder(f).Encode(s.currentPlacement()), f.Sync(), f.Close()); err != nil {
 		return err
 	}
 	return os.Rename(f.Name(), s.path("placement.json"))
