@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/membership"
 )
 
 // listen opens the listeners.
@@ -16,6 +17,9 @@ func (n *Node) listen(ctx context.Context) (err error) {
 		if n.listener, err = lc.Listen(ctx, "tcp", n.cfg.Listen); err != nil {
 			return base.SettingErrorf("cannot listen on %s: %w: give another {listen}, or stop what uses it",
 				n.cfg.Listen, err)
+		}
+		if err := checkLoopback(ctx, &n.cfg, n.listener.Addr()); err != nil {
+			return err
 		}
 	}
 	n.keyspaceByPort = make(map[int]string)
@@ -29,6 +33,21 @@ func (n *Node) listen(ctx context.Context) (err error) {
 		n.keyspaceListeners = append(n.keyspaceListeners, l)
 		n.keyspaceByPort[l.Addr().(*net.TCPAddr).Port] = name
 	}
+	return nil
+}
+
+// checkLoopback notices that the name in cfg.Listen has resolved to a loopback address, as a machine's own name does
+// on Debian. That is an error if the node is to join other machines. Otherwise it may be intended.
+func checkLoopback(ctx context.Context, cfg *Config, bound net.Addr) error {
+	if membership.IsLoopback(cfg.Listen) || !membership.IsLoopback(bound.String()) {
+		return nil
+	}
+	if other := membership.FindRemote(ctx, cfg.Join); other != "" && cfg.Advertise == cfg.Listen {
+		return base.SettingErrorf("%s resolves to %s on this machine, which %s cannot reach: "+
+			"correct /etc/hosts, or set {advertise} %[1]s and {listen} :PORT", cfg.Listen, bound, other)
+	}
+	cfg.Logger.Warn("other machines cannot reach this node, because its name resolves to a loopback address",
+		"listen", cfg.Listen, "address", bound, "remedy", "correct /etc/hosts, or listen on :PORT")
 	return nil
 }
 

@@ -116,6 +116,23 @@ func CheckAdvertised(advertise string, sources []string) error {
 	return nil
 }
 
+// FindRemote returns an element of --join that resolves to an address other than a loopback address, or "".
+func FindRemote(ctx context.Context, sources []string) string {
+	for _, text := range sources {
+		s, err := parseSource(text)
+		if err != nil {
+			continue // CheckSources reports it
+		} else if s.name == "" {
+			s.name, s.port, _ = net.SplitHostPort(text)
+		}
+		addresses, _ := lookup(ctx, net.DefaultResolver, lookupTimeout, s) // the Joiner reports an unknown name
+		if slices.ContainsFunc(addresses, func(a string) bool { return !IsLoopback(a) }) {
+			return text
+		}
+	}
+	return ""
+}
+
 // IsLoopback reports whether only this machine can reach a HOST:PORT.
 func IsLoopback(address string) bool {
 	host, _, err := net.SplitHostPort(address)
