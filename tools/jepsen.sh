@@ -31,6 +31,7 @@ define endurance --for 1h --endurance --pause 20ms --database agent --nodes 4 --
 
 define postgres-faults --for 300s "${postgres[@]}" --nemesis postgres,kill-all,pause-all --min-operations 200000
 define postgres-pairs --for 200s "${postgres[@]}" --nemesis postgres --mix
+define postgres-hang --for 60s "${postgres[@]}" --nemesis pg-disk-hang
 define postgres-admin --for 120s "${postgres[@]}" --nemesis none --busy-admin
 define postgres-admin-faults --for 220s "${postgres[@]}" --nemesis postgres --busy-admin
 

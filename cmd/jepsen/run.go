@@ -256,6 +256,9 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[j
 	if database != jepsen.Postgres {
 		missing[jepsen.PostgresServers] = "needs --database postgres"
 	}
+	if !slices.Contains(f.nemeses, "pg-disk-hang") {
+		missing[jepsen.BlockDevices] = "runs only if --nemesis names it, because it needs slower disks"
+	}
 	if f.splits.Partition == "" {
 		missing[jepsen.Cuts] = "needs --splits"
 	}
@@ -342,6 +345,9 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 		BusyAdmin:  f.busyAdmin,
 		Logger:     f.logger,
 	}
+	cfg.BlockDevices = slices.ContainsFunc(o.Nemeses, func(n jepsen.Nemesis) bool {
+		return slices.Contains(n.Needs, jepsen.BlockDevices)
+	})
 	if f.scenario != nil {
 		if err := f.scenario.Apply(&cfg, &o); err != nil {
 			return nil, err

@@ -20,6 +20,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
 	{layer: 0, packages: []string{"internal/base"}},
 	{layer: 0, packages: []string{"internal/memory", "internal/openfiles", "internal/platform"}},
+	{layer: 1, packages: []string{"internal/loopdisk"}},
 	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
 	{layer: 1, packages: []string{"shard"}, sees: []string{"api"}},
@@ -146,6 +147,7 @@ func ruleLayers(t *tree) (found []finding) {
 			case toEntry == entry:
 			case s.test && dir == "internal/freeport": // any test may reserve ports
 			case s.test && dir == "internal/previous": // or run the previous version
+			case s.test && dir == "internal/loopdisk": // or let a disk hang
 			case s.test && dir == "." && isExample: // an example needs a node to run against
 			case to == layer && !underAny(dir, sameLayer[entry]):
 				found = append(found,

@@ -7,6 +7,8 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+
+	"github.com/cairndb/cairn/internal/loopdisk"
 )
 
 // Namespaces is the capability to create one network namespace per node, connected by a bridge. The nemeses that
@@ -31,6 +33,9 @@ func MissingCapabilities() map[Capability]string {
 	}
 	if err := findPostgres(); err != nil {
 		missing[PostgresServers] = err.Error()
+	}
+	if err := loopdisk.Check(); err != nil {
+		missing[BlockDevices] = err.Error()
 	}
 	return missing
 }

@@ -35,6 +35,8 @@ type Config struct {
 	Flaw     Flaw
 	// BusyAdmin simulates a database administrator who locks catalogs and makes mistakes. Database must be Postgres.
 	BusyAdmin bool
+	// BlockDevices puts the disks of PostgreSQL on devices that can hang, instead of in memory.
+	BlockDevices bool
 	// Endurance makes Run an endurance run: see docs/contributing/endurance.md. Database must be Agent or empty.
 	Endurance bool
 	// SmallDisks puts each store on a small file system, which needs root. Database must be empty.

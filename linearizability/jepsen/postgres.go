@@ -26,6 +26,9 @@ import (
 // PostgresServers is the capability of a run with PostgreSQL.
 const PostgresServers Capability = "postgres"
 
+// BlockDevices is the capability of a run with Config.BlockDevices.
+const BlockDevices Capability = "block-devices"
+
 // Flaw weakens PostgreSQL on purpose, to show that the checkers notice. The zero value means none.
 type Flaw string
 
@@ -100,9 +103,7 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 			n.args = append(n.args, "--support-duration", adminLease.String())
 		}
 		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
-		err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755),
-			m.tmpfs().mount(0 /* flags */, diskBytes))
-		if err != nil {
+		if err := errors.Join(os.WriteFile(file, text, 0o644), m.createDisk(cfg.BlockDevices)); err != nil {
 			return err
 		}
 	}

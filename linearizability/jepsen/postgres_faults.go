@@ -70,6 +70,13 @@ func postgresNemeses() []Nemesis {
 			Needs: []Capability{PostgresServers, Witnesses},
 			Begin: survived("pg-cut-port", cutPostgresPorts),
 		},
+		{
+			Name:  "pg-disk-hang",
+			Class: diskClass,
+			About: "the block device under a primary and its agent hangs",
+			Needs: []Capability{PostgresServers, BlockDevices},
+			Begin: hangDisk,
+		},
 	}
 }
 
@@ -169,6 +176,30 @@ func cutPostgresPorts(ctx context.Context, c *Cluster, r *base.Rand) (string, he
 	return what, heal, errors.Join(err, changeRules("add"))
 }
 
+// hungDiskTimeout is the time within which docs/reference/postgres.md promises a new primary.
+const hungDiskTimeout = 35 * time.Second
+
+// hangDisk lets the device of a primary hang at least until all shards accept writes again.
+func hangDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+	chosen, err := leader(ctx, c, r)
+	if err != nil {
+		return "", nil, err
+	}
+	resume, err := c.Nodes[chosen[0]].machine.device().Hang()
+	if err != nil {
+		return "", nil, err
+	}
+	what := "hung the disk of " + c.names(chosen)
+	if c.isOnlyNemesis() && !c.config.Topology.needsAllCopies() {
+		soon, cancel := c.withTimeout(ctx, hungDiskTimeout)
+		defer cancel()
+		if err := c.group.waitServing(soon, c.group.shards); err != nil {
+			c.recordViolation("shards with a majority serve", "%s; %s later %v", what, hungDiskTimeout, err)
+		}
+	}
+	return what, func(context.Context) error { return resume() }, nil
+}
+
 // maxSpareSegments exceeds the number of WAL segments that a server has allocated in advance.
 const maxSpareSegments = 16
 
@@ -176,9 +207,10 @@ const maxSpareSegments = 16
 // skips to the next segment until a postmaster has exited.
 func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
-	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return n.machine.tmpfs().free() }
 	before, err := n.machine.pids(rolePostmaster)
-	if err = errors.Join(err, n.machine.tmpfs().fill()); err != nil || !c.isOnlyNemesis() {
+	free, fillErr := n.machine.fillDisk()
+	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return free() }
+	if err = errors.Join(err, fillErr); err != nil || !c.isOnlyNemesis() {
 		return what, heal, err
 	}
 	for range maxSpareSegments {

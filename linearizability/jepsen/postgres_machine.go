@@ -10,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/cairndb/cairn/internal/loopdisk"
 )
 
 // machine is the part of a node that outlives its Cairn process: the PostgreSQL agent, the servers, and their disk.
@@ -17,6 +19,7 @@ import (
 type machine struct {
 	namespace string
 	disk      string // mount point of the agent's directory
+	onDevice  bool   // the disk is on a block device, not in memory
 }
 
 // role is a set of kinds of processes on a machine.
@@ -51,6 +54,7 @@ func (n *network) removeMachines() (err error) {
 		err = errors.Join(err, m.end(roleAny, syscall.SIGKILL))
 		// The disk may not be mounted. If it stays mounted, RemoveAll reports an error.
 		_ = syscall.Unmount(m.disk, syscall.MNT_DETACH)
+		_ = m.device().Unmount()
 	}
 	return errors.Join(err, os.RemoveAll(n.sharedDir()))
 }
@@ -129,3 +133,24 @@ func (m *machine) remove(pattern string) error {
 }
 
 func (m *machine) tmpfs() tmpfs { return tmpfs{m.disk, diskBytes} }
+
+func (m *machine) device() loopdisk.Disk {
+	return loopdisk.Disk{Dir: m.disk, Scratch: m.disk + "-device"}
+}
+
+func (m *machine) createDisk(onDevice bool) error {
+	m.onDevice = onDevice
+	if onDevice {
+		return m.device().Mount(diskBytes)
+	}
+	return errors.Join(os.Mkdir(m.disk, 0o755), m.tmpfs().mount(0 /* flags */, diskBytes))
+}
+
+// fillDisk leaves no free space, and returns the function that undoes that. A block device keeps its size.
+func (m *machine) fillDisk() (free func() error, _ error) {
+	disk := m.tmpfs()
+	if m.onDevice {
+		return func() error { return os.RemoveAll(disk.ballast()) }, disk.allocateRest()
+	}
+	return disk.free, disk.fill()
+}

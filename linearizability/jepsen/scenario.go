@@ -201,6 +201,7 @@ func (s *Scenario) missingCapabilities() map[Capability]string {
 		NoDatabase:      s.Database == "",
 		Shards:          s.Database != "" && s.Database != Postgres,
 		PostgresServers: s.Database == Postgres,
+		BlockDevices:    false,
 		Virtual:         s.Database != Postgres,
 		Agents:          s.Database == Agent || s.Database == Mixed,
 		Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
