@@ -31,6 +31,8 @@
 //	yield.go      hand over
 //	primary.go    watch a primary and its lease
 //	health.go     tell a server that hangs from one that is busy or locked
+//	disk.go       notice a disk that hangs; login_probe.go and loopback.go notice that clients cannot get in
+//	status.go     report a copy to Cairn
 //	patience.go   wait for steps that take long with much data
 //	standby.go    keep a standby streaming
 //	upstream.go   follow a foreign primary
@@ -220,6 +222,7 @@ func (a *Agent) Close(ctx context.Context) error {
 		wg.Go(func() {
 			errs[i] = in.runExclusive(ctx, func() error { return in.close(ctx) })
 			in.router.close()
+			in.disks.stop()
 		})
 	}
 	wg.Wait()
@@ -233,12 +236,16 @@ func (a *Agent) Supports(c shard.Capability) bool {
 
 // Fence implements shard.Storage. To find its position, a copy may have to start its server and replay WAL. If the call
 // times out, the server continues, and a later call gets the answer.
-func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (held shard.Held, err error) {
-	err = a.call(ctx, id, e, func(in *instance) error {
+func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+	var held shard.Held
+	err := a.call(ctx, id, e, func(ctx context.Context, in *instance) (err error) {
 		held, err = in.fence(ctx, e)
-		return err
+		return cmp.Or(err, in.disks.check()) // if only the disk of the WAL hangs, the copy answers, but cannot lead
 	})
-	return held, err
+	if err != nil {
+		return shard.Held{}, err
+	}
+	return held, nil
 }
 
 // Follow implements shard.Storage.
@@ -248,46 +255,53 @@ func (a *Agent) Follow(ctx context.Context, c shard.Copy) error {
 	} else if c.History == 0 {
 		return errors.New("PostgreSQL does not elect its leaders: create the group with --storage postgres")
 	}
-	return a.call(ctx, c.ID, c.Epoch, func(in *instance) error { return in.follow(ctx, c) })
+	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, in *instance) error { return in.follow(ctx, c) })
 }
 
 // Lead implements shard.Storage.
 func (a *Agent) Lead(ctx context.Context, c shard.Copy) error {
-	return a.call(ctx, c.ID, c.Epoch, func(in *instance) error { return in.lead(ctx, c) })
+	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, in *instance) error { return in.lead(ctx, c) })
 }
 
 // Confirm implements shard.Storage.
 func (a *Agent) Confirm(ctx context.Context, c shard.Copy) error {
-	return a.callPrimary(ctx, c.ID, c.Epoch, func(p *primary) error { return p.confirm(ctx, c) })
+	return a.callPrimary(ctx, c.ID, c.Epoch, func(ctx context.Context, p *primary) error { return p.confirm(ctx, c) })
 }
 
 // PrepareYield implements shard.Supervisor.
 func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
-	var router *router
-	err := a.callPrimary(ctx, id, e, func(p *primary) error {
-		router = p.instance.router
-		return p.prepareYield(ctx, to)
+	in, err := a.instance(id)
+	if err != nil {
+		return err
+	}
+	// Give up sooner than other calls, because a forced transfer waits for this error.
+	err = in.disks.abandonAfter(ctx, in.unresponsiveAfter(), func(ctx context.Context) error {
+		return a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary) error { return p.prepareYield(ctx, to) })
 	})
 	if err == nil {
-		router.announceSwitchover(ctx) // outside callPrimary, so that Fence does not wait for the hook
+		in.router.announceSwitchover(ctx) // outside callPrimary, so that Fence does not wait for the hook
 	}
 	return err
 }
 
 // Yield implements shard.Storage. It shuts the server down, so the hand-over cannot be cancelled: if Yield fails, the
 // next Lead fails too, and the epoch ends.
-func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (at shard.Position, err error) {
-	err = a.callPrimary(ctx, id, e, func(p *primary) error {
+func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
+	var at shard.Position
+	err := a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary) (err error) {
 		at, err = p.yield(ctx, to)
 		return err
 	})
-	return at, err
+	if err != nil {
+		return shard.Position{}, err
+	}
+	return at, nil
 }
 
 // SetPaused implements shard.Supervisor.
 func (a *Agent) SetPaused(_ context.Context, id shard.ID, paused bool) error {
 	in, err := a.instance(id)
-	if err != nil {
+	if err != nil || in.state.Load().Paused == paused { // update would wait for any write that hangs
 		return err
 	}
 	return in.update(func(s *state) { s.Paused = paused })
@@ -326,28 +340,33 @@ func (a *Agent) LimitCopying(_ context.Context, bytesPerSecond int64) error {
 }
 
 // call runs f, serialized with all other calls for the copy. It fails if the copy was released, or has accepted an
-// epoch after e.
-func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(*instance) error) error {
+// epoch after e. If the disk hangs, it fails while f is still running: see abandonAfter.
+func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *instance) error) error {
 	in, err := a.instance(id)
 	if err != nil {
 		return err
 	}
+	in.disks.start(in)
 	in.interruptPromotion(e)
-	return in.runExclusive(ctx, func() error {
-		switch st := in.state.Load(); {
-		case st.Released:
-			return errReleased
-		case e < st.Epoch:
-			return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, in.dir, st.Epoch)
-		}
-		return f(in)
+	return in.disks.abandonAfter(ctx, diskPatience(&a.cfg, in.primary.Load()), func(ctx context.Context) error {
+		return in.runExclusive(ctx, func() error {
+			switch st := in.state.Load(); {
+			case st.Released:
+				return errReleased
+			case e < st.Epoch:
+				return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, in.dir, st.Epoch)
+			}
+			return f(ctx, in)
+		})
 	})
 }
 
-func (a *Agent) callPrimary(ctx context.Context, id shard.ID, e shard.Epoch, f func(*primary) error) error {
-	return a.call(ctx, id, e, func(in *instance) error {
+func (a *Agent) callPrimary(
+	ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *primary) error,
+) error {
+	return a.call(ctx, id, e, func(ctx context.Context, in *instance) error {
 		if p := in.primary.Load(); p != nil && p.epoch == e && p.established.Load() {
-			return f(p)
+			return f(ctx, p)
 		}
 		return fmt.Errorf("the server does not lead at epoch %d", e)
 	})

@@ -408,6 +408,14 @@ func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
 	if wal, err := os.ReadFile(saved[len(saved)-1]); err != nil || !strings.Contains(string(wal), "acknowledged") {
 		t.Errorf("%s lacks the lost row (error %v)", saved[len(saved)-1], err)
 	}
+
+	c.must(os.RemoveAll(old.path("pg/0/set-aside")))
+	old.stopCairn(syscall.SIGTERM)
+	old.start()
+	c.transfer(old)
+	if got := strings.Count(old.read("cairn.log"), "set aside: "); got != 1 {
+		t.Errorf("the node has reported the deleted WAL %d times, want once", got)
+	}
 }
 
 // A leader that Cairn has chosen but never promoted leaves a gap in the timelines.

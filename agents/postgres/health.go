@@ -22,10 +22,12 @@ import (
 //
 //   - its postmaster accepts no connections (watchPostmaster), or
 //   - the agent's queries time out, no lock explains that, and the server makes no progress (timeoutSnapshot), or
-//   - its commits wait for a write of the WAL that does not end (checkWAL).
+//   - its commits wait for a write of the WAL that does not end (checkWAL), or
+//   - its disk hangs (disk.go), or
+//   - it refuses every login, and its standbys do not (login_probe.go).
 //
-// An error from the server counts as an answer. It shows that the server is alive, and that the agent merely lacks
-// something, such as a connection slot.
+// Any other error from the server counts as an answer. It shows that the server is alive, and that the agent merely
+// lacks something, such as a connection slot.
 
 // unresponsiveAfter returns how long the server may fail to answer. For a primary, the group's failover_after is added.
 func (in *instance) unresponsiveAfter() time.Duration {
@@ -165,7 +167,7 @@ func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) er
 	if p.walStall += tick; !waits || p.instance.state.Load().Paused {
 		p.walStall = 0
 	}
-	if limit := busyFactor*p.instance.agent.cfg.UnresponsiveAfter + p.failoverAfter(); p.walStall >= limit {
+	if limit := diskPatience(&p.instance.agent.cfg, p); p.walStall >= limit {
 		return fmt.Errorf("%w for %s: check its disk", errWALStalled, limit)
 	}
 	return nil

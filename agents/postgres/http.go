@@ -19,7 +19,8 @@ type Report struct {
 	Shard shard.ID `json:"shard"`
 	Port  int      `json:"port"`
 	// State is primary, standby (it streams from the leader), observer (likewise, but it never leads), promoting,
-	// connecting, cloning, rewinding, fenced, unresponsive (it accepts no connections), stopped or released.
+	// connecting, cloning, rewinding, fenced, unresponsive (it accepts no connections or logins, or its disk hangs),
+	// stopped or released.
 	State    string   `json:"state"`
 	Epoch    uint64   `json:"epoch"`
 	Timeline uint64   `json:"timeline"`
@@ -66,10 +67,15 @@ func (in *instance) report() Report {
 	if st.Delayed {
 		r.ReplayDelaySeconds = in.agent.cfg.ReplayDelay.Seconds()
 	}
+	diskStalls := in.disks.check() != nil // if so, the cases that read files must not be reached
 	switch p := in.primary.Load(); {
 	case st.Released:
 		r.State = "released"
-	case in.isHung(), (p != nil || o.streaming) && in.server.isStopping():
+	case o.logins.refusesAll, p != nil && p.diskHung.Load():
+		r.State = "unresponsive"
+	case diskStalls && p.serves(): // a load balancer would end the sessions, and has no other primary yet
+		r.State = "primary"
+	case diskStalls, in.isHung(), (p != nil || o.streaming) && in.server.isStopping():
 		r.State = "unresponsive"
 	case p.serves():
 		r.State = "primary"

@@ -6,11 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -39,6 +37,8 @@ type instance struct {
 	task  *task               // guarded by calls
 
 	replacer replacer
+	disks    diskWatch
+	loopback loopbackCheck
 
 	preparing *semaphore.Weighted // serializes prepareRepository
 	archiving guarded[archiveState]
@@ -93,6 +93,9 @@ type observation struct {
 	stuckAt   uint64   // the LSN at which replay is stuck (see replayProgress), or 0
 	stalled   []uint64 // the replicas that hold up the commits of a primary
 
+	logins      loginResult
+	setAsideDir string // the directory that Status.SetAside names
+
 	shutDownAt uint64 // the LSN at which the shutdown record of a foreign primary ends, or 0
 
 	replayedSegment string // the newest WAL segment that the server has opened since it last streamed
@@ -106,6 +109,7 @@ type topic int
 
 const (
 	topicProblem topic = iota // why the copy neither leads nor streams
+	topicLoopback
 	topicObstacle
 	topicVirtualIP
 	topicVirtualIPSetup
@@ -203,12 +207,15 @@ func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 	go in.keepArchive(ctx, c)
 	go in.measure(ctx)
 	go in.watchPostmaster(ctx)
+	go loginProbe{in}.run(ctx, c)
+	go in.loopback.run(ctx, in)
 	go func() {
 		err := f(ctx)
 		failed := ctx.Err() == nil
 		cancel()
 		in.updateObserved(func(o *observation) {
-			if o.activity, o.streaming, o.Followers, o.stalled = "", false, nil, nil; failed {
+			o.activity, o.streaming, o.Followers, o.stalled, o.logins = "", false, nil, nil, loginResult{}
+			if failed {
 				o.Failure = err.Error()
 			}
 		})
@@ -515,23 +522,4 @@ func (in *instance) clearWarning(t topic) { in.setWarning(t, "") }
 func (in *instance) warnTemporarily(t topic, text string) {
 	in.setWarning(t, text)
 	time.AfterFunc(eventWarningTTL, func() { in.clearWarning(t) })
-}
-
-func (in *instance) status() shard.Status {
-	s, gone, archive := in.state.Load(), in.dataIsGone(), in.archiveStatus()
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	st := in.observed.Status
-	st.Database = "postgres"
-	st.UpstreamShutDown = in.observed.shutDownAt != 0 && in.observed.shutDownAt == st.Held.Position.Offset
-	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent || s.Phase == lost || gone
-	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
-		st.Warnings = append(st.Warnings, in.warnings[t])
-		// On a primary, topicSlots reports slots that are already lost, which is no risk for the next failover.
-		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == topicSlots && !s.Primary && s.Phase == whole
-	}
-	st.AtRisk = st.AtRisk && !in.isObserver() // no failover involves an observer
-	st.Archive = archive
-	st.Followers = markStalled(st.Followers, in.observed.stalled)
-	return st
 }

@@ -48,9 +48,21 @@ const (
 	sessionsPerCopy = 2
 	// probeInterval is the pause between two connections that test a postmaster. Each costs it a new process.
 	probeInterval = time.Second
-	// busyFactor multiplies unresponsive_after for a server that is overloaded, or waits for its disk. A failover is
-	// worthwhile only if such a state persists.
+	// busyFactor multiplies unresponsive_after for a server that is overloaded, or refuses logins. A failover is
+	// worthwhile only if such a state persists. diskFactor does the same for a disk that hangs. It is lower by one, so
+	// that the failover has ended within busyFactor periods.
 	busyFactor = 6
+	diskFactor = busyFactor - 1
+	// diskProbeInterval is the pause between two test writes to a disk. Each costs a commit of the file system's
+	// journal, and the pause adds to a failover.
+	diskProbeInterval = time.Second
+	// loginProbeInterval is the pause between two tests of a server's logins, which the server may log. A problem is
+	// reported after minLoginFailures in a row, because a server that restarts refuses a login too.
+	loginProbeInterval = 3 * time.Second
+	minLoginFailures   = 3
+	// resignDelay is how long the report of a failed primary waits for the end of its processes. That leaves time to
+	// send them SIGKILL, which is the only fence of a server without the module.
+	resignDelay = 250 * time.Millisecond
 	// maxPromotionIdle is how long a promotion may be idle before the agent ends the client sessions, which may be
 	// blocking the promotion.
 	maxPromotionIdle = time.Second

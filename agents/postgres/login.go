@@ -21,6 +21,8 @@ const (
 	tooManyConnections   = "53300"
 	closedDatabase       = "55000"
 	objectInUse          = "55006"
+	lockNotAvailable     = "55P03"
+	queryCanceled        = "57014"
 	undefinedFile        = "58P01"
 )
 

@@ -76,6 +76,10 @@ func TestSettings(t *testing.T) {
 	c.transfer(p)
 	p.awaitValue("show max_connections", "60")
 	p.wantLog("need a restart", 1)
+	for _, m := range c.others(p) {
+		m.awaitValue("show max_connections", "60")
+	}
+	c.awaitProblem("No problems found")
 }
 
 // wantRestartsApart checks that one standby streamed again before the other stopped.

@@ -31,11 +31,12 @@ type primary struct {
 	// Guarded by instance.calls.
 	rule         string // the synchronous_standby_names that was written last
 	commitsWait  bool   // the checkpointer is known to have loaded a rule that is not empty
-	successorPID int    // pid of the WAL sender for the hand-over that was prepared last
+	successorPID int    // pid of the WAL sender for the hand-over that was prepared last; 0: unknown
 
 	established atomic.Bool // a quorum has the first WAL record of this epoch, so clients may be served
 	callWaits   atomic.Bool // Lead or Confirm is waiting for the standbys
 	hasModule   atomic.Bool // the server has loaded the module, so it fences itself
+	diskHung    atomic.Bool // see watchDisk
 	members     atomic.Pointer[shard.Copy]
 
 	leasedAt   atomic.Pointer[time.Time] // when the watchdog last saw the lease; nil: never
@@ -56,17 +57,41 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 		g.Go(func() error { return p.watchdog(ctx) })
 		g.Go(func() error { return p.watchConnections(ctx) })
 		g.Go(func() error { return p.watchStalls(ctx) })
-		err := g.Wait()
+		g.Go(func() error { return p.watchDisk(ctx) })
+		g.Go(func() error { return p.watchLogins(ctx) })
+		<-ctx.Done()
 		in.primary.Store(nil)
-		if errors.Is(err, errNoLease) {
-			in.shutDownFenced(task, p)
-		}
-		if task.Err() == nil {
-			err = errors.Join(err, in.killPrimary(task))
-		}
-		return err
+		return p.resign(task, context.Cause(ctx), g)
 	})
 	return p
+}
+
+// resign waits for the watchers, and stops the server unless the task was cancelled. Both take as long as a disk hangs,
+// so resign reports the cause to Cairn without waiting for them. Cairn then revokes the lease, and elects a successor.
+func (p *primary) resign(task context.Context, cause error, watchers *errgroup.Group) error {
+	in := p.instance
+	stopped := make(chan error, 1)
+	go func() {
+		if errors.Is(cause, errNoLease) {
+			in.shutDownFenced(task, p)
+		}
+		var err error
+		if task.Err() == nil {
+			err = in.killPrimary(task)
+		}
+		_ = watchers.Wait() // cause is their first error
+		stopped <- err
+	}()
+	select {
+	case err := <-stopped:
+		return errors.Join(cause, err)
+	case <-task.Done():
+	case <-time.After(resignDelay):
+		in.updateObserved(func(o *observation) { o.activity, o.Followers, o.Failure = "", nil, cause.Error() })
+		in.setWarning(topicProblem, cause.Error())
+		p.members.Load().Notify()
+	}
+	return errors.Join(cause, <-stopped)
 }
 
 // failoverAfter returns the group's failover_after: how long the other nodes wait before they replace this primary. p

@@ -275,6 +275,7 @@ func (in *instance) install(next server, p phase) error {
 	if previous := in.server.systemID(); previous != 0 && (previous != id || in.state.Load().Superseded) {
 		suffix = keptSuffix()
 		in.updateObserved(func(o *observation) {
+			o.setAsideDir = dir + suffix
 			o.SetAside = "a database that the leader does not have is in " + dir + suffix
 		})
 	}
@@ -454,6 +455,7 @@ func (s *standby) setAside(from uint64, at shard.Position) error {
 		}
 	}
 	s.updateObserved(func(o *observation) {
+		o.setAsideDir = dir
 		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
 			formatLSN(from), formatLSN(at.Offset), at.Epoch, dir)
 	})

@@ -198,7 +198,8 @@ func (r *router) hasLease() bool {
 // patience keeps the addresses for as long as the module lets sessions wait for the lease. It also covers a shutdown,
 // so that clients receive the server's last answers.
 func (r *router) patience() time.Duration {
-	if c := r.instance.latestCopy.Load(); c != nil && r.instance.state.Load().Primary {
+	failed := r.instance.lastObserved().Failure != "" // the state stays Primary for as long as the disk hangs
+	if c := r.instance.latestCopy.Load(); c != nil && r.instance.state.Load().Primary && !failed {
 		return max(c.FailoverAfter(), minLeaseWait)
 	}
 	return 0

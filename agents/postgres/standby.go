@@ -473,20 +473,21 @@ func (s *standby) upkeep(task context.Context) error {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
 	defer cancel()
 	st, local := s.state.Load(), s.local.conn
-	mayRestart, when := st.Adopted != s.copy.Epoch, "as soon as all other standbys stream"
-	if !mayRestart {
-		when = "after the first hand-over: cairn shard transfer SHARD --to NODE"
-	}
-	if _, err := s.inspectSettings(ctx, local, when); err != nil || st.Paused {
-		return err
-	}
 	paused, err := s.resumeUnlessPausedByHand(ctx)
 	if err != nil {
 		return err
 	}
-	var pending bool
-	if err := local.QueryRow(ctx,
-		"select exists (select from pg_settings s where "+sqlStandbyNeedsRestart+")").Scan(&pending); err != nil {
+	pending, err := restartWouldApply(ctx, s.server, local)
+	if err != nil {
+		return err
+	}
+	facts := restartFacts{
+		useful:       pending || s.server.binaryReplaced(),
+		justAdopted:  st.Adopted == s.copy.Epoch,
+		shardPaused:  st.Paused,
+		replayPaused: paused,
+	}
+	if _, err := s.inspectSettings(ctx, local, facts.when()); err != nil || st.Paused {
 		return err
 	}
 	leader, err := s.leader.get(ctx)
@@ -503,11 +504,11 @@ func (s *standby) upkeep(task context.Context) error {
 	if err := s.compareWithPrimary(ctx, local, leader); err != nil {
 		s.log.Debug("cannot compare the standby with the primary", "error", err)
 	}
-	needed := pending || len(slots) > 0 || s.server.binaryReplaced()
+	needed := facts.useful || len(slots) > 0
 	if !needed {
 		s.restarts = backoff{}
 	}
-	if ok, err := s.lockRestart(ctx, leader, needed && mayRestart && !paused && s.canRestart(ctx)); !ok {
+	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.canRestart(ctx)); !ok {
 		return err
 	}
 	s.restarts.extend()     // in case the restart does not help

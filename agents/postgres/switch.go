@@ -34,7 +34,7 @@ func (a *Agent) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.
 	if in, err := a.instance(id); err != nil || in.state.Load().Lineage == l.ID {
 		return err
 	}
-	return a.call(ctx, id, e, func(in *instance) error {
+	return a.call(ctx, id, e, func(ctx context.Context, in *instance) error {
 		in.replacer.mu.Lock()
 		defer in.replacer.mu.Unlock()
 		if in.state.Load().Lineage == l.ID {
@@ -172,11 +172,13 @@ func (in *instance) forgetServer() {
 	in.role, in.written = nil, nil
 	in.files.Unlock()
 	in.lastStart, in.clones = time.Time{}, cloneAttempts{}
+	suffix := in.state.Load().KeepAs
+	dir := in.server.realPath() + suffix
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.observed, in.warnings = observation{healthyAt: time.Now()}, map[topic]string{}
-	if suffix := in.state.Load().KeepAs; suffix != "" && suffix != oldSuffix && exists(in.server.realPath()+suffix) {
-		in.observed.SetAside = "the former data is in " + in.server.realPath() + suffix
+	if suffix != "" && suffix != oldSuffix {
+		in.observed.SetAside, in.observed.setAsideDir = "the former data is in "+dir, dir
 	}
 }
 

@@ -24,7 +24,7 @@ import (
 // riskTopics are the warnings that set shard.Status.AtRisk.
 var riskTopics = []topic{
 	topicDisk, topicSettings, topicUnreadable, topicPassword, topicArchive, topicPeers, topicDifferences, topicStopped,
-	topicVirtualIP, topicVirtualIPSetup, topicHook, topicRetention, topicSubscriptions, topicUnchecked,
+	topicVirtualIP, topicVirtualIPSetup, topicHook, topicRetention, topicSubscriptions, topicUnchecked, topicLoopback,
 }
 
 // inspector runs the checks beside the task of a copy. It has its own session, so a blocked check does not delay the

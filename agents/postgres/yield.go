@@ -20,13 +20,21 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 		return err
 	}
 	defer successor.Close(ctx)
-	conn, err := p.instance.connect(ctx)
-	if err != nil {
+	if err := checkSuccessor(ctx, successor, to, p.epoch); err != nil {
 		return err
 	}
+	login, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	conn, err := p.instance.awaitSession(login)
+	if err != nil {
+		return p.prepareWithoutSession(ctx, err)
+	}
 	defer conn.Close(ctx)
-	if err := p.checkSuccessor(ctx, conn, successor, to); err != nil {
+	senders, err := querySenders(ctx, conn)
+	if err != nil {
 		return err
+	} else if !findSender(senders, voterName(to.Replica, p.epoch)).Streaming {
+		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 	}
 	p.instance.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
 	archived, cancel := context.WithTimeout(ctx, archiveWait)
@@ -35,6 +43,19 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 		return !p.instance.server.archiving() || p.instance.archiving.load().ready.failure != "", nil
 	})
 	return repeatUntilQuick(ctx, func() error { return p.replicateCheckpoint(ctx, conn, to) })
+}
+
+// prepareWithoutSession lets a hand-over proceed although the primary grants no session, which may be the very reason
+// for the hand-over. The shutdown needs no session, but it does need the disk.
+func (p *primary) prepareWithoutSession(ctx context.Context, loginErr error) error {
+	if ctx.Err() != nil || errors.Is(loginErr, errNotRunning) {
+		return loginErr
+	} else if stall := p.instance.disks.essential.load(); stall.waited > 0 {
+		return hungDiskError{stall.dir}
+	}
+	p.instance.log.Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
+	p.successorPID = 0
+	return nil
 }
 
 // replicateCheckpoint writes a checkpoint, and waits until the successor has replayed it.
@@ -59,15 +80,14 @@ func (p *primary) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to sh
 // checkSuccessor repeats those checks for a takeover that need no access to the successor's machine. The successor's
 // own agent takes a second to report an obstacle, and a node before version 0.3 does not pass the report on. The checks
 // run before the expensive checkpoint, because Cairn retries a failed hand-over.
-func (p *primary) checkSuccessor(ctx context.Context, conn, successor *pgx.Conn, to shard.Member) error {
-	senders, err := querySenders(ctx, conn)
-	if err != nil {
-		return err
-	} else if !findSender(senders, voterName(to.Replica, p.epoch)).Streaming {
+func checkSuccessor(ctx context.Context, successor *pgx.Conn, to shard.Member, e shard.Epoch) error {
+	var streams, paused bool
+	err := successor.QueryRow(ctx, `
+		select exists (select from pg_stat_wal_receiver where status = 'streaming' and strpos(conninfo, $1) > 0),
+		       pg_is_wal_replay_paused()`, "application_name="+voterName(to.Replica, e)).Scan(&streams, &paused)
+	if err == nil && !streams {
 		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
-	}
-	var paused bool
-	if err = successor.QueryRow(ctx, "select pg_is_wal_replay_paused()").Scan(&paused); paused {
+	} else if paused {
 		err = errReplayPaused
 	}
 	if err == nil {
@@ -133,7 +153,9 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 			return at, server.exitError(crash)
 		}
 		// Terminate all WAL senders except the successor's, because a receiver that does not read delays the shutdown.
-		server.signalAll("walsender", syscall.SIGTERM, p.successorPID)
+		if p.successorPID != 0 {
+			server.signalAll("walsender", syscall.SIGTERM, p.successorPID)
+		}
 	}
 	at.Epoch = p.instance.status().Held.Position.Epoch
 	err = poll(ctx, func() (bool, error) {
