@@ -5,7 +5,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
 )
 
 // startTopology starts one node for each description, such as "db1 zone=a" or "w1 region=eu,zone=c". A node whose name

@@ -9,12 +9,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/meta/claims"
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
+	"github.com/cairndb/cairn/meta/claims"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/node/store"
