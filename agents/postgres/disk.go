@@ -98,7 +98,7 @@ func (w *diskWatch) abandonAfter(ctx context.Context, limit time.Duration, f fun
 			return err
 		case <-time.After(tick):
 		}
-		if stall := w.essential.load(); stall.waited >= limit {
+		if stall := w.essential.load(); stall.overdue && stall.waited >= limit {
 			return hungDiskError{stall.dir}
 		}
 	}

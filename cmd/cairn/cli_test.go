@@ -160,6 +160,10 @@ func (f *fakeNode) Status(_ context.Context, req *clusterpb.StatusRequest) (*clu
 	return f.status, f.err
 }
 
+func (f *fakeNode) ListNodes(context.Context, *clusterpb.ListNodesRequest) (*clusterpb.ListNodesResponse, error) {
+	return &clusterpb.ListNodesResponse{ToldBy: 1}, nil
+}
+
 func (f *fakeNode) Init(context.Context, *clusterpb.InitRequest) (*clusterpb.InitResponse, error) {
 	if f.onInit != nil {
 		f.onInit()

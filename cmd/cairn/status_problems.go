@@ -253,7 +253,7 @@ func (d *diagnosis) checkHealth() {
 		}
 		name := d.names.name(n.Record.NodeId)
 		if l := n.Health.GetLoad(); l.GetDiskBytes() > 0 && l.DiskUsed*100/l.DiskBytes >= fullDiskPercent {
-			d.add("free space on it: a node with a full disk exits",
+			d.add("free space on it, before writes are refused",
 				"the disk of %s was %d%% full at its last heartbeat", name, l.DiskUsed*100/l.DiskBytes)
 		}
 		if problem, remedy := liveness.FrequentFailovers(n.Health); problem != "" {

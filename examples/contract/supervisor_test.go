@@ -35,14 +35,12 @@ func breakSupervisedLeader(t *testing.T, report func(*shard.Status)) (d *databas
 }
 
 func TestFailoverNeedsNoAnswerOfFailedStorage(t *testing.T) {
-	t.Parallel()
 	d, leader, _ := breakSupervisedLeader(t, func(s *shard.Status) { s.Failure = "the disk hangs" })
 	d.await("another copy leads", func() bool { return d.shard().ShardLeader.NodeId != leader.id })
 	d.expect("first")
 }
 
 func TestOnlyForcedTransferBecomesFailover(t *testing.T) {
-	t.Parallel()
 	d, leader, follower := breakSupervisedLeader(t, func(s *shard.Status) { s.Obstacle = "the disk hangs" })
 	id := d.shard().RangeId
 	ctx, cancel := context.WithCancel(d.ctx)

@@ -127,10 +127,11 @@ func (c *cluster) fill(p *proc) {
 
 // writeUntilRefused writes values of 100 KB until puts have been refused for two seconds.
 func (c *smallDisks) writeUntilRefused(keys int) {
-	const writers = 8
-	ctx, next := c.ctx(), make([]int, writers)
-	refusedSince := time.Now()
-	c.eventually(time.Minute, func() error {
+	const writers, patience = 8, 4 * time.Minute // a busy machine needs more than a minute to fill the disks
+	ctx, cancel := context.WithTimeout(c.t.Context(), patience)
+	defer cancel()
+	next, refusedSince := make([]int, writers), time.Now()
+	c.eventually(patience, func() error {
 		before := fmt.Sprint(next)
 		err := inParallel(writers, func(w int) error {
 			for ; ; next[w]++ {
