@@ -52,6 +52,9 @@ var errChanged = errors.New(
 // errReported ends a comparison after it has reported a finding that leaves nothing to compare.
 var errReported = errors.New("found")
 
+// errOlderGeneration accompanies the response of a replica that has hashed nothing, because its descriptor is older.
+var errOlderGeneration = errors.New("the replica has an older generation")
+
 var errNoReplica = errors.New("the node has no initialized replica of the range")
 
 // compare compares the replicas of a range. It starts again if the range changes meanwhile. It returns the nodes whose
@@ -143,7 +146,7 @@ func (r *comparison) begin(ctx context.Context, d *metapb.RangeDescriptor) error
 			continue
 		}
 		r.revision, r.compacted = resp.Revision, resp.Compacted
-		return r.checkDescriptor(node, resp.Descriptor_)
+		return r.checkDescriptor(ctx, node, resp.Descriptor_)
 	}
 	isUnavailable := func(rep *metapb.Replica) bool { return r.missed[base.NodeID(rep.NodeId)] != "" }
 	if !slices.ContainsFunc(d.Replicas, isUnavailable) {
@@ -158,21 +161,42 @@ func (r *comparison) begin(ctx context.Context, d *metapb.RangeDescriptor) error
 }
 
 // checkDescriptor verifies the descriptor of a replica that has applied all committed entries.
-func (r *comparison) checkDescriptor(node base.NodeID, own *metapb.RangeDescriptor) error {
+func (r *comparison) checkDescriptor(ctx context.Context, node base.NodeID, own *metapb.RangeDescriptor) error {
 	switch {
 	case own.Generation > r.descriptor.Generation:
 		r.descriptor = own // the replicas may have changed
 		return errChanged
-	case own.Generation < r.descriptor.Generation:
-		r.reportFinding(node, "an up-to-date replica has an older generation than the range had before",
-			desc.Format(own), desc.Format(r.descriptor), adviceStaleDescriptor)
-		return errReported
-	case !desc.Equal(own, r.descriptor):
-		r.reportFinding(node, "replicas have different descriptors with the same generation",
-			desc.Format(own), desc.Format(r.descriptor), adviceStaleDescriptor)
+	case desc.Equal(own, r.descriptor):
+		return nil
+	}
+	what := "replicas have different descriptors with the same generation"
+	if own.Generation < r.descriptor.Generation {
+		what = "an up-to-date replica has an older generation than the range had before"
+	}
+	// The expected descriptor also comes from a replica, and may be the wrong one.
+	holders := r.nodesWith(ctx, own)
+	if 2*len(holders) <= len(own.Replicas) {
+		r.reportFinding(node, what, desc.Format(own), desc.Format(r.descriptor), adviceStaleDescriptor)
 		return errReported
 	}
-	return nil
+	minority := r.nodesWith(ctx, r.descriptor)
+	for _, n := range minority {
+		r.reportFinding(n, "a replica has another descriptor than the majority",
+			desc.Format(r.descriptor), desc.Format(own), adviceStaleDescriptor)
+	}
+	if len(minority) == 0 {
+		r.reportFinding(node, what, desc.Format(own), desc.Format(r.descriptor), adviceStaleDescriptor)
+		delete(r.diverged, node) // it agrees with the majority
+	}
+	return errReported
+}
+
+// nodesWith returns the compared nodes that answer with the given descriptor.
+func (r *comparison) nodesWith(ctx context.Context, d *metapb.RangeDescriptor) []base.NodeID {
+	return slices.DeleteFunc(slices.Clone(r.nodes), func(node base.NodeID) bool {
+		resp, err := r.ask(ctx, node, &rangepb.ChecksumRequest{})
+		return err != nil || !desc.Equal(resp.Descriptor_, d)
+	})
 }
 
 // exclude excludes a node from the comparison. A learner without data yet does not count as missed.
@@ -248,8 +272,11 @@ func (r *comparison) hashPage(
 		Limit:      limit,
 	}
 	first, err := r.hash(ctx, r.nodes[0], req)
+	if errors.Is(err, errOlderGeneration) {
+		return nil, r.checkDescriptor(ctx, r.nodes[0], first.Descriptor_)
+	}
 	if err != nil {
-		if !errors.Is(err, errChanged) && !errors.Is(err, errReported) {
+		if !errors.Is(err, errChanged) {
 			r.exclude(r.nodes[0], err) // continue with another first node
 			err = errChanged
 		}
@@ -266,7 +293,9 @@ func (r *comparison) hashPage(
 	for i, node := range others {
 		var own *metapb.RangeDescriptor
 		switch err := errs[i]; {
-		case errors.Is(err, errChanged), errors.Is(err, errReported):
+		case errors.Is(err, errOlderGeneration):
+			own = sums[i].Descriptor_
+		case errors.Is(err, errChanged):
 			return nil, err
 		case err != nil:
 			r.exclude(node, err)
@@ -274,7 +303,7 @@ func (r *comparison) hashPage(
 		default:
 			r.sums[node], own = sums[i], sums[i].Descriptor_
 		}
-		if err := r.checkDescriptor(node, own); err != nil {
+		if err := r.checkDescriptor(ctx, node, own); err != nil {
 			return nil, err
 		}
 	}
@@ -307,6 +336,7 @@ func (r *comparison) hashUntil(
 	}
 }
 
+// hash hashes a page of one replica. Several calls run at once, so it must not change the comparison.
 func (r *comparison) hash(
 	ctx context.Context, node base.NodeID, req *rangepb.ChecksumRequest,
 ) (*rangepb.ChecksumResponse, error) {
@@ -317,7 +347,7 @@ func (r *comparison) hash(
 	case resp.Hashed:
 		return resp, nil
 	case resp.Descriptor_.Generation < r.descriptor.Generation:
-		return nil, cmp.Or(r.checkDescriptor(node, resp.Descriptor_), errChanged)
+		return resp, errOlderGeneration
 	}
 	return nil, errChanged // split, moved or compacted further
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 func TestComparisonOutvotesReplicaOnlyByMajority(t *testing.T) {
@@ -34,6 +35,14 @@ func TestComparisonOutvotesReplicaOnlyByMajority(t *testing.T) {
 			w.write(4, 1, "a", 6, "x")
 			w.write(4, 2, "c", 8, "x")
 		}, []string{"n1 outvoted=true", "n2 outvoted=false", "n3 outvoted=false"}, nil},
+		"the first has a higher generation": {func(w *checkWorld) {
+			w.ranges[4][1].desc = desc.Clone(w.descriptorOf(4))
+			w.ranges[4][1].desc.Generation++
+		}, []string{"n1 outvoted=false"}, nil},
+		"the first has another descriptor": {func(w *checkWorld) {
+			w.ranges[4][1].desc = desc.Clone(w.descriptorOf(4))
+			w.ranges[4][1].desc.NextReplicaId++
+		}, []string{"n1 outvoted=false"}, nil},
 		"compacted after every page": {compactAfterEveryPage, nil, []base.NodeID{1, 2, 3}},
 	} {
 		t.Run(name, func(t *testing.T) {
