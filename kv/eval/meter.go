@@ -21,8 +21,9 @@ type batchMeter struct {
 	eventBytes   int // in the previous values of events
 }
 
-// LimitResponses limits the total size of the responses, and separately that of the previous values in events. See
-// Env.ResponseTooLarge and Env.EventsOmitted for what happens above the limit.
+// LimitResponses limits the total size of the responses, and separately that of the previous values in events. One
+// response may take half of the limit, like that of a read. See Env.ResponseTooLarge and Env.EventsOmitted for what
+// happens above the limit.
 func (p *Applier) LimitResponses(bytes int) { p.meter.limit = bytes }
 
 // ReadBytes returns the sum of PairBytes over the pairs that a range request or a transaction has read.
@@ -43,7 +44,7 @@ func ReadBytes(resp proto.Message) (bytes int) {
 // Charge implements Meter.
 func (m *batchMeter) Charge(bytes int) error {
 	m.commandBytes += bytes
-	if m.limit > 0 && m.commandBytes > smallResponseBytes && m.batchBytes+m.commandBytes > m.limit {
+	if m.limit > 0 && m.commandBytes > max(smallResponseBytes, min(m.limit/2, m.limit-m.batchBytes)) {
 		return ErrResponseTooLarge
 	}
 	return nil

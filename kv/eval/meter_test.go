@@ -60,3 +60,23 @@ func TestResponsesOfOneBatchAreLimited(t *testing.T) {
 		})
 	}
 }
+
+func TestOneResponseTakesAtMostHalfOfLimit(t *testing.T) {
+	const valueBytes = 100_000
+	batch := engine.NewMem().NewIndexedBatch()
+	defer batch.Close()
+	applier, env := eval.NewApplier(batch), newEnv(base.KeyspaceDefault)
+	defer applier.Close()
+	applier.LimitResponses(valueBytes * 3 / 2)
+	env.WantResponse = true
+	body, err := proto.Marshal(&pb.PutRequest{Key: []byte("k"), Value: make([]byte, valueBytes), PrevKv: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []bool{false, true} { // only the second put has a previous value
+		_, err := applier.Apply(env, &kvpb.Command{Body: &kvpb.Command_Put{Put: body}})
+		if err != nil || env.ResponseTooLarge != want {
+			t.Errorf("got ResponseTooLarge=%t and %v, want %t", env.ResponseTooLarge, err, want)
+		}
+	}
+}

@@ -26,6 +26,7 @@ type parts struct {
 	maxRevision int64
 	kvs         []*mvccpb.KeyValue
 	count       int64
+	keptBytes   int // eval.ReadBytes of kvs
 }
 
 func newParts(req *pb.RangeRequest, revision int64) parts {
@@ -46,7 +47,7 @@ func (r *Read) nextPart(find Find) []Request {
 }
 
 // next returns the request for the next range. If the client wants an order other than by key, each range returns its
-// first pairs in that order, and the result is sorted and limited again at the end.
+// first pairs in that order, and the result is sorted and limited again after each.
 func (p *parts) next() *pb.RangeRequest {
 	part := proto.CloneOf(p.req)
 	part.Key, part.Revision, part.Serializable = p.key, p.revision, false
@@ -66,6 +67,20 @@ func (p *parts) next() *pb.RangeRequest {
 	return part
 }
 
+// dropSurplus keeps only as many pairs of a sorted read as a single part may return.
+func (p *parts) dropSurplus(part *pb.RangeRequest) {
+	if eval.InKeyOrder(p.req) || part.Limit == 0 {
+		return
+	}
+	best := &pb.RangeResponse{Kvs: p.kvs}
+	eval.SortAndLimit(part, best)
+	clear(p.kvs[len(best.Kvs):])
+	p.kvs, p.keptBytes = best.Kvs, eval.ReadBytes(best)
+}
+
+// KeptBytes returns the size of the pairs that the read has received and not dropped, as eval.ReadBytes counts it.
+func (r *Read) KeptBytes() int { return r.parts.keptBytes }
+
 // onPart handles the response to a part.
 func (r *Read) onPart(req *Request, result *Response) {
 	var several *base.SeveralRanges
@@ -78,6 +93,7 @@ func (r *Read) onPart(req *Request, result *Response) {
 	case errors.Is(result.Err, rpctypes.ErrGRPCCompacted) && r.req.Revision == 0:
 		r.phase = raising // retry with a new revision: the chosen one was compacted in the meantime
 		r.failAttempt(result.Err)
+		r.parts = parts{}
 		return
 	case result.Err != nil:
 		r.end(nil, result.Err)
@@ -87,6 +103,8 @@ func (r *Read) onPart(req *Request, result *Response) {
 	r.raised = false
 	p.maxRevision = max(p.maxRevision, result.Response.Header.GetRevision())
 	p.kvs, p.count = append(p.kvs, result.Response.Kvs...), p.count+result.Response.Count
+	p.keptBytes += eval.ReadBytes(result.Response)
+	p.dropSurplus(req.Request)
 	if !bytes.Equal(req.Request.RangeEnd, r.req.RangeEnd) {
 		p.key = req.Request.RangeEnd
 		return

@@ -44,9 +44,14 @@ const (
 	// watchClosesAtOnce limits the pending log entries by which a node closes ranges (meta/watchhub/closing.go),
 	// because many nodes may write to the same ranges.
 	watchClosesAtOnce = 64
-	// fewKeys is the highest limit with which a read in a transaction is not measured in advance. Locks and elections
-	// read one key.
+	// fewKeys is the most keys that a transaction may return without being measured in advance. Locks, elections and
+	// the updates of Kubernetes read one or two keys.
 	fewKeys = 4
+	// measureSmallKeysTime limits how long the single keys of a transaction are measured while all have been small.
+	// Each key on another node costs a round trip, so a hundred distant keys would make the transaction time out.
+	measureSmallKeysTime = 50 * time.Millisecond
+	// revisionDigits is the length of the largest revision as a decimal number.
+	revisionDigits = 19
 	// shortageLifetime is how long a node counts as short of disk space after its last report.
 	// It exceeds downAfterSilence, so that a node that exits on a full disk never counts as healthy in between.
 	shortageLifetime = 6 * time.Second

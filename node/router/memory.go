@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -20,26 +21,81 @@ import (
 // node serves them, or because they are part of a command.
 
 // LargeReads returns the reads that give an upper bound for the response to a transaction or a deletion, over all
-// branches. It omits the operations that return only a few keys.
-func LargeReads(req any) (reads []*pb.RangeRequest) {
+// branches. It returns none if the whole response has only a few keys.
+func LargeReads(req any) []*pb.RangeRequest {
+	if maxKeys(req) <= fewKeys {
+		return nil
+	}
+	return appendReads(nil, req)
+}
+
+// maxKeys returns the most keys that a request can return, or any number above fewKeys if these are more.
+func maxKeys(req any) (keys int64) {
+	const many = fewKeys + 1
 	switch req := req.(type) {
 	case *pb.RangeRequest:
-		if len(req.GetRangeEnd()) > 0 && !req.CountOnly && (req.Limit <= 0 || req.Limit > fewKeys) {
-			reads = append(reads, req)
+		switch {
+		case req.GetCountOnly():
+			return 0
+		case len(req.GetRangeEnd()) == 0:
+			return 1
+		case req.Limit > 0:
+			return min(req.Limit, many)
+		}
+		return many
+	case *pb.PutRequest:
+		if req.GetPrevKv() {
+			return 1
 		}
 	case *pb.DeleteRangeRequest:
-		if len(req.GetRangeEnd()) > 0 && req.PrevKv {
-			reads = append(reads, &pb.RangeRequest{Key: req.Key, RangeEnd: req.RangeEnd})
+		if req.GetPrevKv() {
+			return maxKeys(&pb.RangeRequest{RangeEnd: req.RangeEnd})
 		}
 	case *pb.TxnRequest:
 		for _, branch := range [...][]*pb.RequestOp{req.GetSuccess(), req.GetFailure()} {
+			var sum int64
 			for _, op := range branch {
-				reads = append(reads, slices.Concat(LargeReads(op.GetRequestRange()),
-					LargeReads(op.GetRequestDeleteRange()), LargeReads(op.GetRequestTxn()))...)
+				sum += maxKeys(requestOf(op))
 			}
+			keys = max(keys, sum)
+		}
+	}
+	return keys
+}
+
+// appendReads appends a read for each operation of a request that returns keys.
+func appendReads(reads []*pb.RangeRequest, req any) []*pb.RangeRequest {
+	switch req := req.(type) {
+	case *pb.RangeRequest:
+		if req != nil && !req.CountOnly {
+			return append(reads, req)
+		}
+	case *pb.PutRequest:
+		if req.GetPrevKv() {
+			return append(reads, &pb.RangeRequest{Key: req.Key})
+		}
+	case *pb.DeleteRangeRequest:
+		if req.GetPrevKv() {
+			return append(reads, &pb.RangeRequest{Key: req.Key, RangeEnd: req.RangeEnd})
+		}
+	case *pb.TxnRequest:
+		for _, op := range slices.Concat(req.GetSuccess(), req.GetFailure()) {
+			reads = appendReads(reads, requestOf(op))
 		}
 	}
 	return reads
+}
+
+func requestOf(op *pb.RequestOp) any {
+	switch op := op.GetRequest().(type) {
+	case *pb.RequestOp_RequestRange:
+		return op.RequestRange
+	case *pb.RequestOp_RequestPut:
+		return op.RequestPut
+	case *pb.RequestOp_RequestDeleteRange:
+		return op.RequestDeleteRange
+	}
+	return op.GetRequestTxn()
 }
 
 // ChargeReads runs the LargeReads of a command before it is proposed, only to charge them. A command that is in the log
@@ -49,7 +105,12 @@ func ChargeReads(ctx context.Context, r sysrecords.Reader, ks base.KeyspaceID, r
 	if account == nil {
 		return nil
 	}
-	for _, read := range reads {
+	began := time.Now()
+	for i, read := range reads {
+		looksSmall := i >= fewKeys && account.Bytes() == 0 && maxKeys(read) <= fewKeys
+		if looksSmall && time.Since(began) > measureSmallKeysTime {
+			continue
+		}
 		read = proto.CloneOf(read)
 		read.Serializable = true // an estimate is enough
 		_, err := r.Range(ctx, ks, read)

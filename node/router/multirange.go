@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/route"
@@ -98,6 +99,13 @@ func (r *Router) runMultiRange(
 	defer wg.Wait()
 	defer cancel()
 	answers := make(chan answered)
+	account := memory.AccountOf(ctx)
+	var usedBefore int64
+	if ks < base.KeyspaceDefault {
+		account = nil // these reads are free
+	} else if account != nil {
+		usedBefore = account.Used()
+	}
 	for {
 		for _, a := range read.Next(find) {
 			if a.Kind == multirange.Release {
@@ -118,6 +126,9 @@ func (r *Router) runMultiRange(
 		select {
 		case x := <-answers:
 			read.OnResponse(x.ask, x.answer)
+			if account != nil && x.ask.Kind == multirange.ReadPart { // no other request runs beside a part
+				account.Rewind(min(account.Used(), usedBefore+int64(read.KeptBytes())))
+			}
 			continue
 		case <-ctx.Done():
 		case <-r.ctx.Done():

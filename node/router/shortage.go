@@ -136,9 +136,19 @@ func lacksSpace(d *metapb.RangeDescriptor, stateOf func(base.NodeID) (short, dow
 func addsData(command []byte) bool {
 	mayPut := func(encoded []byte) bool {
 		txn := &pb.TxnRequest{}
-		return proto.Unmarshal(encoded, txn) == nil && eval.MayPut(txn)
+		return proto.Unmarshal(encoded, txn) == nil && eval.MayPut(txn) && !announcesCompaction(txn)
 	}
 	cmd := &kvpb.Command{}
 	return proto.Unmarshal(command, cmd) == nil && (cmd.GetPut() != nil || cmd.GetLeaseGrant() != nil ||
 		mayPut(cmd.GetTxn()) || mayPut(cmd.GetTxnPrepare().GetPart()))
+}
+
+// announcesCompaction reports whether a transaction only stores the revision that kube-apiserver is about to compact.
+// It compacts only after that has succeeded, so a refusal would keep the disks full for good.
+func announcesCompaction(txn *pb.TxnRequest) bool {
+	if len(txn.Success) != 1 || eval.MayPut(&pb.TxnRequest{Failure: txn.Failure}) {
+		return false
+	}
+	put := txn.Success[0].GetRequestPut()
+	return string(put.GetKey()) == "compact_rev_key" && len(put.GetValue()) <= revisionDigits && !put.GetIgnoreValue()
 }

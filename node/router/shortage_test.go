@@ -3,6 +3,11 @@ package router
 import (
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -28,6 +33,38 @@ func TestRangeLacksSpaceIfItsQuorumNeedsShortNode(t *testing.T) {
 		d.KeyspaceId = uint64(base.KeyspaceSys)
 		if lacksSpace(d, stateOf) {
 			t.Errorf("%s: sys refuses writes", replicas)
+		}
+	}
+}
+
+func TestShortageAdmitsCompactionOfKubernetes(t *testing.T) {
+	type ops = []*pb.RequestOp
+	const key = "compact_rev_key"
+	put := func(key string, bytes int) *pb.RequestOp {
+		req := &pb.PutRequest{Key: []byte(key), Value: make([]byte, bytes)}
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: req}}
+	}
+	get := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(key)}}}
+	encode := func(m proto.Message) []byte {
+		data, err := proto.Marshal(m)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return data
+	}
+	for name, c := range map[string]struct {
+		success, failure ops
+		wantRefused      bool
+	}{
+		"kube-apiserver":      {ops{put(key, 16)}, ops{get}, false},
+		"large value":         {ops{put(key, 1000)}, ops{get}, true},
+		"other key":           {ops{put("k", 1)}, ops{get}, true},
+		"second put":          {ops{put(key, 1), put("k", 1)}, nil, true},
+		"put in other branch": {ops{put(key, 1)}, ops{put("k", 1)}, true},
+	} {
+		txn := encode(&pb.TxnRequest{Success: c.success, Failure: c.failure})
+		if got := addsData(encode(&kvpb.Command{Body: &kvpb.Command_Txn{Txn: txn}})); got != c.wantRefused {
+			t.Errorf("%s: got refused=%t, want %t", name, got, c.wantRefused)
 		}
 	}
 }
