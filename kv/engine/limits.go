@@ -27,7 +27,10 @@ const (
 	logFileFraction = 128
 	// compactionFraction is the divisor for the share of a large store that one compaction may rewrite.
 	compactionFraction = 16
-	// ampleFreeBytes is the free space above which no reserve is created. Filling it takes a fast disk several seconds.
+	// ampleReserveDelay is how long a store on a disk with ample space runs without a reserve. The short-lived nodes of
+	// tests, also of programs that embed Cairn, would otherwise take gigabytes.
+	ampleReserveDelay = 30 * time.Second
+	// ampleFreeBytes is the free space that even a fast disk takes several seconds to write.
 	ampleFreeBytes = 8 << 30
 	// reserveStepBytes is how much of the reserve a failed write frees. It is small, because the process that has
 	// filled the disk may take what is left over. A write is tried 2^reserveRetryLayers times, which frees enough

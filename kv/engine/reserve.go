@@ -18,6 +18,9 @@ import (
 // engine keeps running.
 var ErrNoSpace = errors.New("too little disk space is left for this work: free some space")
 
+// ReserveFile is the name of the file of a Reserve. A copy of a store does not need it.
+const ReserveFile = "reserve"
+
 // compactionCategory is Pebble's name for the files that compactions write.
 const compactionCategory vfs.DiskWriteCategory = "pebble-compaction"
 
@@ -26,6 +29,7 @@ const compactionCategory vfs.DiskWriteCategory = "pebble-compaction"
 // concurrent use.
 type Reserve struct {
 	dir   string
+	began time.Time
 	mu    sync.Mutex   // held while the size of the file changes
 	floor atomic.Int64 // the size below which this process does not shrink the file
 }
@@ -46,7 +50,7 @@ type postponableFile struct {
 }
 
 // NewReserve returns the reserve of the store in a directory. It creates nothing.
-func NewReserve(dir string) *Reserve { return &Reserve{dir: dir} }
+func NewReserve(dir string) *Reserve { return &Reserve{dir: dir, began: time.Now()} }
 
 // Space measures the file system. The result is the zero value if that fails.
 func (r *Reserve) Space() Space {
@@ -67,7 +71,7 @@ func (r *Reserve) Refill() (Space, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := r.Space()
-	if s.wantedReserve() == s.Reserved {
+	if s.wantedReserve() == s.Reserved || s.IsAmple() && time.Since(r.began) < ampleReserveDelay {
 		return s, nil
 	}
 	err := r.resize(s.wantedReserve(), platform.Allocate)
@@ -117,7 +121,7 @@ func (r *Reserve) resize(size int64, change func(*os.File, int64) error) error {
 	return f.Sync() // a journaling file system reuses freed blocks only after a commit
 }
 
-func (r *Reserve) path() string { return filepath.Join(r.dir, "reserve") }
+func (r *Reserve) path() string { return filepath.Join(r.dir, ReserveFile) }
 
 // Create implements vfs.FS.
 func (p *postponingFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {

@@ -24,7 +24,7 @@ func (s Space) Missing(storeBytes int64, wasShort bool) int64 {
 	return need - s.Free - s.Reserved
 }
 
-// IsAmple reports whether the file system cannot fill up within seconds.
+// IsAmple reports whether writes cannot fill the file system within seconds.
 func (s Space) IsAmple() bool { return s.Total == 0 || s.Free >= ampleFreeBytes }
 
 // LogFileBytes returns the size for the files of a log: full, or less on a small file system. The space of logs is
@@ -41,9 +41,6 @@ func (s Space) fullReserve() int64 { return min(maxReserveBytes, s.Total/reserve
 // wantedReserve returns the size to which the reserve should grow now. It never takes the last free space, which an
 // operator may just have freed for the database.
 func (s Space) wantedReserve() int64 {
-	if s.IsAmple() {
-		return s.Reserved
-	}
 	return max(s.Reserved, min(s.fullReserve(), s.Reserved+s.Free-s.fullReserve()/2))
 }
 

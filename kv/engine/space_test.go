@@ -1,6 +1,11 @@
 package engine
 
-import "testing"
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+)
 
 func TestSpaceRules(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -9,7 +14,7 @@ func TestSpaceRules(t *testing.T) {
 		wantReserve                  int64
 	}{
 		"unknown":                   {},
-		"ample":                     {total: 100_000, free: 9000},
+		"ample":                     {total: 100_000, free: 9000, wantReserve: 256},
 		"filling":                   {total: 100_000, free: 8000, wantReserve: 256},
 		"just enough":               {total: 100_000, free: 256, reserved: 256, wantReserve: 256},
 		"just short":                {total: 100_000, free: 255, reserved: 256, wantShort: true, wantReserve: 256},
@@ -25,4 +30,24 @@ func TestSpaceRules(t *testing.T) {
 			t.Errorf("%s: got short=%t and %d MiB, want %t and %d", name, short, reserve, c.wantShort, c.wantReserve)
 		}
 	}
+}
+
+// One call of fallocate can take all free space between two measurements.
+func TestAmpleDiskGetsReserveAfterDelay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := NewReserve(t.TempDir())
+		if r.Space().Free < 2*ampleFreeBytes {
+			t.Skip("SKIPPED: the temporary directory needs 16 GiB of free space")
+		}
+		for _, want := range []int64{0, maxReserveBytes} {
+			s, err := r.Refill()
+			if errors.Is(err, errors.ErrUnsupported) {
+				t.Skip("SKIPPED: the temporary directory cannot allocate space in advance")
+			}
+			if err != nil || s.Reserved != want {
+				t.Errorf("got a reserve of %d bytes and %v, want %d", s.Reserved, err, want)
+			}
+			time.Sleep(ampleReserveDelay)
+		}
+	})
 }

@@ -15,6 +15,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/linearizability/growth"
 )
 
@@ -156,7 +157,7 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 func (g *gauges) diskUsage(store string) (map[*growth.Quantity]float64, error) {
 	usage := map[*growth.Quantity]float64{&g.tables: 0, &g.wal: 0, &g.segments: 0, &g.recorder: 0, &g.events: 0}
 	return usage, filepath.WalkDir(store, func(_ string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
+		if err != nil || d.IsDir() || d.Name() == engine.ReserveFile { // the reserve has a fixed size
 			return err
 		}
 		info, err := d.Info()

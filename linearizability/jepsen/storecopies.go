@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
 )
 
 // storeCopyNemeses run nodes on a stale copy of a store, or on the store of another node.
@@ -110,6 +111,9 @@ func (n *Node) copyStore() (restore func() error, err error) {
 		return nil, err
 	}
 	backup := n.Dir + ".copy"
+	if err := os.RemoveAll(filepath.Join(n.store, engine.ReserveFile)); err != nil { // it is large, and has no content
+		return nil, err
+	}
 	socket := filepath.Join(n.store, adminSocket) // a socket cannot be copied
 	if err := errors.Join(os.RemoveAll(backup), os.RemoveAll(socket), os.CopyFS(backup, os.DirFS(n.Dir))); err != nil {
 		return nil, err

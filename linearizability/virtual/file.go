@@ -112,6 +112,11 @@ func (f *file) fallocate(c call) (int, unix.Errno) {
 		return 0, unix.ENOSPC
 	}
 	if end := int(c.args[2] + c.args[3]); c.int(1)&unix.FALLOC_FL_KEEP_SIZE == 0 && end > len(f.inode.data) {
+		// Files are kept in memory, and the reserve of a store would free no space on a disk that a fault has filled.
+		const maxAllocation = 128 << 20
+		if end > maxAllocation {
+			return 0, unix.EOPNOTSUPP
+		}
 		f.truncate(end)
 	}
 	return 0, 0
