@@ -156,8 +156,8 @@ func (c *cluster) awaitDiverged(limit time.Duration, want int) {
 	})
 }
 
-// startDiverged returns a cluster whose last node has a wrong value for the key "a" in range 100.
-func startDiverged(t *testing.T) (c *cluster, bound []string, victim *proc) {
+// startDiverged returns a cluster whose last node has a wrong value for the key "a" in range 100, and the flags.
+func startDiverged(t *testing.T, flags ...string) (c *cluster, bound []string, victim *proc) {
 	c, bound = startKeyspaces(t)
 	victim = c.procs[2]
 	node := c.nodeOf(victim)
@@ -166,6 +166,7 @@ func startDiverged(t *testing.T) (c *cluster, bound []string, victim *proc) {
 	c.wantIntact(bound, "a", 1)
 	victim.term()
 	corruptValue(t, victim, "a")
+	victim.args = append(victim.args, flags...)
 	victim.start()
 	c.waitUp(node)
 	return c, bound, victim
@@ -221,4 +222,41 @@ func TestLeaderThatDiffersStopsServing(t *testing.T) {
 	_, err = cl.Compact(t.Context(), put.Header.Revision)
 	mustDo(t, err)
 	c.awaitDiverged(time.Minute, 0)
+}
+
+func TestPreferredLeaderThatDiffersLeadsOnlyAfterRepair(t *testing.T) {
+	c, bound, victim := startDiverged(t, "--attribute", "best")
+	if found, code := c.check(); code != 3 {
+		t.Fatalf("cairn debug check: got exit %d and %+v, want 3", code, found)
+	}
+	awaitLeader := func(id uint64, wantVictim bool) (term uint64) {
+		c.eventually(5*time.Minute, func() error {
+			s, err := c.status(c.procs[0])
+			if err != nil {
+				return err
+			}
+			for _, r := range s.Ranges {
+				if r.ID == id && r.Leader.Node != 0 && (r.Leader.Address == victim.addr) == wantVictim {
+					term = r.Leader.Term
+					return nil
+				}
+			}
+			return fmt.Errorf("range %d: got %+v, want leadership of the victim = %t", id, s.Ranges, wantVictim)
+		})
+		return term
+	}
+	c.cairn("policy", "set", "--keyspace", "shards", "leaders=+best")
+	before := awaitLeader(100, false /* wantVictim */)
+	awaitLeader(101, true /* wantVictim */)
+	<-time.After(time.Minute)
+	if after := awaitLeader(100, false /* wantVictim */); after != before {
+		t.Errorf("got %d changes of the leader, want none", after-before)
+	}
+
+	cl := c.client(bound[0])
+	put, err := cl.Put(t.Context(), "a", "new")
+	mustDo(t, err)
+	_, err = cl.Compact(t.Context(), put.Header.Revision)
+	mustDo(t, err)
+	awaitLeader(100, true /* wantVictim */)
 }

@@ -97,7 +97,8 @@ type state struct {
 	leaderlessSince     time.Time // start of the local replica's time without a leader
 	frozen              frozenSince
 	lastStep            time.Time
-	failures            int // consecutive visits that failed
+	failures            int              // consecutive visits that failed
+	quarantined         []base.ReplicaID // followers that were found in quarantine before a transfer
 	// loggedUnsplittable is set once the log has said that the range is hot, but that no split would help.
 	loggedUnsplittable bool
 

@@ -20,6 +20,9 @@ const (
 	// failoverReportTime is how long heartbeats may take to tell the schedulers of a failover. Until then, the new
 	// leaders report the former leader's node as unfit to lead, so that it does not get the leadership back at once.
 	failoverReportTime = 4 * time.Second
+	// quarantineProbeTime limits how long a transfer waits to learn whether its target is in quarantine. The answer
+	// takes two round trips.
+	quarantineProbeTime = time.Second
 	// alignTries limits how often a merge tries to bring two ranges onto the same nodes. An attempt fails if the
 	// planner moves the left range meanwhile. The planner rarely moves a range twice in a row.
 	alignTries = 3

@@ -147,6 +147,9 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 		return false, err // a change of leader requeues the range
 	}
 	seen := c.observe(ctx, &st)
+	if len(s.quarantined) > 0 {
+		seen.Obstacles = c.recheckQuarantined(ctx, s, st.Descriptor)
+	}
 	// Take the step before publishing, because the step does not depend on any other range being available.
 	stepsDone, busy, err := c.step(ctx, s, &st, seen)
 	lagging := change.LaggingNodes(st.Descriptor, seen)
@@ -240,6 +243,9 @@ func (c *Controller) step(
 	switch {
 	case done:
 	case step.Transfer != 0 && c.shards.HandOver(st.Range, step.Transfer):
+	case step.Transfer != 0 && c.isQuarantined(ctx, st.Descriptor, step.Transfer):
+		c.cfg.Logger.Info("the intended leader is in quarantine", "range", st.Range, "to", step.Transfer)
+		s.quarantined = append(s.quarantined, step.Transfer)
 	case step.Transfer != 0:
 		c.cfg.Logger.Info("transferring leadership", "range", st.Range, "to", step.Transfer, "reason", step.Reason)
 		c.store.Transfer(st.Range, step.Transfer)
