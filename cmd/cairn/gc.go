@@ -16,8 +16,8 @@ const (
 	heapFloor = 64 << 20
 )
 
-// softLimitPercent is the share of a cgroup's limit at which the collector runs regardless of gcPercent. The rest is
-// for the program's code, the kernel's buffers, and what is allocated during a collection.
+// softLimitPercent is the share of the cgroup or the machine at which the collector runs regardless of gcPercent. The
+// rest is for the program's code, the kernel's buffers, and what is allocated during a collection.
 const softLimitPercent = 70
 
 // limitMemory configures the garbage collector, and returns the memory of the node. startsDatabase is set if the node
@@ -28,8 +28,8 @@ func limitMemory(e env, startsDatabase bool) memory.Limit {
 		limits.Runtime = memory.Unlimited // paceGC may have set it for another node in this process
 	}
 	soft := int64(limits.Runtime)
-	if limits.Runtime >= limits.Cgroup && limits.Cgroup < limits.Machine {
-		soft = int64(limits.Cgroup) / 100 * softLimitPercent
+	if hard := min(limits.Cgroup, limits.Machine); limits.Runtime >= hard && hard != memory.Unlimited {
+		soft = int64(hard) / 100 * softLimitPercent
 		debug.SetMemoryLimit(soft)
 	}
 	if e.getenv("GOGC") == "" {

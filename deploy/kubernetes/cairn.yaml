@@ -66,6 +66,9 @@ spec:
             # Commands of kubectl exec connect as admin.
             - name: CAIRN_HOST
               value: /data/cairn
+            # The node sizes itself for this, and refuses responses above a sixteenth. Raise it with the memory request.
+            - name: GOMEMLIMIT
+              value: 512MiB
           ports:
             - {name: cairn, containerPort: 7400}
           # /livez does not depend on other nodes, so the loss of a quorum restarts no pod.

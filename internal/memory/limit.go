@@ -35,7 +35,7 @@ func OfProcess() Process {
 }
 
 // Dedicated returns the limit of a node that has the process to itself. Without a configured limit, the node leaves
-// most of the machine to other programs.
+// most of a large machine to other programs.
 func (p Process) Dedicated() Limit {
 	switch configured := min(p.Cgroup, p.Runtime); {
 	case configured < p.Machine:
@@ -43,7 +43,7 @@ func (p Process) Dedicated() Limit {
 	case p.Machine == Unlimited:
 		return DefaultLimit
 	}
-	return max(p.Machine/sharedFraction, MinLimit)
+	return max(p.Machine/sharedFraction, min(p.Machine, dedicatedLimit), MinLimit)
 }
 
 // Shared returns the limit of a node that shares these limits with a database.

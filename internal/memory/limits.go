@@ -7,6 +7,9 @@ const (
 	// DefaultLimit applies if the memory of the process is unknown. It is also the most that a node takes by default
 	// from a database with which it shares a process or a container.
 	DefaultLimit Limit = 1 << 30
+	// dedicatedLimit is the memory up to which a node without a configured limit counts on the whole machine. Its
+	// largest response, 512 MiB, then holds a page of kube-apiserver: 10,000 objects of 50 KB.
+	dedicatedLimit Limit = 8 << 30
 	// sharedFraction is the divisor for a node's share of memory that also belongs to a database.
 	sharedFraction = 4
 	// ampleLimit is the memory at which the buffers of watches, about 400 MiB in all, have their full sizes.

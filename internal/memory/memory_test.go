@@ -35,6 +35,8 @@ func TestNodeTakesShareOfProcess(t *testing.T) {
 	for p, want := range map[Process][2]Limit{
 		{Unlimited, Unlimited, Unlimited}:       {gib, gib},
 		{64 * gib, Unlimited - 4095, Unlimited}: {16 * gib, gib}, // version 1 reports such a value for no limit
+		{4 * gib, Unlimited, Unlimited}:         {4 * gib, gib},
+		{16 * gib, Unlimited, Unlimited}:        {8 * gib, gib},
 		{64 * gib, 2 * gib, Unlimited}:          {2 * gib, gib / 2},
 		{64 * gib, 2 * gib, gib}:                {gib, gib / 4},
 		{64 * gib, gib / 16, gib}:               {MinLimit, MinLimit},

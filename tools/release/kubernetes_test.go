@@ -47,6 +47,11 @@ func readManifests(t *testing.T, name string, clients *core.Service, others ...a
 		set.Spec.PodManagementPolicy != apps.ParallelPodManagement {
 		t.Error("the pods cannot find each other before they are ready")
 	}
+	node := set.Spec.Template.Spec.Containers[0]
+	limit := core.EnvVar{Name: "GOMEMLIMIT", Value: node.Resources.Requests.Memory().String() + "B"}
+	if !slices.Contains(node.Env, limit) {
+		t.Errorf("the node does not know its memory request: want GOMEMLIMIT=%s", limit.Value)
+	}
 	return &set
 }
 

@@ -53,6 +53,8 @@ spec:
             - {name: DOMAIN, value: postgres-nodes.$(NAMESPACE).svc}
             - {name: CAIRN_TOKEN, valueFrom: {secretKeyRef: {name: postgres, key: token}}}
             - {name: CAIRN_HOST, value: /data/cairn}
+            # The node sizes itself for this, and refuses responses above a sixteenth. Raise it with the memory request.
+            - {name: GOMEMLIMIT, value: 512MiB}
           ports:
             - {name: cairn, containerPort: 7400}
           startupProbe:
