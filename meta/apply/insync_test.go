@@ -42,6 +42,11 @@ func TestApplyGuardsInSyncSet(t *testing.T) {
 		must(t, err)
 		return outcomeInShard(t, d, cmd, cc)
 	}
+	forked := desc.Fork(lossy)
+	fork := func(d *metapb.RangeDescriptor) string {
+		c := &kvpb.ChangeShard{AcceptLoss: new(true), Fork: true}
+		return outcomeInShard(t, d, &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: c}}, nil)
+	}
 	for name, c := range map[string]struct{ got, want string }{
 		"shrink":                         {move(led, 2, desc.Out), "2@n2(out)"},
 		"admit":                          {move(led, 3, desc.InSync), "3@n3(in-sync)"},
@@ -61,6 +66,10 @@ func TestApplyGuardsInSyncSet(t *testing.T) {
 		"a witness becomes a copy":       {change(led, desc.MakeCopy, 5), "5@n5(out)"},
 		"remove a voter in a later term": {change(leaderless, desc.RemoveVoter, 2), "has no leader"},
 		"remove the leader":              {change(led, desc.RemoveVoter, 1), "cannot remove itself"},
+		"fork":                           {fork(leaderless), "next 1000006 "},
+		"fork again":                     {fork(forked), "next 1000006 "},
+		"fork under a leader":            {fork(led), "next 6 "},
+		"remove a voter after a fork":    {change(forked, desc.RemoveVoter, 2), "has no leader"},
 	} {
 		if !strings.Contains(c.got, c.want) {
 			t.Errorf("%s: got %q, want %q", name, c.got, c.want)
