@@ -171,9 +171,12 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, f leadership.Fa
 
 // failOverIfForced is called when the leader's storage has failed a call that precedes Yield. If the hand-over is
 // forced, and the reports blame the leader's copy and not the successor's, it ends the epoch and returns true. The
-// successor then starts an ordinary election, which needs no answer from this storage.
+// successor then starts an ordinary election, which needs no answer from this storage. The successor need not
+// have caught up, because the election finds every acknowledged write. With asynchronous acknowledgements it does not,
+// so such a leader continues.
 func (s *Shards) failOverIfForced(ctx context.Context, c *localCopy, f leadership.Facts, cause error) bool {
-	if errors.Is(ctx.Err(), context.Canceled) || f.Descriptor.Shard.Paused || leadership.DatabaseElects(f.Descriptor) {
+	if errors.Is(ctx.Err(), context.Canceled) || f.Descriptor.Shard.Paused || leadership.DatabaseElects(f.Descriptor) ||
+		f.Descriptor.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC {
 		return false
 	}
 	c.mu.Lock()
@@ -182,7 +185,7 @@ func (s *Shards) failOverIfForced(ctx context.Context, c *localCopy, f leadershi
 	// The request may have expired during the call.
 	forced := c.handOver.forced && (f.Successor != 0 || c.handOver.successor() != 0)
 	proceed := forced && c.status.Obstacle != "" && to != nil && desc.CanLead(f.Descriptor, to) &&
-		!slices.Contains(f.Down, id) && follower(&c.status, to).CaughtUp && c.peerObstacles[id].reason == ""
+		!slices.Contains(f.Down, id) && c.peerObstacles[id].reason == ""
 	if proceed {
 		c.handOver.until = time.Now().Add(handOverTimeout)
 	}
