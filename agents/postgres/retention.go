@@ -2,9 +2,13 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"syscall"
+
+	"github.com/cairndb/cairn/shard"
 )
 
 // A standby gives up WAL first
@@ -30,7 +34,7 @@ type walBudget struct {
 // walTrimmer runs beside the task of a standby, because a checkpoint may take minutes.
 type walTrimmer struct {
 	*instance
-	leader      string // the primary's endpoint; empty for a foreign primary, which the agent does not burden
+	copy        shard.Copy
 	checkpoints backoff
 }
 
@@ -72,10 +76,7 @@ func parseWALSize(value string) float64 {
 
 // trimWAL keeps the standby within its walBudget, until the result is called.
 func (s *standby) trimWAL(ctx context.Context) (stop func()) {
-	t := &walTrimmer{instance: s.instance}
-	if s.copy.Upstream == "" {
-		t.leader = s.copy.Leader.Endpoint
-	}
+	t := &walTrimmer{instance: s.instance, copy: s.copy}
 	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan struct{})
 	go func() {
@@ -96,8 +97,10 @@ func (s *standby) trimWAL(ctx context.Context) (stop func()) {
 
 func (t *walTrimmer) step(ctx context.Context) error {
 	st, o := t.state.Load(), t.lastObserved()
-	if !o.streaming || st.Paused {
+	if st.Paused {
 		return nil
+	} else if !o.streaming {
+		return t.relieveFullDisk(ctx, st)
 	}
 	replayed := o.Held.Position.Offset - min(uint64(o.lag), o.Held.Position.Offset)
 	space, oldest, err := t.server.measureWAL(replayed)
@@ -127,6 +130,63 @@ func (t *walTrimmer) step(ctx context.Context) error {
 	return err
 }
 
+// relieveFullDisk lets a standby stream again whose disk is already full. Such a server cannot receive the checkpoint
+// that a restartpoint needs, so the agent removes the segments that neither a restart nor a slot needs.
+func (t *walTrimmer) relieveFullDisk(ctx context.Context, st *state) error {
+	if st.Phase != whole || st.Attached != t.copy.Epoch || st.Delayed || !t.server.running() {
+		return nil
+	}
+	if space, _, err := t.server.measureWAL(0); err != nil || space.free >= fullDiskBytes {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
+	defer cancel()
+	if closeIfOpen(t.connectPeer(ctx, t.copy.Leader.Endpoint)) != nil {
+		return nil // without the primary, this may be the last copy of the WAL that the archive lacks
+	}
+	local, err := t.connect(ctx)
+	if err != nil {
+		return err
+	}
+	var replayed, needed uint64
+	err = local.QueryRow(ctx, `
+		select (pg_last_wal_replay_lsn() - '0/0')::int8,
+		       (least(redo_lsn, (select min(restart_lsn) from pg_replication_slots)) - '0/0')::int8
+		from pg_control_checkpoint()`).Scan(&replayed, &needed)
+	if err := closeIfOpen(local, err); err != nil {
+		return err
+	}
+	space, _, err := t.server.measureWAL(replayed)
+	if err != nil {
+		return err
+	}
+	budget := space.budget()
+	t.archiving.update(func(a *archiveState) { a.budget = budget })
+	return errors.Join(t.removeSegments(min(needed, replayed-min(budget.bytes, replayed))), t.reconfigure())
+}
+
+// removeSegments removes the oldest segments, up to an LSN or to one that waits for the server's own archiver.
+func (t *walTrimmer) removeSegments(before uint64) error {
+	for _, path := range t.server.walFiles(segmentPattern) {
+		start, used, err := readSegmentStart(path)
+		info, statErr := os.Stat(path)
+		name := filepath.Base(path)
+		switch {
+		case err != nil || statErr != nil:
+			return errors.Join(err, statErr)
+		case !used:
+			continue
+		case start.Offset+uint64(info.Size()) > before || exists(t.server.statusFile(name, readySuffix)):
+			return nil
+		}
+		t.log.Info("removing a replayed segment, because the disk is full", "file", name)
+		if err := errors.Join(os.Remove(path), os.RemoveAll(t.server.statusFile(name, doneSuffix))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // forceRestartpoint makes the server remove WAL. It does that only once for each checkpoint of its primary.
 func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, trimTimeout)
@@ -144,6 +204,9 @@ func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 	}
 	defer local.Close(ctx)
 	err = poll(ctx, func() (bool, error) {
+		if !t.lastObserved().streaming {
+			return false, errors.New("the standby has stopped streaming")
+		}
 		replayed, err := queryReplayed(ctx, local)
 		return replayed > checkpoint, err
 	})
@@ -153,12 +216,13 @@ func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 	return err
 }
 
-// checkpointLeader returns the LSN of a new checkpoint of the primary, or 0 for a foreign primary.
+// checkpointLeader returns the LSN of a new checkpoint of the primary, or 0 for a foreign primary, which the agent
+// does not burden.
 func (t *walTrimmer) checkpointLeader(ctx context.Context) (lsn uint64, _ error) {
-	if t.leader == "" {
+	if t.copy.Upstream != "" {
 		return 0, nil
 	}
-	conn, err := t.connectPeer(ctx, t.leader)
+	conn, err := t.connectPeer(ctx, t.copy.Leader.Endpoint)
 	if err != nil {
 		return 0, err
 	}

@@ -16,16 +16,44 @@ func (m *machine) freeMiB() int64 {
 	return int64(disk.Bavail) * int64(disk.Bsize) >> 20
 }
 
+func (m *machine) mountSmallDisk() {
+	c, disk := m.cluster, m.ownDir("pg")
+	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", disk)); err != nil {
+		c.Skip("SKIPPED: needs the right to mount:", err)
+	}
+	c.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
+	c.must(exec.Command("chown", superuser(), disk).Run())
+}
+
+// leaveFree shrinks the disk of mountSmallDisk, once. Unlike a large file, this takes no memory.
+func (m *machine) leaveFree(mib int64) {
+	size := fmt.Sprintf("remount,size=%dm", 2048-m.freeMiB()+mib)
+	m.cluster.must(exec.Command("mount", "-o", size, m.path("pg")).Run())
+}
+
+func TestStandbyWithFullDiskStreamsAgain(t *testing.T) {
+	c := startCluster(t, (*machine).mountSmallDisk)
+	p := c.primary()
+	full := c.others(p)[0]
+	p.writeSegments(6)
+	p.exec("checkpoint", "insert into t values ('a')")
+	full.awaitValue("select count(*) from t", "7")
+	full.exec("checkpoint")
+	full.signal("cairn-postgres\x00run", syscall.SIGSTOP) // the disk fills faster than the agent reacts
+	full.leaveFree(4)
+	p.writeSegments(3)
+	full.signal("cairn-postgres\x00run", syscall.SIGCONT)
+	full.awaitValue("select count(*) from t", "10")
+	full.killPostmaster() // the remaining WAL must suffice for a restart
+	p.exec("insert into t values ('b')")
+	full.awaitValue("select count(*) from t", "11")
+}
+
 // The archive is down, and all disks have less room than the quarter that a standby may fill with unarchived WAL.
 func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
-		disk := m.ownDir("pg")
-		if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", disk)); err != nil {
-			t.Skip("SKIPPED: needs the right to mount:", err)
-		}
-		t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
-		c.must(exec.Command("chown", superuser(), disk).Run())
+		m.mountSmallDisk()
 		m.parameters["archive_mode"], m.parameters["archive_command"] = "on", "test ! -e "+c.dir+"/down"
 		m.start()
 	}
@@ -33,9 +61,8 @@ func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
 	old := c.healthy()
 	old.exec("create table t (v text)")
 	old.archiveAll()
-	for _, m := range c.machines { // unlike a large file, this takes no memory
-		size := fmt.Sprintf("remount,size=%dm", 2048-m.freeMiB()+200)
-		c.must(exec.Command("mount", "-o", size, m.path("pg")).Run())
+	for _, m := range c.machines {
+		m.leaveFree(200)
 	}
 	c.must(os.WriteFile(c.dir+"/down", nil, 0o644))
 	rows := 0
