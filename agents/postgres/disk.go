@@ -169,19 +169,26 @@ func diskPatience(cfg *Config, p *primary) time.Duration {
 }
 
 // watchDisk fails when an essential disk hangs, and the primary has flushed no WAL meanwhile. The second condition
-// protects a primary whose disk is so busy that only the test write starves.
+// protects a primary whose disk is so busy that only the test write starves. A primary without other voters waits for
+// its disk instead, because no copy could take over.
 func (p *primary) watchDisk(ctx context.Context) error {
 	in := p.instance
 	var flushed uint64
 	var excused time.Duration // the part of the present stall that precedes the latest flush
+	var grace time.Duration   // outlasts the stall, so that the other watchers first see the server answer again
 	for wait(ctx, tick) == nil {
 		stall, offset := in.disks.essential.load(), in.lastObserved().Held.Position.Offset
 		if offset != flushed || stall.waited < excused {
 			flushed, excused = offset, stall.waited
 		}
+		grace = max(0, grace-tick)
+		if stall.waited >= diskProbeInterval {
+			grace = in.agent.cfg.UnresponsiveAfter
+		}
+		p.awaitsDisk.Store(grace > 0 && len(otherVoters(*p.members.Load())) == 0)
 		limit := diskPatience(&in.agent.cfg, p)
 		p.diskHung.Store(stall.waited-excused >= limit)
-		if p.diskHung.Load() && !in.state.Load().Paused {
+		if p.diskHung.Load() && !p.mayHang() {
 			return fmt.Errorf("the primary was stopped because the disk of %s did not answer for %s", stall.dir, limit)
 		}
 	}

@@ -196,6 +196,31 @@ func TestHungDiskDoesNotKeepRoleOfStoppingAgent(t *testing.T) {
 	t.Logf("the role and the addresses have moved after %.1f s", time.Since(start).Seconds())
 }
 
+func TestHungDiskOfOnlyCopyIsOutwaited(t *testing.T) {
+	d := newHangingDisk(t, "pg/0")
+	t.Parallel()
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		m.withoutAgent = m.name != "db3"
+		d.attach(m)
+		impatient(m)
+		m.start()
+	}
+	c.create("--replicas", "1")
+	session := c.primary().session()
+	resume := d.hang()
+	committed := make(chan error, 1)
+	go func() {
+		_, err := query(session, "select pg_logical_emit_message(true, 'test', '')", "select pg_sleep(3)")
+		committed <- err
+	}()
+	c.awaitProblem(hungDiskWarning)
+	d.awaitUnresponsive("/primary")
+	resume()
+	c.must(<-committed)
+	c.must(d.check("/primary"))
+}
+
 // A failover would not help if all machines mount the tablespace from one file server.
 func TestHungDiskOfTablespaceIsReported(t *testing.T) {
 	d := newHangingDisk(t, "space")

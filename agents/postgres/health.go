@@ -107,10 +107,13 @@ func (in *instance) acceptsConnection(ctx context.Context) bool {
 	return true
 }
 
+// mayHang reports whether the primary keeps its role even if it does not answer.
+func (p *primary) mayHang() bool { return p.instance.state.Load().Paused || p.awaitsDisk.Load() }
+
 // watchConnections fails when the primary's postmaster hangs.
 func (p *primary) watchConnections(ctx context.Context) error {
 	for wait(ctx, tick) == nil {
-		if p.instance.isHung() && !p.instance.state.Load().Paused {
+		if p.instance.isHung() && !p.mayHang() {
 			return fmt.Errorf("the primary was stopped because it did not answer for %s: it accepts no connections",
 				p.instance.unresponsiveAfter())
 		}
@@ -164,7 +167,7 @@ func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) er
 			return err
 		}
 	}
-	if p.walStall += tick; !waits || p.instance.state.Load().Paused {
+	if p.walStall += tick; !waits || p.mayHang() {
 		p.walStall = 0
 	}
 	if limit := diskPatience(&p.instance.agent.cfg, p); p.walStall >= limit {

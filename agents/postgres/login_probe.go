@@ -30,9 +30,13 @@ type loginResult struct {
 
 // run keeps observation.logins up to date until ctx ends.
 func (p loginProbe) run(ctx context.Context, c shard.Copy) {
-	failures := 0
+	failures, refusedAll := 0, false
 	for interval := loginProbeInterval; wait(ctx, interval) == nil; {
 		result := p.test(ctx)
+		if result.refusesAll && !refusedAll { // earlier warnings are no evidence for this
+			failures = 0
+		}
+		refusedAll = result.refusesAll
 		if result == (loginResult{}) {
 			failures, interval = 0, loginProbeInterval
 		} else {
@@ -57,22 +61,63 @@ func (p loginProbe) test(ctx context.Context) loginResult {
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	agentErr := closeIfOpen(p.connectWithLockTimeout(ctx))
-	if ctx.Err() == nil {
-		err := p.loginAsClient(ctx, p.localConninfo(p.server.readPIDFile()))
-		other := p.peerConninfo(p.agent.cfg.Listen, p.password()) + " dbname=template1"
-		if concernsAllLogins(err) && concernsAllLogins(p.loginAsClient(ctx, other)) {
-			return loginResult{
-				warning:    fmt.Sprintf("the server refuses every login: %s (see %s)", loginReason(err), p.server.log),
-				refusesAll: true,
-			}
+	warning := p.inspectAsAgent(ctx)
+	if ctx.Err() != nil {
+		return loginResult{warning: warning}
+	}
+	err := p.loginAsClient(ctx, p.peerConninfo(p.agent.cfg.Listen, p.password()))
+	other := p.localConninfo(p.server.readPIDFile()) + " dbname=template1"
+	if concernsAllLogins(err) && concernsAllLogins(p.loginAsClient(ctx, other)) {
+		return loginResult{
+			warning:    fmt.Sprintf("the server refuses every login: %s (see %s)", loginReason(err), p.server.log),
+			refusesAll: true,
 		}
 	}
-	if agentErr != nil {
-		return loginResult{warning: "the agent cannot log in, so clients may be unable to: " + loginReason(agentErr)}
+	// The role of the agents has its own password and rules, which the inspector checks.
+	if warning == "" && err != nil && !hasCode(err, invalidAuthorization, invalidPassword) {
+		warning = "a test login over TCP fails, so clients may be unable to log in: " + loginReason(err)
 	}
-	return loginResult{}
+	return loginResult{warning: warning}
 }
+
+// inspectAsAgent logs in as the agent does, and looks for limits from which the agent is exempt. It returns a warning,
+// or "".
+func (p loginProbe) inspectAsAgent(ctx context.Context) string {
+	conn, err := p.connectWithLockTimeout(ctx)
+	if err != nil {
+		return "the agent cannot log in, so clients may be unable to: " + loginReason(err)
+	}
+	var slotsFull, rejectsAll bool
+	const sql = "select (" + sqlClientSlotsFull + "), (" + sqlRejectsAllClients + ")"
+	err = conn.QueryRow(ctx, sql).Scan(&slotsFull, &rejectsAll)
+	switch err := closeIfOpen(conn, err); {
+	case err != nil:
+		return "the agent cannot check whether clients can log in: " + loginReason(err)
+	case rejectsAll:
+		return "pg_hba.conf rejects every client that uses TCP: remove the reject rule, or admit clients above it"
+	case slotsFull:
+		return "only reserved connection slots are free, so clients are refused: end sessions, or raise max_connections"
+	}
+	return ""
+}
+
+const (
+	sqlClientSlotsFull = `
+		select count(*) >= current_setting('max_connections')::int
+		                   - current_setting('superuser_reserved_connections')::int
+		                   - coalesce(current_setting('reserved_connections', true)::int, 0)
+		from pg_stat_get_activity(null) where backend_type = 'client backend' and pid <> pg_backend_pid()`
+	// sqlRejectsAllClients finds a rule r that rejects everyone, unless a rule a admits a client before r, or over IPv6
+	// while r covers only IPv4. The mere lack of rules is no fault, because all clients may use the Unix socket.
+	sqlRejectsAllClients = `
+		with rules as (select * from pg_hba_file_rules() with ordinality where type like 'host%' and error is null)
+		select count(*) > 0 from rules r
+		where type = 'host' and auth_method = 'reject' and 'all' = any(database) and 'all' = any(user_name)
+		      and (address = 'all' or netmask = '0.0.0.0') and not exists (
+		          select from rules a
+		          where a.auth_method <> 'reject' and a.user_name <> '{` + agentRole + `}' and
+		                (a.ordinality < r.ordinality or r.address <> 'all' and a.address ~ ':' and a.address <> '::1'))`
+)
 
 // loginAsClient logs in without sessionSettings, which would hide a setting that keeps clients out.
 func (p loginProbe) loginAsClient(ctx context.Context, conninfo string) error {
@@ -136,23 +181,39 @@ func (p *primary) watchLogins(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// testStandbys returns an error unless the leader c has other voters, and all of them stream and accept logins.
+// testStandbys returns an error unless enough standbys of the leader c accept logins. They need not stream, because a
+// primary that refuses logins also refuses a standby that connects again.
 func (p loginProbe) testStandbys(ctx context.Context, c shard.Copy) error {
+	var working []uint64
+	problems := errors.New("too few standbys can take over")
+	for _, m := range otherVoters(c) {
+		if err := p.testStandby(ctx, m, c.Epoch); err != nil {
+			problems = errors.Join(problems, err)
+		} else {
+			working = append(working, m.Replica)
+		}
+	}
+	if canReplaceLeader(c, working) {
+		return nil
+	}
+	return problems
+}
+
+// testStandby returns an error unless a standby is whole, and accepts logins.
+func (p loginProbe) testStandby(ctx context.Context, m shard.Member, e shard.Epoch) error {
 	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
-	result := errors.New("no standby can take over")
-	for _, m := range c.Members {
-		if !m.Voter || m.Replica == c.Replica {
-			continue
-		}
-		conn, err := p.connectPeer(ctx, m.Endpoint)
-		if err == nil {
-			err = closeIfOpen(conn, checkSuccessor(ctx, conn, m, c.Epoch))
-		}
-		if err := errors.Join(err, p.loginAsClient(ctx, p.peerConninfo(m.Endpoint, p.password()))); err != nil {
-			return err
-		}
-		result = nil
+	conn, err := p.connectPeer(ctx, m.Endpoint)
+	if err != nil {
+		return err
 	}
-	return result
+	var isWhole bool
+	err = conn.QueryRow(ctx, "select strpos(current_setting('primary_conninfo'), $1) > 0",
+		"application_name="+voterName(m.Replica, e)).Scan(&isWhole)
+	if err := closeIfOpen(conn, err); err != nil {
+		return err
+	} else if !isWhole {
+		return fmt.Errorf("the standby at %s is not complete", m.Endpoint)
+	}
+	return p.loginAsClient(ctx, p.peerConninfo(m.Endpoint, p.password()))
 }

@@ -5,8 +5,12 @@ package postgres_test
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"syscall"
 	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
 )
 
 // refuseLogins hides a file that every new session reads. The open sessions keep working.
@@ -39,8 +43,84 @@ func TestRefusedLoginsAreReported(t *testing.T) {
 	p.awaitUnresponsive("/primary")
 }
 
-func TestRefusedLoginsDoNotPreventSwitchover(t *testing.T) {
+func TestRefusedLoginsOfSomeClientsOnlyCauseWarning(t *testing.T) {
+	c, m := startAlone(t, func(m *machine) {
+		m.parameters["max_connections"], m.parameters["superuser_reserved_connections"] = 20, 10
+		m.config["pg_hba"] = []string{"host all all 127.0.0.0/8 trust", "host all all all reject"}
+	})
+	postmaster, admin := m.postmaster(), m.session()
+	_, err := query(admin, "alter database postgres set session_preload_libraries = missing")
+	c.must(err)
+	c.awaitProblem("a test login over TCP fails", "missing")
+	m.wantPrimary(postmaster, "a wrong setting of one database")
+	_, err = query(admin, "alter database postgres reset all")
+	c.must(err)
+
+	for range 10 {
+		m.session()
+	}
+	c.awaitProblem("only reserved connection slots are free")
+	m.wantPrimary(postmaster, "no slot for clients")
+
+	m.config["pg_hba"] = []string{"host all all 0.0.0.0/0 reject"}
+	_, err = m.agent("reload")
+	c.must(err)
+	c.awaitProblem("pg_hba.conf rejects every client")
+	m.wantPrimary(postmaster, "a rule that rejects all clients")
+}
+
+// startSilentConsumer starts a logical consumer that never confirms anything, so a shutdown would wait for it.
+func (m *machine) startSilentConsumer() {
+	c := m.cluster
+	conn, err := pgconn.Connect(c.Context(),
+		fmt.Sprintf("postgres://%s@%s:6432/postgres?replication=database&wal_sender_timeout=0", superuser(), m.ip))
+	c.must(err)
+	c.Cleanup(func() { _ = conn.Conn().Close() })
+	c.must(conn.Exec(c.Context(), "CREATE_REPLICATION_SLOT silent TEMPORARY LOGICAL test_decoding").Close())
+	conn.Frontend().Send(&pgproto3.Query{String: "START_REPLICATION SLOT silent LOGICAL 0/0"})
+	c.must(conn.Frontend().Flush())
+	m.awaitValue("select state from pg_stat_replication where usename <> 'cairn'", "streaming")
+}
+
+// loseStream makes a standby connect again to a primary that refuses logins.
+func (m *machine) loseStream() {
+	m.signal("walreceiver", syscall.SIGTERM)
+	m.cluster.await("the end of the stream", func() error { return m.reports("not streaming") })
+}
+
+func TestForcedTransferNeedsNoStream(t *testing.T) {
 	c := startCluster(t, nil)
+	old := c.primary()
+	old.exec("insert into t values ('a')")
+	old.refuseLogins()
+	old.awaitUnresponsive("/primary")
+	next := c.others(old)[0]
+	next.loseStream()
+	t.Log(c.try("shard", "transfer", "pg/0", "--to", next.name, "--force")) // the other standby may have more WAL
+	c.awaitOutput("events", "a forced transfer")
+	c.successor(old).awaitValue("select v from t", "a")
+}
+
+func TestForcedTransferKeepsAsynchronousPrimary(t *testing.T) {
+	c := startCluster(t, nil, "--acks", "async")
+	old := c.primary()
+	postmaster, next := old.postmaster(), c.others(old)[0]
+	appendLine([]*machine{old}, confFile, "no_such_parameter = 1")
+	c.awaitProblem("would be unable to rejoin")
+	c.must(syscall.Kill(next.postmaster(), syscall.SIGSTOP)) // it keeps streaming, but the preparation fails
+	transfer := exec.CommandContext(t.Context(), old.program,
+		"shard", "transfer", "pg/0", "--to", next.name, "--force", "--host", old.ip+":7400")
+	go func() { _ = transfer.Run() }() // it would keep trying until its timeout
+	c.awaitOutput("events", "cannot hand over")
+	if events := c.cairn("events"); contains(events, "a forced transfer") == nil {
+		t.Fatalf("the transfer has started a failover:\n%s", events)
+	}
+	old.wantPrimary(postmaster, "a forced transfer")
+}
+
+func TestRefusedLoginsDoNotPreventSwitchover(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
+	c.primary().startSilentConsumer()
 	for i, flags := range [][]string{{"--force"}, nil} {
 		old := c.healthy()
 		next := c.others(old)[0]
@@ -77,6 +157,7 @@ func TestRefusedLoginsCauseFailoverOnlyIfStandbysAcceptThem(t *testing.T) {
 	if old.postmaster() != postmaster {
 		t.Fatal("the primary was replaced")
 	}
+	c.others(old)[1].loseStream()
 	undo()
 	c.successor(old).awaitValue("select v from t", "a")
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -22,6 +23,8 @@ type primary struct {
 	instance *instance
 	epoch    shard.Epoch
 	hasLease func() bool
+	// postmaster can be signalled without any access to the disk. It is nil if the server had no pid file.
+	postmaster *os.Process
 
 	// Used by the monitor.
 	quorumAt       time.Time             // when enough standbys were last streaming
@@ -37,7 +40,9 @@ type primary struct {
 	callWaits   atomic.Bool // Lead or Confirm is waiting for the standbys
 	hasModule   atomic.Bool // the server has loaded the module, so it fences itself
 	diskHung    atomic.Bool // see watchDisk
+	awaitsDisk  atomic.Bool // its disk stalls, and no copy could take over
 	members     atomic.Pointer[shard.Copy]
+	senders     guarded[[]sender] // as the monitor has last seen them
 
 	leasedAt   atomic.Pointer[time.Time] // when the watchdog last saw the lease; nil: never
 	lacksSlots atomic.Bool               // the replication slot of some member could not be created
@@ -47,6 +52,9 @@ type primary struct {
 func (in *instance) watchPrimary(c shard.Copy) *primary {
 	p := &primary{instance: in, epoch: c.Epoch, hasLease: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
 	p.commitsWait = p.rule != ""
+	if pid := in.server.readPIDFile().pid; pid > 0 {
+		p.postmaster, _ = os.FindProcess(pid) // never fails on Unix; on Linux, the handle is immune to a reused pid
+	}
 	p.members.Store(&c)
 	in.primary.Store(p)
 	in.updateObserved(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
@@ -70,6 +78,9 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 // so resign reports the cause to Cairn without waiting for them. Cairn then revokes the lease, and elects a successor.
 func (p *primary) resign(task context.Context, cause error, watchers *errgroup.Group) error {
 	in := p.instance
+	if task.Err() == nil && in.disks.check() != nil && p.postmaster != nil { // killPrimary reads files first
+		in.killed = p.postmaster.Kill() == nil
+	}
 	stopped := make(chan error, 1)
 	go func() {
 		if errors.Is(cause, errNoLease) {
@@ -194,7 +205,7 @@ func (p *primary) monitor(ctx context.Context) error {
 			return p.instance.server.exitError(crash)
 		case p.instance.server.readPIDFile().pid != postmaster:
 			return errors.New("the server was restarted by hand")
-		case p.instance.state.Load().Paused: // an operator may be stopping it
+		case p.mayHang(): // for example, an operator may be stopping it
 			_ = wait(ctx, tick)
 		case errors.Is(err, errWALStalled):
 			return err
@@ -216,6 +227,7 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return err
 	}
+	p.senders.update(func(s *[]sender) { *s = senders })
 	c := p.members.Load()
 	name := func(replica uint64) string { return voterName(replica, c.Epoch) }
 	quorate := c.Async || majorityStreams(*c, senders, name)

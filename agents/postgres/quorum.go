@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/cairndb/cairn/shard"
@@ -27,10 +28,8 @@ func slotName(replica uint64) string { return fmt.Sprintf("cairn_r%d", replica) 
 // majority of the new voters. With an in-sync set, the rule asks for all voters, and is never empty.
 func quorumRule(c shard.Copy) string {
 	var names []string
-	for _, m := range c.Members {
-		if m.Voter && m.Replica != c.Replica {
-			names = append(names, voterName(m.Replica, c.Epoch))
-		}
+	for _, m := range otherVoters(c) {
+		names = append(names, voterName(m.Replica, c.Epoch))
 	}
 	if c.All && len(names) == 0 {
 		return selfName
@@ -61,4 +60,23 @@ func quorumRule(c shard.Copy) string {
 
 func anyOf(n int, names []string) string {
 	return fmt.Sprintf("ANY %d (%s)", n, strings.Join(names, ", "))
+}
+
+// otherVoters returns the voters except for the local copy.
+func otherVoters(c shard.Copy) []shard.Member {
+	return slices.DeleteFunc(slices.Clone(c.Members), func(m shard.Member) bool {
+		return !m.Voter || m.Replica == c.Replica
+	})
+}
+
+// canReplaceLeader reports whether some of the otherVoters of the leader c suffice for a failover: they must be all of
+// them, or a majority of the voters. An in-sync set needs all, because Cairn may promote any member of the set.
+func canReplaceLeader(c shard.Copy, working []uint64) bool {
+	isMajority := c.Committed(func(m shard.Member) uint64 {
+		if slices.Contains(working, m.Replica) {
+			return 1
+		}
+		return 0
+	}) == 1
+	return isMajority || len(working) > 0 && len(working) == len(otherVoters(c))
 }

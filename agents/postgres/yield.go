@@ -27,7 +27,7 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	defer cancel()
 	conn, err := p.instance.awaitSession(login)
 	if err != nil {
-		return p.prepareWithoutSession(ctx, err)
+		return p.prepareWithoutSession(ctx, to, err)
 	}
 	defer conn.Close(ctx)
 	senders, err := querySenders(ctx, conn)
@@ -47,14 +47,17 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 
 // prepareWithoutSession lets a hand-over proceed although the primary grants no session, which may be the very reason
 // for the hand-over. The shutdown needs no session, but it does need the disk.
-func (p *primary) prepareWithoutSession(ctx context.Context, loginErr error) error {
+func (p *primary) prepareWithoutSession(ctx context.Context, to shard.Member, loginErr error) error {
 	if ctx.Err() != nil || errors.Is(loginErr, errNotRunning) {
 		return loginErr
 	} else if stall := p.instance.disks.essential.load(); stall.waited > 0 {
 		return hungDiskError{stall.dir}
 	}
 	p.instance.log.Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
-	p.successorPID = 0
+	p.successorPID = findSender(p.senders.load(), voterName(to.Replica, p.epoch)).PID
+	if !senderTitle.MatchString(readProcess(p.successorPID).title) { // the monitor may have lost its session too
+		p.successorPID = 0
+	}
 	return nil
 }
 
