@@ -167,7 +167,8 @@ func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) er
 			return err
 		}
 	}
-	if p.walStall += tick; !waits || p.mayHang() {
+	p.walStall += tick
+	if !waits || p.mayHang() {
 		p.walStall = 0
 	}
 	if limit := diskPatience(&p.instance.agent.cfg, p); p.walStall >= limit {

@@ -137,7 +137,8 @@ func (h *Hub) pauseIfHubFull(st *stream, bytes int) {
 
 // freeQueueBytes releases queue space of the hub.
 func (h *Hub) freeQueueBytes(bytes int) {
-	if h.unsent -= bytes; h.unsent > h.cfg.QueuedBytes/4*3 {
+	h.unsent -= bytes
+	if h.unsent > h.cfg.QueuedBytes/4*3 {
 		return
 	}
 	starved := h.starved
