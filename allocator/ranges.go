@@ -12,7 +12,7 @@ import (
 
 // Put adds or updates a range, and copies its slices. It does not end the range's decision in flight; End does.
 func (s *Snapshot) Put(r Range) {
-	invariants.Check(len(r.Replicas) <= base.MaxReplicas, "%s has %d replicas", r.ID, len(r.Replicas))
+	invariants.Assert(len(r.Replicas) <= base.MaxReplicas, "%s has %d replicas", r.ID, len(r.Replicas))
 	at, ok := s.byRange[r.ID]
 	if !ok {
 		at = s.newRow()

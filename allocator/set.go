@@ -19,7 +19,7 @@ func (s *set) slice() []slot { return s.slots[:s.size] }
 func (s *set) add(n slot) { s.addAs(n, Copy) }
 
 func (s *set) addAs(n slot, k Kind) {
-	invariants.Check(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
+	invariants.Assert(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
 	s.slots[s.size], s.kinds[s.size] = n, k
 	s.size++
 }

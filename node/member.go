@@ -80,7 +80,7 @@ func (n *Node) addReplicationParts(m *member) error {
 		Incarnation: n.disk.Incarnation(),
 		Address:     n.cfg.Advertise,
 		Lineage:     n.disk.Lineage(),
-		Witness:     membership.NewWitness(n.disk, n.registry, outdated, log),
+		Starts:      membership.NewStartChecker(n.disk, n.registry, outdated, log),
 		Resolver:    n.registry,
 		Credentials: n.creds.ToMembers(),
 		Logger:      log,

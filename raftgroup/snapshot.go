@@ -31,7 +31,7 @@ func (l *Loop) stepSnapshot(r *ReceivedSnapshot) {
 // do.
 func (l *Loop) emitInstall(g *group, snap *raftpb.Snapshot, hard *raftpb.HardState) (rest *raftpb.HardState) {
 	meta := snap.GetMetadata()
-	invariants.Check(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
+	invariants.Assert(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
 		"%s: raft installs a snapshot at %d that was not received", g.id, meta.GetIndex())
 	if hard == nil {
 		hard = g.log.hardState

@@ -24,7 +24,7 @@ type GRPCConfig struct {
 	Incarnation base.Incarnation
 	Address     string          // advertised address of this node
 	Lineage     *metapb.Lineage // the history of the starts of this node's store
-	Witness     Witness         // if nil, stale copies of stores are not detected
+	Starts      StartChecker    // if nil, stale copies of stores are not detected
 	Resolver    Resolver
 	// Credentials secure the connections to other nodes. Default: none.
 	Credentials credentials.TransportCredentials

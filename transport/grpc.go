@@ -97,8 +97,8 @@ func (t *GRPC) hello(to base.NodeID, class uint32) *transportpb.Hello {
 		FromAddress: t.cfg.Address, ToNode: uint64(to), Class: class, Lineage: t.cfg.Lineage,
 		MinProtocol: minProtocol, Protocol: protocol,
 	}
-	if t.cfg.Witness != nil {
-		h.Known = t.cfg.Witness.Newest(to)
+	if t.cfg.Starts != nil {
+		h.Known = t.cfg.Starts.Newest(to)
 	}
 	return h
 }
@@ -279,8 +279,8 @@ func (t *GRPC) register(
 }
 
 // admit checks that a stream is meant for this node, and that neither end runs on a stale copy of its store (see
-// Witness). If the sender's store is stale, the error carries the proof: the sender's latest start, as this node has
-// recorded it.
+// StartChecker). If the sender's store is stale, the error carries the proof: the sender's latest start, as this node
+// has recorded it.
 func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hello) error {
 	switch {
 	case h == nil || from == 0 || inc == 0:
@@ -296,7 +296,7 @@ func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hell
 		return status.Errorf(codes.FailedPrecondition, "%s expected node %d at this address, but this is %s",
 			from, h.ToNode, t.cfg.Node)
 	}
-	w := t.cfg.Witness
+	w := t.cfg.Starts
 	if w == nil {
 		return nil
 	}

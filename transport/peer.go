@@ -142,14 +142,14 @@ func (p *peer) resetBackoff() {
 }
 
 // handleRejection handles the error of a peer that considers this node's store a stale copy. The error contains the
-// latest start of this node that the peer has recorded, which the Witness compares with the store's own history.
+// latest start of this node that the peer has recorded, which the StartChecker compares with the store's own history.
 func (p *peer) handleRejection(refusal error) {
-	if p.transport.cfg.Witness == nil {
+	if p.transport.cfg.Starts == nil {
 		return
 	}
 	for _, d := range status.Convert(refusal).Details() {
 		if recorded, ok := d.(*metapb.Start); ok {
-			_ = p.transport.cfg.Witness.Judge(p.id, recorded) // if the store is stale, the Witness stops the node
+			_ = p.transport.cfg.Starts.Judge(p.id, recorded) // if the store is stale, the StartChecker stops the node
 		}
 	}
 }

@@ -67,11 +67,11 @@ type Handler interface {
 	PeerUp(node base.NodeID)
 }
 
-// Witness keeps a node out of the cluster if it runs on a stale copy of its store, such as a restored disk image
+// StartChecker keeps a node out of the cluster if it runs on a stale copy of its store, such as a restored disk image
 // (meta/lineage). Each store keeps a history of its starts, its lineage, and records the latest start of each peer. A
 // store is stale if its lineage lacks a start that a peer has recorded. This is checked for both ends when a stream
 // opens. All methods are safe for concurrent use.
-type Witness interface {
+type StartChecker interface {
 	// Newest returns the latest recorded start of a node, or nil.
 	Newest(base.NodeID) *metapb.Start
 	// Admit records the latest start of a peer. An error rejects the peer's stream.

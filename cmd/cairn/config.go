@@ -162,9 +162,9 @@ func readDocument(c *cobra.Command, file string) (string, error) {
 		defer func() { _ = f.Close() }()
 		in = f
 	}
-	text, err := io.ReadAll(io.LimitReader(in, config.MaxBytes+1))
-	if err == nil && (len(text) > config.MaxBytes || !utf8.Valid(text)) {
-		err = fmt.Errorf("%s: want UTF-8 text of at most %d KiB", file, config.MaxBytes>>10)
+	text, err := io.ReadAll(io.LimitReader(in, config.MaxDocumentBytes+1))
+	if err == nil && (len(text) > config.MaxDocumentBytes || !utf8.Valid(text)) {
+		err = fmt.Errorf("%s: want UTF-8 text of at most %d KiB", file, config.MaxDocumentBytes>>10)
 	}
 	return string(text), err
 }

@@ -410,7 +410,7 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 				*to = value
 			}
 		}
-		if !known || f.Path == "" || config.CheckName(r.Document) != nil {
+		if !known || f.Path == "" || config.CheckDocumentName(r.Document) != nil {
 			errs = append(errs, base.Settings{"document-file"}.Errorf(
 				"{document-file} %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND; "+
 					"for a file with the node's own settings, use --settings", s))
@@ -489,7 +489,7 @@ func servePprof(address string) (stop func(), err error) {
 	mux.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
 	mux.HandleFunc("/debug/pprof/trace", pprof.Trace)
 	s := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second}
-	l = openfiles.Listener(l, slog.New(slog.DiscardHandler))
+	l = openfiles.LimitListener(l, slog.New(slog.DiscardHandler))
 	go func() { _ = s.Serve(l) }() // returns when the listener is closed
 	return func() { _ = s.Close() }, nil
 }

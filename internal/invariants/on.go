@@ -2,5 +2,5 @@
 
 package invariants
 
-// Enabled reports whether expensive checks run.
-const Enabled = true
+// Invariants reports whether expensive checks run.
+const Invariants = true

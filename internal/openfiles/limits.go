@@ -14,14 +14,14 @@ const (
 	SpareShare = 8
 	// StoreShare is the divisor for the tables that the store keeps open.
 	StoreShare = 4
-	// auxiliaryDivisor is for each Listener. It gets one such share for kept connections, and one for spare connections
-	// (see Table).
+	// auxiliaryDivisor is for each LimitListener. It gets one such share for kept connections, and one for spare
+	// connections (see FileTable).
 	auxiliaryDivisor = 32
 )
 
 const (
-	// auxiliaryMax caps the number of connections in a Listener's share, because only a few probes and tools connect to
-	// it.
+	// auxiliaryMax caps the number of connections in a LimitListener's share, because only a few probes and tools
+	// connect to it.
 	auxiliaryMax = 1024
 	// warnInterval keeps a flood of connections from flooding the log.
 	warnInterval = time.Minute

@@ -9,19 +9,19 @@ import (
 
 type listener struct {
 	net.Listener
-	table *Table
+	table *FileTable
 }
 
 type conn struct {
 	net.Conn
-	slot *Slot
+	slot *FileSlot
 }
 
-// Listener limits the connections of an auxiliary listener, such as one for health checks, to a small share of the open
-// files. A connection counts as used when it has sent something.
-func Listener(l net.Listener, logger *slog.Logger) net.Listener {
+// LimitListener limits the connections of an auxiliary listener, such as one for health checks, to a small share of the
+// open files. A connection counts as used when it has sent something.
+func LimitListener(l net.Listener, logger *slog.Logger) net.Listener {
 	share := min(platform.MaxOpenFiles()/auxiliaryDivisor, auxiliaryMax)
-	return listener{l, NewTable(share, share, logger)}
+	return listener{l, NewFileTable(share, share, logger)}
 }
 
 // Accept implements net.Listener.

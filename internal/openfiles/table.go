@@ -14,10 +14,10 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Table limits the number of connections. Each connection is either spare or kept. A new connection is spare, and
+// FileTable limits the number of connections. Each connection is either spare or kept. A new connection is spare, and
 // becomes kept when it is used while fewer than keepMax connections are kept. To make room, the table closes only spare
-// connections. A Table is safe for concurrent use.
-type Table struct {
+// connections. A FileTable is safe for concurrent use.
+type FileTable struct {
 	keepMax, max int
 	logger       *slog.Logger
 	warning      rate.Sometimes
@@ -25,13 +25,13 @@ type Table struct {
 	mu    sync.Mutex
 	kept  int
 	open  int                   // kept and spare connections. Invariant: kept <= keepMax < max, and open <= max
-	spare map[string]*list.List // of *Slot, by remote host; the least recently used first
-	clock uint64                // logical clock for Slot.usedAt
+	spare map[string]*list.List // of *FileSlot, by remote host; the least recently used first
+	clock uint64                // logical clock for FileSlot.usedAt
 }
 
-// Slot is the place of a connection in a Table. The methods of a nil Slot do nothing.
-type Slot struct {
-	table    *Table
+// FileSlot is the place of a connection in a FileTable. The methods of a nil FileSlot do nothing.
+type FileSlot struct {
+	table    *FileTable
 	conn     net.Conn
 	host     string
 	unlinked atomic.Bool // the slot is no longer spare
@@ -42,10 +42,10 @@ type Slot struct {
 	kept    bool
 }
 
-// NewTable returns an empty table. keep is the maximum number of kept connections, and spare is the additional room for
-// spare connections.
-func NewTable(keep, spare int, logger *slog.Logger) *Table {
-	return &Table{
+// NewFileTable returns an empty table. keep is the maximum number of kept connections, and spare is the additional room
+// for spare connections.
+func NewFileTable(keep, spare int, logger *slog.Logger) *FileTable {
+	return &FileTable{
 		keepMax: keep,
 		max:     keep + max(spare, 1),
 		logger:  logger,
@@ -56,8 +56,8 @@ func NewTable(keep, spare int, logger *slog.Logger) *Table {
 
 // Add adds a connection that was just accepted. If the table is full, Add closes the least recently used spare
 // connection of the host that has the most spare connections. Call it before accepting the next connection.
-func (t *Table) Add(c net.Conn) *Slot {
-	s := &Slot{table: t, conn: c}
+func (t *FileTable) Add(c net.Conn) *FileSlot {
+	s := &FileSlot{table: t, conn: c}
 	if address, ok := c.RemoteAddr().(*net.TCPAddr); ok {
 		s.host = address.IP.String()
 	}
@@ -72,7 +72,7 @@ func (t *Table) Add(c net.Conn) *Slot {
 }
 
 // Use records a request on the connection. From then on the table keeps the connection, if it has room.
-func (s *Slot) Use() {
+func (s *FileSlot) Use() {
 	if s == nil || s.unlinked.Load() {
 		return
 	}
@@ -93,7 +93,7 @@ func (s *Slot) Use() {
 }
 
 // Release removes the connection from the table, because it was closed or is exempt from the limit. It may be repeated.
-func (s *Slot) Release() {
+func (s *FileSlot) Release() {
 	if s == nil {
 		return
 	}
@@ -102,7 +102,7 @@ func (s *Slot) Release() {
 	s.table.remove(s)
 }
 
-func (t *Table) add(s *Slot) (victim *Slot) {
+func (t *FileTable) add(s *FileSlot) (victim *FileSlot) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.open == t.max {
@@ -118,10 +118,10 @@ func (t *Table) add(s *Slot) (victim *Slot) {
 	return victim
 }
 
-func (t *Table) chooseVictim() (victim *Slot) {
+func (t *FileTable) chooseVictim() (victim *FileSlot) {
 	most := 0
 	for _, slots := range t.spare {
-		first := slots.Front().Value.(*Slot)
+		first := slots.Front().Value.(*FileSlot)
 		if n := slots.Len(); n > most || n == most && first.usedAt < victim.usedAt {
 			victim, most = first, n
 		}
@@ -129,7 +129,7 @@ func (t *Table) chooseVictim() (victim *Slot) {
 	return victim
 }
 
-func (t *Table) remove(s *Slot) {
+func (t *FileTable) remove(s *FileSlot) {
 	switch {
 	case s.element != nil:
 		t.unlinkSpare(s)
@@ -142,7 +142,7 @@ func (t *Table) remove(s *Slot) {
 }
 
 // unlinkSpare removes a slot from its host's list of spare connections.
-func (t *Table) unlinkSpare(s *Slot) {
+func (t *FileTable) unlinkSpare(s *FileSlot) {
 	slots := t.spare[s.host]
 	if slots.Remove(s.element); slots.Len() == 0 {
 		delete(t.spare, s.host)

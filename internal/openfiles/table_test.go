@@ -25,9 +25,9 @@ func (c namedConn) Close() error {
 }
 
 func TestTableClosesLeastRecentlyUsedSpareOfBusiestHost(t *testing.T) {
-	table := NewTable(1, 3, slog.New(slog.DiscardHandler))
+	table := NewFileTable(1, 3, slog.New(slog.DiscardHandler))
 	var closed []string
-	add := func(name string, wantClosed ...string) *Slot {
+	add := func(name string, wantClosed ...string) *FileSlot {
 		t.Helper()
 		closed = nil
 		slot := table.Add(namedConn{name: name, closed: &closed})
@@ -62,7 +62,7 @@ func TestListenerServesBesideIdleConnections(t *testing.T) {
 	}
 	server := &http.Server{Handler: http.NotFoundHandler()}
 	defer server.Close()
-	go func() { _ = server.Serve(listener{raw, NewTable(2, 2, slog.New(slog.DiscardHandler))}) }()
+	go func() { _ = server.Serve(listener{raw, NewFileTable(2, 2, slog.New(slog.DiscardHandler))}) }()
 	var idle []net.Conn
 	for range 10 {
 		c, err := net.Dial("tcp", raw.Addr().String())

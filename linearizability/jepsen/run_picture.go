@@ -112,12 +112,12 @@ func visualize(ops []*linearizability.Op, path string) error {
 		}
 		in = append(in, porcupine.Operation{
 			ClientId: op.Client,
-			Input:    models.Input{Op: op},
+			Input:    models.KVInput{Op: op},
 			Call:     op.Invoked,
 			Return:   end,
 		})
 	}
-	model := models.KV()
+	model := models.KVModel()
 	_, info := porcupine.CheckOperationsVerbose(model, in, pictureTime)
 	return porcupine.VisualizePath(model, info, path)
 }

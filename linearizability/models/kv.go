@@ -16,38 +16,39 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// MaxKeys is the maximum number of keys in a group. The state of a group is an array, so that states are comparable.
-const MaxKeys = 6
+// MaxModelKeys is the maximum number of keys in a group. The state of a group is an array, so that states are
+// comparable.
+const MaxModelKeys = 6
 
-// state is the content of a group of keys, which porcupine checks independently of other groups. If a key was written
+// kvState is the content of a group of keys, which porcupine checks independently of other groups. If a key was written
 // by a request without a response, its revision is unknown, and is stored as 0 until a read reveals it.
-type state struct {
+type kvState struct {
 	rev      int64 // lower bound of the keyspace's revision, which writes to other groups also increase
 	position int64 // log position of the last write whose position is known
 	numKeys  int
-	keys     [MaxKeys]entry // sorted
+	keys     [MaxModelKeys]kvEntry // sorted
 }
 
-type entry struct {
+type kvEntry struct {
 	key, value           string
 	create, mod, version int64
 }
 
-func (s *state) find(key string) (int, bool) {
-	return slices.BinarySearchFunc(s.keys[:s.numKeys], key, func(e entry, k string) int {
+func (s *kvState) find(key string) (int, bool) {
+	return slices.BinarySearchFunc(s.keys[:s.numKeys], key, func(e kvEntry, k string) int {
 		return cmp.Compare(e.key, k)
 	})
 }
 
-// put writes a key. It returns false if the state would exceed MaxKeys.
-func (s *state) put(key, value string, rev int64) bool {
+// put writes a key. It returns false if the state would exceed MaxModelKeys.
+func (s *kvState) put(key, value string, rev int64) bool {
 	i, ok := s.find(key)
 	if !ok {
-		if s.numKeys == MaxKeys {
+		if s.numKeys == MaxModelKeys {
 			return false
 		}
 		copy(s.keys[i+1:s.numKeys+1], s.keys[i:s.numKeys])
-		s.keys[i] = entry{key: key, create: rev}
+		s.keys[i] = kvEntry{key: key, create: rev}
 		s.numKeys++
 	}
 	s.keys[i].value, s.keys[i].mod = value, rev
@@ -55,7 +56,7 @@ func (s *state) put(key, value string, rev int64) bool {
 	return true
 }
 
-func (s *state) deleteSpan(key, end string) (deleted int64) {
+func (s *kvState) deleteSpan(key, end string) (deleted int64) {
 	kept := 0
 	for i := range s.numKeys {
 		if inSpan(s.keys[i].key, key, end) {
@@ -66,7 +67,7 @@ func (s *state) deleteSpan(key, end string) (deleted int64) {
 		kept++
 	}
 	for i := kept; i < s.numKeys; i++ {
-		s.keys[i] = entry{}
+		s.keys[i] = kvEntry{}
 	}
 	s.numKeys = kept
 	return deleted
@@ -79,25 +80,25 @@ func inSpan(k, key, end string) bool {
 	return k >= key && (k < end || end == "\x00")
 }
 
-// Input is one operation. SeenRevision is the revision at which other operations saw the effect of a write with an
+// KVInput is one operation. SeenRevision is the revision at which other operations saw the effect of a write with an
 // unknown outcome. If it is 0, the write may have taken effect at any revision, or never.
-type Input struct {
+type KVInput struct {
 	Op           *linearizability.Op
 	SeenRevision int64
 	// Position is the position of the operation among all writes; 0 if unknown.
 	Position int64
 }
 
-// KV returns a model of the KV service for small groups of keys: ranges, puts, deletions, transactions and compactions,
-// including the revisions in all responses. Operations of different groups share only the revision, which must not
-// decrease within a group. Operations that are not OK must be writes with an unknown outcome.
+// KVModel returns a model of the KV service for small groups of keys: ranges, puts, deletions, transactions and
+// compactions, including the revisions in all responses. Operations of different groups share only the revision, which
+// must not decrease within a group. Operations that are not OK must be writes with an unknown outcome.
 //
-// The input of an operation is an Input. The output is not used.
-func KV() porcupine.Model {
+// The input of an operation is a KVInput. The output is not used.
+func KVModel() porcupine.Model {
 	m := porcupine.NondeterministicModel{
-		Init: func() []interface{} { return []interface{}{state{}} },
+		Init: func() []interface{} { return []interface{}{kvState{}} },
 		Step: func(st, in, _ interface{}) []interface{} {
-			s, i := st.(state), in.(Input)
+			s, i := st.(kvState), in.(KVInput)
 			if i.Position > 0 {
 				if i.Position <= s.position {
 					return nil
@@ -112,8 +113,8 @@ func KV() porcupine.Model {
 			}
 			return stepUnanswered(s, i.Op.Request, i.SeenRevision)
 		},
-		Equal:             func(a, b interface{}) bool { return a.(state) == b.(state) },
-		DescribeOperation: func(in, _ interface{}) string { return describe(in.(Input).Op) },
+		Equal:             func(a, b interface{}) bool { return a.(kvState) == b.(kvState) },
+		DescribeOperation: func(in, _ interface{}) string { return describe(in.(KVInput).Op) },
 	}
 	return m.ToModel()
 }
@@ -127,7 +128,7 @@ func describe(op *linearizability.Op) string {
 }
 
 // stepUnanswered applies a request without a response at revision rev, which is 0 if unknown.
-func stepUnanswered(s state, req proto.Message, rev int64) []interface{} {
+func stepUnanswered(s kvState, req proto.Message, rev int64) []interface{} {
 	s.rev = max(s.rev, rev)
 	switch r := req.(type) {
 	case *pb.PutRequest:
@@ -153,8 +154,8 @@ func stepUnanswered(s state, req proto.Message, rev int64) []interface{} {
 }
 
 // writeBranch applies the writes of a transaction's branch at a revision. It returns false if the state would exceed
-// MaxKeys.
-func writeBranch(s *state, ops []*pb.RequestOp, rev int64) bool {
+// MaxModelKeys.
+func writeBranch(s *kvState, ops []*pb.RequestOp, rev int64) bool {
 	for _, o := range ops {
 		if p := o.GetRequestPut(); p != nil && !s.put(string(p.Key), string(p.Value), rev) {
 			return false
@@ -167,7 +168,7 @@ func writeBranch(s *state, ops []*pb.RequestOp, rev int64) bool {
 }
 
 // compareAll reports whether the comparisons can succeed, and whether they can fail. An unknown revision allows both.
-func compareAll(s *state, cs []*pb.Compare) (canSucceed, canFail bool) {
+func compareAll(s *kvState, cs []*pb.Compare) (canSucceed, canFail bool) {
 	canSucceed = true
 	for _, c := range cs {
 		y, n := compareOne(s, c)
@@ -176,8 +177,8 @@ func compareAll(s *state, cs []*pb.Compare) (canSucceed, canFail bool) {
 	return canSucceed, canFail
 }
 
-func compareOne(s *state, c *pb.Compare) (canSucceed, canFail bool) {
-	var e entry
+func compareOne(s *kvState, c *pb.Compare) (canSucceed, canFail bool) {
+	var e kvEntry
 	if i, ok := s.find(string(c.Key)); ok {
 		e = s.keys[i]
 	} else if c.Target == pb.Compare_VALUE {
@@ -210,7 +211,7 @@ func compareOne(s *state, c *pb.Compare) (canSucceed, canFail bool) {
 }
 
 // stepAnswered returns the next states if the response is possible in s; otherwise none.
-func stepAnswered(s state, req, resp proto.Message) []interface{} {
+func stepAnswered(s kvState, req, resp proto.Message) []interface{} {
 	rev := resp.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetRevision()
 	next := s
 	ok := false
@@ -235,7 +236,7 @@ func stepAnswered(s state, req, resp proto.Message) []interface{} {
 }
 
 // txn reports whether the response to a transaction is possible in this state, and applies the transaction.
-func (s *state) txn(r *pb.TxnRequest, resp *pb.TxnResponse, rev int64) bool {
+func (s *kvState) txn(r *pb.TxnRequest, resp *pb.TxnResponse, rev int64) bool {
 	canSucceed, canFail := compareAll(s, r.Compare)
 	branch := r.Failure
 	if resp.Succeeded {
@@ -269,7 +270,7 @@ func (s *state) txn(r *pb.TxnRequest, resp *pb.TxnResponse, rev int64) bool {
 
 // matchRead reports whether the response to a read is possible in this state, and sets unknown revisions from it. The
 // model keeps no history, so it accepts any response to a serializable read or a read at an older revision.
-func (s *state) matchRead(r *pb.RangeRequest, resp *pb.RangeResponse, rev int64) bool {
+func (s *kvState) matchRead(r *pb.RangeRequest, resp *pb.RangeResponse, rev int64) bool {
 	if r.Revision > 0 && r.Revision < rev || r.Serializable {
 		return true
 	}
@@ -292,7 +293,7 @@ func (s *state) matchRead(r *pb.RangeRequest, resp *pb.RangeResponse, rev int64)
 	return s.matchKeys(indexes, resp.Kvs, r.KeysOnly, rev)
 }
 
-func (s *state) matchKeys(indexes []int, kvs []*mvccpb.KeyValue, keysOnly bool, rev int64) bool {
+func (s *kvState) matchKeys(indexes []int, kvs []*mvccpb.KeyValue, keysOnly bool, rev int64) bool {
 	for j, kv := range kvs {
 		e := &s.keys[indexes[j]]
 		if string(kv.Key) != e.key || !keysOnly && string(kv.Value) != e.value ||

@@ -193,7 +193,7 @@ func (a *agentLink) lend() {
 	s.requests++
 	s.pending = true
 	number, renewAt := s.requests, w.now+renewIn
-	a.process.call(lending.Timeout, func(db *database, reply func(error)) {
+	a.process.call(lending.LoanTimeout, func(db *database, reply func(error)) {
 		db.node.rights.Apply(req)
 		for _, s := range w.shards {
 			s.checkRightEnded(db.node)

@@ -145,7 +145,7 @@ func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error
 		switch {
 		case multirange.IsFutureRevision(err) && !bumped:
 			bumped = true
-			a := multirange.Request{
+			a := multirange.ReadRequest{
 				Kind:     multirange.BumpRevision,
 				Key:      d.Start,
 				Revision: c.req.(*pb.CompactionRequest).Revision,

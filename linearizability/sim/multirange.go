@@ -40,7 +40,7 @@ func (g *gateway) startMultiRangeRead(c *call, several *base.SeveralRanges) bool
 		return true
 	}
 	g.nextID++
-	c.multi.read = multirange.New(c.keyspace, req, raftgroup.BarrierID{
+	c.multi.read = multirange.NewRead(c.keyspace, req, raftgroup.BarrierID{
 		Began: g.micros(),
 		Node:  g.process.node.id,
 		Seq:   uint64(g.process.node.incarnation)<<40 + g.nextID,
@@ -73,12 +73,12 @@ func (g *gateway) finishRead(c *call, resp *pb.RangeResponse, err error) {
 	g.end(c, resp, nil)
 }
 
-func (g *gateway) execute(c *call, a multirange.Request) {
+func (g *gateway) execute(c *call, a multirange.ReadRequest) {
 	if a.Kind == multirange.Release {
 		g.releaseBarrier(&a)
 		return
 	}
-	answer := func(x multirange.Response) {
+	answer := func(x multirange.ReadResponse) {
 		if x.Err != nil && a.Kind != multirange.ReadPart {
 			g.process.node.world.count("write barriers and revision bumps that failed")
 		}
@@ -87,10 +87,10 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 	}
 	s := &call{keyspace: c.keyspace, key: a.Key, deadline: c.deadline}
 	s.done = func(m proto.Message, err error) {
-		x := multirange.Response{Err: err}
+		x := multirange.ReadResponse{Err: err}
 		switch m := m.(type) {
 		case *rangepb.BlockWritesResponse:
-			x.Grant = &multirange.Grant{
+			x.Grant = &multirange.BarrierGrant{
 				Node:       s.multi.lastNode,
 				Descriptor: m.Descriptor_,
 				Revision:   m.Revision,
@@ -123,10 +123,10 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 		g.process.node.world.count("multi-range reads that met a transaction")
 		g.startCoroutine(c.keyspace, c, "transactions", func(co *coroutine) func() {
 			revision, err := txn.FixRevision(txnExecutor{co}, a.Request.Key, a.Request.RangeEnd)
-			return func() { answer(multirange.Response{Revision: revision, Err: err}) }
+			return func() { answer(multirange.ReadResponse{Revision: revision, Err: err}) }
 		})
 	case multirange.Pause:
-		g.process.later(a.For, func() { answer(multirange.Response{}) })
+		g.process.later(a.For, func() { answer(multirange.ReadResponse{}) })
 	}
 }
 
@@ -139,7 +139,7 @@ func (n *node) requestDelay() time.Duration {
 	return exponential(n.rand, 20*time.Microsecond)
 }
 
-func (g *gateway) bumpCommand(a *multirange.Request) []byte {
+func (g *gateway) bumpCommand(a *multirange.ReadRequest) []byte {
 	data, err := proto.Marshal(a.Command(g.micros() + eval.CeilingAhead))
 	if err != nil {
 		panic(err)
@@ -148,7 +148,7 @@ func (g *gateway) bumpCommand(a *multirange.Request) []byte {
 }
 
 // bumpThroughBarrier sends a revision bump to the node that granted the write barrier, without retries.
-func (g *gateway) bumpThroughBarrier(s *call, a *multirange.Request) {
+func (g *gateway) bumpThroughBarrier(s *call, a *multirange.ReadRequest) {
 	s.write, s.data = true, g.bumpCommand(a)
 	g.setDeadline(s)
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
@@ -161,7 +161,7 @@ func (g *gateway) bumpThroughBarrier(s *call, a *multirange.Request) {
 }
 
 // releaseBarrier releases a write barrier. The message may be lost.
-func (g *gateway) releaseBarrier(a *multirange.Request) {
+func (g *gateway) releaseBarrier(a *multirange.ReadRequest) {
 	p, w := g.process, g.process.node.world
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	target := w.node(a.Grant.Node)

@@ -73,7 +73,7 @@ func drawStaleStores(r *base.Rand, p *Plan, only Filter) {
 type peerIdentity struct {
 	node     base.NodeID
 	lineage  *metapb.Lineage
-	witness  *store.Witness
+	witness  *store.StartLog
 	admitted map[*peerIdentity]bool
 	outdated bool // another node has reported that this store is a stale copy
 }
@@ -94,7 +94,7 @@ func (w *world) newPeerIdentity(id base.NodeID, eng engine.Engine) (*peerIdentit
 	if err != nil {
 		return nil, err
 	}
-	witness, err := store.OpenWitness(eng)
+	witness, err := store.OpenStartLog(eng)
 	return &peerIdentity{node: id, lineage: l, witness: witness, admitted: make(map[*peerIdentity]bool)}, err
 }
 
@@ -107,7 +107,7 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 		from.outdated = true
 		return false
 	}
-	if lineage.Check(to.lineage, from.witness.Newest(to.node)) != nil {
+	if lineage.CheckStarts(to.lineage, from.witness.Newest(to.node)) != nil {
 		to.outdated = true
 		return false
 	}
@@ -119,7 +119,7 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 // peer that has missed this start cannot detect a stale copy, and could form a majority with it. This includes peers
 // that share no range with the node, because the stale copy's log may still add a replica on them.
 func (n *node) publishStart() bool {
-	newest := lineage.Newest(n.process.identity.lineage)
+	newest := lineage.NewestStart(n.process.identity.lineage)
 	for _, o := range n.world.nodes {
 		if o == n {
 			continue
@@ -131,7 +131,7 @@ func (n *node) publishStart() bool {
 		if !ok {
 			return false
 		}
-		if witness, err := store.OpenWitness(d.eng); err != nil || witness.Newest(n.id).GetId() != newest.Id {
+		if witness, err := store.OpenStartLog(d.eng); err != nil || witness.Newest(n.id).GetId() != newest.Id {
 			return false
 		}
 	}
@@ -165,7 +165,7 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 			Node:           n.id,
 			Incarnation:    base.Incarnation(o.lineage.Count),
 			Loops:          1,
-			Seed:           lineage.Newest(o.lineage).Id,
+			Seed:           lineage.NewestStart(o.lineage).Id,
 			Clock:          func() base.Instant { return n.clock.read(w.now) },
 			LogKeepEntries: uint64(w.plan.LogKeep),
 			SegmentBytes:   w.plan.segmentBytes(),

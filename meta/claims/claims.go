@@ -28,48 +28,49 @@ import (
 // CutPatience is how long a node repeats a failing Cut at least. The alternative is to copy all data over the network.
 const CutPatience = 5 * time.Second
 
-// Facts is what a node knows about an outdated copy.
-type Facts struct {
+// ClaimFacts is what a node knows about an outdated copy.
+type ClaimFacts struct {
 	Node        base.NodeID
 	Claim       *metapb.ShardCopy
-	Overlapping []*metapb.ShardCopy // see Table.Overlapping
+	Overlapping []*metapb.ShardCopy // see CopyTable.Overlapping
 	// Descriptors are from local replicas and from the index. They may be stale, overlap each other, and leave gaps.
 	Descriptors  []*metapb.RangeDescriptor
 	GroupDropped bool
 	// Copies has the claimed copy and the other sources of Origin, by shard. It omits those that the storage lacks.
-	Copies       map[uint32]Copy
+	Copies       map[uint32]OutdatedCopy
 	CutFailedFor time.Duration // the time since the first failed Cut began, or 0
 	// Elsewhere has the position of a whole copy on another node, by shard, as that node has just reported it.
 	Elsewhere map[uint32]leadership.Position
 }
 
-// Copy is the state of a local copy.
-type Copy struct {
+// OutdatedCopy is the state of a local copy.
+type OutdatedCopy struct {
 	Position leadership.Position
 	Whole    bool
 	InUse    bool // a call of Follow or Lead may be running
 }
 
-// Action is what the node does with an outdated copy.
-type Action int
+// ClaimAction is what the node does with an outdated copy.
+type ClaimAction int
 
 // Actions.
 const (
-	// Wait keeps the copy. The node repeats the decision with newer descriptors.
-	Wait Action = iota
-	// Keep is like Wait, but the copy cannot be cut. So the node has no data of the shards that have replaced it.
-	Keep
-	// Cut claims the results of Facts.Origin, and calls the storage's Cut.
-	Cut
-	// Drop deletes the copy, and whatever a failed Cut has left of its results.
-	Drop
-	// Release ends the claim of a copy that the storage does not have. The results of its cut remain.
-	Release
+	// WaitForClaim keeps the copy. The node repeats the decision with newer descriptors.
+	WaitForClaim ClaimAction = iota
+	// KeepCopy is like WaitForClaim, but the copy cannot be cut. So the node has no data of the shards that have
+	// replaced it.
+	KeepCopy
+	// CutCopy claims the results of ClaimFacts.Origin, and calls the storage's Cut.
+	CutCopy
+	// DropCopy deletes the copy, and whatever a failed Cut has left of its results.
+	DropCopy
+	// ReleaseCopy ends the claim of a copy that the storage does not have. The results of its cut remain.
+	ReleaseCopy
 )
 
-// Step is an action with its reason.
-type Step struct {
-	Action Action
+// ClaimStep is an action with its reason.
+type ClaimStep struct {
+	Action ClaimAction
 	Reason string
 }
 
@@ -78,7 +79,7 @@ type Step struct {
 // If an operator has accepted the loss of the other copies, a copy that lagged at a split may be all that is left. The
 // result then has that copy's position, so that the node cuts it. The new copies are below the start of their shards,
 // like any lagging copy. That does not hold for a merge, whose start does not show whether both sources were complete.
-func (f *Facts) Origin() *metapb.ShardCut {
+func (f *ClaimFacts) Origin() *metapb.ShardCut {
 	i := slices.IndexFunc(f.Descriptors, f.isResult)
 	if i < 0 {
 		return nil
@@ -95,13 +96,13 @@ func (f *Facts) Origin() *metapb.ShardCut {
 }
 
 // acceptsLoss reports whether a result of the claim's shard would let this node lead with whatever data it has.
-func (f *Facts) acceptsLoss(d *metapb.RangeDescriptor) bool {
+func (f *ClaimFacts) acceptsLoss(d *metapb.RangeDescriptor) bool {
 	return f.isOwnHalf(d) && desc.IsVotingCopy(d, desc.ReplicaOn(d, f.Node).ReplicaId) &&
 		(d.Shard.AcceptLoss || justRecovered(d))
 }
 
 // isOwnHalf reports whether d is the latest state of a half of the claim's shard, and expects data on this node.
-func (f *Facts) isOwnHalf(d *metapb.RangeDescriptor) bool {
+func (f *ClaimFacts) isOwnHalf(d *metapb.RangeDescriptor) bool {
 	own := desc.ReplicaOn(d, f.Node)
 	return f.isResult(d) && len(d.Shard.Origin.From) == 1 && d.Generation == f.newest(d.Start).Generation &&
 		own != nil && own.Kind != desc.Witness
@@ -112,11 +113,11 @@ func justRecovered(d *metapb.RangeDescriptor) bool {
 	return d.ShardLeader.GetEpoch() < leadership.Epoch(&metapb.RangeDescriptor{Recovery: d.Recovery}, 0 /* term */)
 }
 
-// Decide returns the next step for an outdated copy.
-func Decide(f *Facts) Step {
+// DecideClaim returns the next step for an outdated copy.
+func DecideClaim(f *ClaimFacts) ClaimStep {
 	for _, other := range f.Overlapping {
 		if other.Generation < f.Claim.Generation {
-			return Step{Wait, fmt.Sprintf("the copy of shard %d is not cut yet", other.Shard)}
+			return ClaimStep{WaitForClaim, fmt.Sprintf("the copy of shard %d is not cut yet", other.Shard)}
 		}
 	}
 	_, exists := f.Copies[f.Claim.Shard]
@@ -126,60 +127,60 @@ func Decide(f *Facts) Step {
 	need := f.need(fits || cutBegan)
 	switch {
 	case f.GroupDropped:
-		return Step{Drop, "its group was dropped"}
+		return ClaimStep{DropCopy, "its group was dropped"}
 	case !exists && (cutBegan || replaced):
-		return Step{Action: Release}
+		return ClaimStep{Action: ReleaseCopy}
 	case fits && (need != "" || f.CutFailedFor < CutPatience):
 		return f.cut(origin)
 	case need != "" && origin != nil && !cutBegan:
-		return Step{Keep, "it cannot be cut, and " + need}
+		return ClaimStep{KeepCopy, "it cannot be cut, and " + need}
 	case need != "":
-		return Step{Wait, need}
+		return ClaimStep{WaitForClaim, need}
 	case fits || cutBegan:
-		return Step{Drop, "the storage has failed to cut it, and other nodes hold the new shards"}
+		return ClaimStep{DropCopy, "the storage has failed to cut it, and other nodes hold the new shards"}
 	case replaced:
-		return Step{Drop, "the shard has split or merged without this copy"}
+		return ClaimStep{DropCopy, "the shard has split or merged without this copy"}
 	}
-	return Step{Drop, "the shard has moved"}
+	return ClaimStep{DropCopy, "the shard has moved"}
 }
 
-// DecideUnclaimed returns Drop or Keep for a copy without a claim that is in the way of another shard. Facts.Claim has
-// the shard and the span that the storage reports. Only an ancestor of the present shards is dropped. In a modulo
-// group, Follow would replace the same data.
-func DecideUnclaimed(f *Facts) Step {
+// DecideUnclaimed returns DropCopy or KeepCopy for a copy without a claim that is in the way of another shard.
+// ClaimFacts.Claim has the shard and the span that the storage reports. Only an ancestor of the present shards is
+// dropped. In a modulo group, Follow would replace the same data.
+func DecideUnclaimed(f *ClaimFacts) ClaimStep {
 	for _, d := range f.Cover() {
 		recovered := leadership.Epoch(&metapb.RangeDescriptor{Recovery: d.Recovery}, 0 /* term */)
 		switch {
 		case d.Shard.Id <= f.Claim.Shard || len(d.Shard.Origin.GetFrom()) == 0:
-			return Step{Keep, fmt.Sprintf("shard %d is not its successor", d.Shard.Id)}
+			return ClaimStep{KeepCopy, fmt.Sprintf("shard %d is not its successor", d.Shard.Id)}
 		case f.Copies[f.Claim.Shard].Position.Epoch < recovered:
-			return Step{Keep, fmt.Sprintf("it may have writes that the recovery of shard %d has lost", d.Shard.Id)}
+			return ClaimStep{KeepCopy, fmt.Sprintf("it may have writes that the recovery of shard %d has lost", d.Shard.Id)}
 		}
 	}
 	if need := f.need(true /* counted */); need != "" {
-		return Step{Keep, need}
+		return ClaimStep{KeepCopy, need}
 	}
-	return Step{Drop, "the storage had old data of this shard, and other nodes hold its successors"}
+	return ClaimStep{DropCopy, "the storage had old data of this shard, and other nodes hold its successors"}
 }
 
-func (f *Facts) cut(origin *metapb.ShardCut) Step {
+func (f *ClaimFacts) cut(origin *metapb.ShardCut) ClaimStep {
 	for _, source := range origin.From {
 		if f.Copies[source.Id].InUse { // a late Follow would create the source again
-			return Step{Wait, fmt.Sprintf("the replica of shard %d has not ended yet", source.Id)}
+			return ClaimStep{WaitForClaim, fmt.Sprintf("the replica of shard %d has not ended yet", source.Id)}
 		}
 	}
-	return Step{Action: Cut}
+	return ClaimStep{Action: CutCopy}
 }
 
 // lacks reports whether the node has no whole copy of a source at exactly its closing position.
-func (f *Facts) lacks(source *metapb.ShardPart) bool {
+func (f *ClaimFacts) lacks(source *metapb.ShardPart) bool {
 	c := f.Copies[source.Id]
 	return !c.Whole || c.Position != leadership.PositionOf(source.Position)
 }
 
 // need returns why some key of the copy may still be needed, or "". counted is set if the leader may have counted the
 // copy among those that hold the new shards.
-func (f *Facts) need(counted bool) string {
+func (f *ClaimFacts) need(counted bool) string {
 	cover := f.Cover()
 	if cover == nil {
 		return "the present shards of its span are not known yet"
@@ -200,7 +201,7 @@ func (f *Facts) need(counted bool) string {
 }
 
 // Cover returns the shards that own the claim's span, in key order. It returns nil if one of them is unknown.
-func (f *Facts) Cover() (out []*metapb.RangeDescriptor) {
+func (f *ClaimFacts) Cover() (out []*metapb.RangeDescriptor) {
 	for key := f.Claim.Start; ; {
 		d := f.newest(key)
 		if d == nil || d.Generation < f.Claim.Generation {
@@ -212,7 +213,7 @@ func (f *Facts) Cover() (out []*metapb.RangeDescriptor) {
 	}
 }
 
-func (f *Facts) neededBy(d *metapb.RangeDescriptor, counted bool) string {
+func (f *ClaimFacts) neededBy(d *metapb.RangeDescriptor, counted bool) string {
 	id, epoch := d.Shard.Id, d.ShardLeader.GetEpoch()
 	switch own := desc.ReplicaOn(d, f.Node); {
 	case id == f.Claim.Shard && own != nil && own.Kind != desc.Witness:
@@ -231,7 +232,7 @@ func (f *Facts) neededBy(d *metapb.RangeDescriptor, counted bool) string {
 }
 
 // newest returns the descriptor with the highest generation that contains a key, or nil.
-func (f *Facts) newest(key []byte) (best *metapb.RangeDescriptor) {
+func (f *ClaimFacts) newest(key []byte) (best *metapb.RangeDescriptor) {
 	for _, d := range f.Descriptors {
 		if contains(d, key) && d.Generation > best.GetGeneration() {
 			best = d
@@ -245,10 +246,10 @@ func IsSource(claim *metapb.ShardCopy, d *metapb.RangeDescriptor) bool {
 	return slices.ContainsFunc(d.Shard.Origin.GetFrom(), func(p *metapb.ShardPart) bool { return p.Id == claim.Shard })
 }
 
-func (f *Facts) isResult(d *metapb.RangeDescriptor) bool { return IsSource(f.Claim, d) }
+func (f *ClaimFacts) isResult(d *metapb.RangeDescriptor) bool { return IsSource(f.Claim, d) }
 
 // isSuccessor reports whether a later shard owns keys of the claim's shard.
-func (f *Facts) isSuccessor(d *metapb.RangeDescriptor) bool {
+func (f *ClaimFacts) isSuccessor(d *metapb.RangeDescriptor) bool {
 	return d.Shard.Id != f.Claim.Shard && d.Generation > f.Claim.Generation &&
 		(contains(d, f.Claim.Start) || contains(f.Claim, d.Start))
 }

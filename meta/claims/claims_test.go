@@ -39,20 +39,20 @@ var history = []struct {
 //	group-dropped
 func TestDecisions(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
-		var f Facts
+		var f ClaimFacts
 		datadriven.RunTest(t, path, func(t *testing.T, c *datadriven.TestData) string {
 			change(t, &f, c)
-			step := Decide(&f)
+			step := DecideClaim(&f)
 			if strings.HasSuffix(path, "unclaimed") {
 				step = DecideUnclaimed(&f)
 			}
-			action := []string{Wait: "wait", Keep: "keep", Cut: "cut", Drop: "drop", Release: "release"}[step.Action]
+			action := []string{WaitForClaim: "wait", KeepCopy: "keep", CutCopy: "cut", DropCopy: "drop", ReleaseCopy: "release"}[step.Action]
 			return strings.TrimSuffix(fmt.Sprintf("%s: %s", action, step.Reason), ": ")
 		})
 	})
 }
 
-func change(t *testing.T, f *Facts, c *datadriven.TestData) {
+func change(t *testing.T, f *ClaimFacts, c *datadriven.TestData) {
 	number := func(name string, n uint64) uint64 {
 		c.MaybeScanArgs(t, name, &n)
 		return n
@@ -60,10 +60,10 @@ func change(t *testing.T, f *Facts, c *datadriven.TestData) {
 	id, age := uint32(number("id", 0)), number("age", 0)
 	h := history[id]
 	claim := &metapb.ShardCopy{Shard: id, Start: []byte(h.start), End: []byte(h.end), Generation: h.generation + age}
-	local := Copy{leadership.Position{Offset: number("offset", 100)}, !c.HasArg("partial"), c.HasArg("in-use")}
+	local := OutdatedCopy{leadership.Position{Offset: number("offset", 100)}, !c.HasArg("partial"), c.HasArg("in-use")}
 	switch c.Cmd {
 	case "claim":
-		*f = Facts{Node: 1, Claim: claim, Copies: map[uint32]Copy{id: local}}
+		*f = ClaimFacts{Node: 1, Claim: claim, Copies: map[uint32]OutdatedCopy{id: local}}
 		f.Elsewhere = map[uint32]leadership.Position{}
 	case "copy":
 		if f.Copies[id] = local; c.HasArg("missing") {

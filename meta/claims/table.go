@@ -15,8 +15,9 @@ type span interface {
 	GetEnd() []byte // exclusive; empty: no limit
 }
 
-// Table holds a node's claims in one partitioned group. The zero Table is empty. It is not safe for concurrent use.
-type Table struct {
+// CopyTable holds a node's claims in one partitioned group. The zero CopyTable is empty. It is not safe for concurrent
+// use.
+type CopyTable struct {
 	// Each layer is sorted, and has no overlaps. A second layer is needed during a cut, when both the sources and the
 	// results are claimed.
 	layers   [][]*metapb.ShardCopy
@@ -24,7 +25,7 @@ type Table struct {
 }
 
 // Put adds a claim, or replaces that of the same shard. The claim must not change afterwards.
-func (t *Table) Put(c *metapb.ShardCopy) {
+func (t *CopyTable) Put(c *metapb.ShardCopy) {
 	t.Remove(c)
 	for int(c.Slot) >= len(t.slotUsed) {
 		t.slotUsed = append(t.slotUsed, false)
@@ -40,7 +41,7 @@ func (t *Table) Put(c *metapb.ShardCopy) {
 }
 
 // Remove removes the claim of c's shard, if there is one, and frees its slot.
-func (t *Table) Remove(c *metapb.ShardCopy) {
+func (t *CopyTable) Remove(c *metapb.ShardCopy) {
 	for i, layer := range t.layers {
 		if from, to := search(layer, c); from < to && layer[from].Shard == c.Shard {
 			t.slotUsed[layer[from].Slot] = false
@@ -50,7 +51,7 @@ func (t *Table) Remove(c *metapb.ShardCopy) {
 }
 
 // Overlapping returns the claims of other shards that share a key with c.
-func (t *Table) Overlapping(c *metapb.ShardCopy) (out []*metapb.ShardCopy) {
+func (t *CopyTable) Overlapping(c *metapb.ShardCopy) (out []*metapb.ShardCopy) {
 	for _, layer := range t.layers {
 		from, to := search(layer, c)
 		for _, other := range layer[from:to] {
@@ -64,7 +65,7 @@ func (t *Table) Overlapping(c *metapb.ShardCopy) (out []*metapb.ShardCopy) {
 
 // FreeSlot returns the lowest slot that no claim has. Two shards can have equal epochs, so a copy that shared its slot
 // could take the lease of the other shard for its own.
-func (t *Table) FreeSlot() uint32 {
+func (t *CopyTable) FreeSlot() uint32 {
 	if i := slices.Index(t.slotUsed, false); i >= 0 {
 		return uint32(i)
 	}
@@ -72,7 +73,7 @@ func (t *Table) FreeSlot() uint32 {
 }
 
 // Keyspace returns the keyspace of the claims, or 0 if there is no claim.
-func (t *Table) Keyspace() uint64 {
+func (t *CopyTable) Keyspace() uint64 {
 	for _, layer := range t.layers {
 		if len(layer) > 0 {
 			return layer[0].KeyspaceId

@@ -17,7 +17,7 @@ func TestTableAgreesWithList(t *testing.T) {
 		}
 		return []byte{byte(i)}
 	}
-	var table Table
+	var table CopyTable
 	var list []*metapb.ShardCopy
 	for id := range uint32(5000) {
 		start := random.IntN(keys)

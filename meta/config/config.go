@@ -41,8 +41,8 @@ type Document struct {
 
 var namePattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$`)
 
-// CheckName returns an error unless name is valid for a document, a secret, a feature or a check.
-func CheckName(name string) error {
+// CheckDocumentName returns an error unless name is valid for a document, a secret, a feature or a check.
+func CheckDocumentName(name string) error {
 	if !namePattern.MatchString(name) {
 		return fmt.Errorf(
 			"invalid name %q: want up to 63 letters, digits, dots, hyphens and underscores, "+
@@ -52,8 +52,8 @@ func CheckName(name string) error {
 	return nil
 }
 
-// Parse parses a document of at most MaxBytes.
-func Parse(text string) (*Document, error) {
+// ParseDocument parses a document of at most MaxDocumentBytes.
+func ParseDocument(text string) (*Document, error) {
 	v, err := decode(text)
 	if err != nil {
 		return nil, err
@@ -82,7 +82,7 @@ func Parse(text string) (*Document, error) {
 		return nil, fmt.Errorf("features: %w", err)
 	}
 	for _, reference := range secretReference.FindAllSubmatch(encode(v), -1) {
-		if err := CheckName(string(reference[1])); err != nil {
+		if err := CheckDocumentName(string(reference[1])); err != nil {
 			return nil, fmt.Errorf("reference to a secret: %w", err)
 		}
 	}
@@ -98,7 +98,7 @@ func parseFeatures(v any) (names []string, err error) {
 	}
 	for _, item := range list {
 		name := fmt.Sprint(item)
-		if err := CheckName(name); err != nil {
+		if err := CheckDocumentName(name); err != nil {
 			return nil, err
 		}
 		names = append(names, name)
@@ -167,21 +167,21 @@ func encode(v any) []byte {
 	return bytes.TrimSuffix(b.Bytes(), []byte("\n"))
 }
 
-// Change is a setting that differs between two documents. Old or New is empty if the setting is missing there.
-type Change struct {
+// SettingChange is a setting that differs between two documents. Old or New is empty if the setting is missing there.
+type SettingChange struct {
 	Path string `json:"path"`
 	Old  string `json:"old"`
 	New  string `json:"new"`
 }
 
-// Diff returns the changes from one document to another, sorted by path.
-func Diff(from, to *Document) (changes []Change) {
+// DiffSettings returns the changes from one document to another, sorted by path.
+func DiffSettings(from, to *Document) (changes []SettingChange) {
 	before, after := from.flatten(), to.flatten()
 	all := maps.Clone(before)
 	maps.Copy(all, after)
 	for _, path := range slices.Sorted(maps.Keys(all)) {
 		if before[path] != after[path] {
-			changes = append(changes, Change{path, before[path], after[path]})
+			changes = append(changes, SettingChange{path, before[path], after[path]})
 		}
 	}
 	return changes

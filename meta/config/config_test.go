@@ -17,7 +17,7 @@ var db1 = &metapb.NodeRecord{
 
 func mustParse(t *testing.T, text string) *Document {
 	t.Helper()
-	d, err := Parse(text)
+	d, err := ParseDocument(text)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,10 +78,10 @@ func TestInvalidDocumentsAreRefused(t *testing.T) {
 		"overlays: {a: {x: 1}}":               "want group=NAME",
 		"overlays: {zone=a: {features: [x]}}": "only at the top level",
 		"features: [../x]":                    "invalid name",
-		"a: " + strings.Repeat("x", MaxBytes): "exceed the limit",
-		"a: &a " + strings.Repeat("x", MaxBytes/2) + "\nb: [" + strings.Repeat("*a,", 20) + "]": "aliases expand",
+		"a: " + strings.Repeat("x", MaxDocumentBytes):                                                   "exceed the limit",
+		"a: &a " + strings.Repeat("x", MaxDocumentBytes/2) + "\nb: [" + strings.Repeat("*a,", 20) + "]": "aliases expand",
 	} {
-		if _, err := Parse(text); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := ParseDocument(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%.40q: got %v, want %q", text, err, want)
 		}
 	}
@@ -105,7 +105,7 @@ func TestSchemaIsCheckedForEachNode(t *testing.T) {
 }
 
 func TestDiffListsChangedSettings(t *testing.T) {
-	got := Diff(mustParse(t, "{a: 1, n: {x: 1, y: 1}, old: '1'}"),
+	got := DiffSettings(mustParse(t, "{a: 1, n: {x: 1, y: 1}, old: '1'}"),
 		mustParse(t, "{a: 1, n: {x: 2, y: 1}, features: [f], overlays: {zone=a: {a: 2}}}"))
 	if want := `[{[zone=a] a  2} {features  ["f"]} {n.x 1 2} {old "1" }]`; fmt.Sprint(got) != want {
 		t.Errorf("got %v, want %s", got, want)
@@ -118,7 +118,7 @@ func FuzzParse(f *testing.F) {
 	f.Add("{$ref: '#'}", "")
 	f.Add("a: \"\\\\${secret:x}\"", "n")
 	f.Fuzz(func(t *testing.T, text, secret string) {
-		d, err := Parse(text)
+		d, err := ParseDocument(text)
 		if err != nil {
 			return
 		}
@@ -127,7 +127,7 @@ func FuzzParse(f *testing.F) {
 		if err == nil && (!json.Valid(settings) || settings[0] != '{') {
 			t.Errorf("got settings %s, want a JSON object", settings)
 		}
-		if changes := Diff(d, d); len(changes) > 0 {
+		if changes := DiffSettings(d, d); len(changes) > 0 {
 			t.Errorf("differences from itself: %v", changes)
 		}
 	})

@@ -2,10 +2,10 @@ package config
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// MaxBytes limits the size of a document's text, and the size of its schema. They are stored together in one record
-	// in `sys`.
-	MaxBytes = 256 << 10
-	// maxExpansion limits how much larger than MaxBytes YAML aliases may make a document.
+	// MaxDocumentBytes limits the size of a document's text, and the size of its schema. They are stored together in
+	// one record in `sys`.
+	MaxDocumentBytes = 256 << 10
+	// maxExpansion limits how much larger than MaxDocumentBytes YAML aliases may make a document.
 	maxExpansion = 4
 	// maxDepth limits the nesting of a document. Real settings nest far less, and decoders allow far more.
 	maxDepth = 64

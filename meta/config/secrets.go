@@ -19,7 +19,7 @@ type Secrets []string
 func (s Settings) WithSecrets(read func(name string) (string, error)) (settings []byte, secrets Secrets, err error) {
 	settings = secretReference.ReplaceAllFunc(s.JSON(), func(reference []byte) []byte {
 		name := string(secretReference.FindSubmatch(reference)[1])
-		value, problem := "", CheckName(name)
+		value, problem := "", CheckDocumentName(name)
 		if problem == nil {
 			value, problem = read(name)
 		}

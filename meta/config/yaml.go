@@ -18,8 +18,8 @@ var jsonNumber = regexp.MustCompile(`^-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9
 
 // decode converts YAML, which includes JSON, to the values of JSON.
 func decode(text string) (any, error) {
-	if len(text) > MaxBytes {
-		return nil, fmt.Errorf("%d bytes exceed the limit of %d KiB", len(text), MaxBytes>>10)
+	if len(text) > MaxDocumentBytes {
+		return nil, fmt.Errorf("%d bytes exceed the limit of %d KiB", len(text), MaxDocumentBytes>>10)
 	}
 	in, root := yaml.NewDecoder(strings.NewReader(text)), &yaml.Node{}
 	if err := in.Decode(root); errors.Is(err, io.EOF) {
@@ -30,7 +30,7 @@ func decode(text string) (any, error) {
 	if err := in.Decode(&yaml.Node{}); !errors.Is(err, io.EOF) {
 		return nil, errors.New("want one YAML document, without a second ---")
 	}
-	d := decoder{budget: MaxBytes * maxExpansion}
+	d := decoder{budget: MaxDocumentBytes * maxExpansion}
 	return d.value(root.Content[0], 0)
 }
 

@@ -64,8 +64,8 @@ type cohort struct {
 	valid  bool // the lease was long enough to lend at the last request
 }
 
-// New returns a Lender without loans.
-func New() *Lender {
+// NewLender returns a Lender without loans.
+func NewLender() *Lender {
 	return &Lender{
 		loans: map[base.RangeID]*loan{}, cohorts: map[string]*cohort{}, dirty: map[base.RangeID]bool{},
 		recalled: map[base.RangeID]base.Instant{}, abandoned: map[base.RangeID]base.Instant{},
@@ -149,7 +149,7 @@ func (l *Lender) OnAnswered() {
 // OnDetached ends all grants. A lost connection does not prove that the database has stopped, so the leases stay lent
 // until their deadline.
 func (l *Lender) OnDetached() {
-	next := New()
+	next := NewLender()
 	for _, id := range slices.Concat(slices.Collect(maps.Keys(l.loans)), slices.Collect(maps.Keys(l.recalled))) {
 		l.abandoned[id] = l.LentUntil(id)
 	}

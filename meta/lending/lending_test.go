@@ -26,7 +26,7 @@ func (l *lease) Until(raftgroup.Supports) base.Instant {
 
 // lend returns a lender that grants shard i, which is range i, at epoch 7 under leases[i].
 func lend(leases ...*lease) *Lender {
-	l := New()
+	l := NewLender()
 	for i, v := range leases {
 		l.Grant(base.RangeID(i), Right{Shard: uint32(i), Epoch: 7, Term: 7})
 		l.OnLease(base.RangeID(i), 7, v)

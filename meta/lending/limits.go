@@ -14,7 +14,7 @@ const (
 	// renewalsPerLoan is the number of renewals per loan period, so a renewal may be delayed by two thirds of the
 	// period.
 	renewalsPerLoan = 3
-	// Timeout, plus failover_after, is the time after which an agent that does not answer is detached, and
+	// LoanTimeout, plus failover_after, is the time after which an agent that does not answer is detached, and
 	// other nodes take over its shards.
-	Timeout = time.Second
+	LoanTimeout = time.Second
 )

@@ -14,10 +14,10 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Extend returns the lineage of a store after a new start with the given id. count is the number of the store's earlier
-// starts. It may exceed the lineage's count, because older versions of Cairn generated no IDs; such starts get the ID
-// 0.
-func Extend(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
+// AddStart returns the lineage of a store after a new start with the given id. count is the number of the store's
+// earlier starts. It may exceed the lineage's count, because older versions of Cairn generated no IDs; such starts get
+// the ID 0.
+func AddStart(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
 	ids := l.GetIds()
 	if missing := count - min(count, l.GetCount()); len(ids) > 0 && missing > 0 {
 		ids = append(ids[:len(ids):len(ids)], make([]uint64, min(missing, maxStarts))...)
@@ -26,8 +26,8 @@ func Extend(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
 	return &metapb.Lineage{Count: count + 1, Ids: ids[max(0, len(ids)-maxStarts):]}
 }
 
-// Newest returns the newest start of a lineage.
-func Newest(l *metapb.Lineage) *metapb.Start {
+// NewestStart returns the newest start of a lineage.
+func NewestStart(l *metapb.Lineage) *metapb.Start {
 	s := &metapb.Start{Count: l.GetCount()}
 	if n := len(l.GetIds()); n > 0 {
 		s.Id = l.Ids[n-1]
@@ -35,22 +35,22 @@ func Newest(l *metapb.Lineage) *metapb.Start {
 	return s
 }
 
-// Recorded returns the latest start according to a node's record, or start 0 if r is nil. Older versions of Cairn
+// RecordedStart returns the latest start according to a node's record, or start 0 if r is nil. Older versions of Cairn
 // update only the record's incarnation. If that has happened, the result has the incarnation as its count, and no ID.
-func Recorded(r *metapb.NodeRecord) *metapb.Start {
+func RecordedStart(r *metapb.NodeRecord) *metapb.Start {
 	if s := r.GetStart(); s != nil && s.Count == r.Incarnation {
 		return s
 	}
 	return &metapb.Start{Count: r.GetIncarnation()}
 }
 
-// Missing reports that a start of the node happened on another copy of its store.
-type Missing struct {
+// MissingStart reports that a start of the node happened on another copy of its store.
+type MissingStart struct {
 	Start *metapb.Start // recorded by another node
 	Own   *metapb.Start // latest start of the store
 }
 
-func (e *Missing) Error() string {
+func (e *MissingStart) Error() string {
 	if e.Start.DeclaredLost {
 		return "the node was declared lost, and ranges were recovered without it"
 	}
@@ -58,12 +58,12 @@ func (e *Missing) Error() string {
 		e.Start.Count, e.Start.Id, e.Own.Count, e.Own.Id)
 }
 
-// Check returns *Missing if recorded, a start of the node that other nodes have seen, is not in the lineage l of its
-// store. A start that cannot be compared, because it has no ID or is older than the whole lineage, is accepted if the
-// store has reached its count. If the node was declared lost, Check always fails.
-func Check(l *metapb.Lineage, recorded *metapb.Start) error {
+// CheckStarts returns *MissingStart if recorded, a start of the node that other nodes have seen, is not in the lineage
+// l of its store. A start that cannot be compared, because it has no ID or is older than the whole lineage, is accepted
+// if the store has reached its count. If the node was declared lost, CheckStarts always fails.
+func CheckStarts(l *metapb.Lineage, recorded *metapb.Start) error {
 	if recorded.GetDeclaredLost() {
-		return &Missing{Start: recorded, Own: Newest(l)}
+		return &MissingStart{Start: recorded, Own: NewestStart(l)}
 	}
 	n, ids := recorded.GetCount(), l.GetIds()
 	if n <= l.GetCount() {
@@ -75,5 +75,5 @@ func Check(l *metapb.Lineage, recorded *metapb.Start) error {
 			return nil
 		}
 	}
-	return &Missing{Start: recorded, Own: Newest(l)}
+	return &MissingStart{Start: recorded, Own: NewestStart(l)}
 }

@@ -28,20 +28,20 @@ func TestCheckDetectsMissingStarts(t *testing.T) {
 		{"a later start", start(8, 80), false},
 		{"a later start without an id", start(8, 0), false},
 	} {
-		if err := Check(l, c.recorded); (err == nil) != c.ok {
+		if err := CheckStarts(l, c.recorded); (err == nil) != c.ok {
 			t.Errorf("%s: got error %v, want ok=%t", c.name, err, c.ok)
 		}
 	}
 }
 
 func TestExtendFillsStartsWithoutIDs(t *testing.T) {
-	old := Extend(nil, 4, 50) // the store was started four times by versions without ids
+	old := AddStart(nil, 4, 50) // the store was started four times by versions without ids
 	if old.Count != 5 || len(old.Ids) != 1 {
 		t.Errorf("got %v, want only start 5", old)
 	}
-	l := Extend(old, 7, 80) // and twice by an older version in between
+	l := AddStart(old, 7, 80) // and twice by an older version in between
 	if want := []uint64{50, 0, 0, 80}; l.Count != 8 || len(l.Ids) != len(want) ||
-		Check(l, start(5, 50)) != nil || Check(l, start(5, 51)) == nil {
+		CheckStarts(l, start(5, 50)) != nil || CheckStarts(l, start(5, 51)) == nil {
 		t.Errorf("got %v, want start 8 with ids %v", l, want)
 	}
 }
@@ -55,20 +55,20 @@ func TestStoreCopiesAreDistinguished(t *testing.T) {
 		extend := func(l *metapb.Lineage, times int) *metapb.Lineage {
 			for range times {
 				id++
-				l = Extend(l, l.GetCount(), id)
+				l = AddStart(l, l.GetCount(), id)
 			}
 			return l
 		}
 		origin := extend(nil, rapid.IntRange(1, 300).Draw(t, "starts before the copy"))
 		one := extend(origin, rapid.IntRange(1, 300).Draw(t, "starts of one"))
 		other := extend(origin, rapid.IntRange(1, maxStarts).Draw(t, "starts of the other"))
-		if err := Check(other, Newest(origin)); err != nil {
+		if err := CheckStarts(other, NewestStart(origin)); err != nil {
 			t.Fatalf("Check rejects the last start before the copy: %v", err)
 		}
-		if err := Check(other, Newest(one)); err == nil {
-			t.Fatalf("a store with lineage %v accepts the latest start %v of its copy", other, Newest(one))
+		if err := CheckStarts(other, NewestStart(one)); err == nil {
+			t.Fatalf("a store with lineage %v accepts the latest start %v of its copy", other, NewestStart(one))
 		}
-		if err := Check(one, Newest(one)); err != nil {
+		if err := CheckStarts(one, NewestStart(one)); err != nil {
 			t.Fatalf("Check rejects the store's own start: %v", err)
 		}
 	})
@@ -85,7 +85,7 @@ func TestRecorded(t *testing.T) {
 		{"the latest start", &metapb.NodeRecord{Incarnation: 7, Start: start(7, 70)}, 7, 70},
 		{"left by a version without ids", &metapb.NodeRecord{Incarnation: 8, Start: start(7, 70)}, 8, 0},
 	} {
-		if s := Recorded(c.record); s == nil || s.Count != c.count || s.Id != c.id {
+		if s := RecordedStart(c.record); s == nil || s.Count != c.count || s.Id != c.id {
 			t.Errorf("%s: got %v, want start %d with id %d", c.name, s, c.count, c.id)
 		}
 	}

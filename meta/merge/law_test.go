@@ -26,10 +26,10 @@ import (
 )
 
 // The simulated world has three neighbours on three nodes, each with a log and the product's state machine, and any
-// number of Runs for any two of them, started with possibly outdated descriptors. A proposal is committed now, later or
-// never, and its proposer may not learn the outcome. Each node applies logs at its own pace, and deletes its replica of
-// a range when it applies the range's merge. So a subsumed range can commit entries as long as a quorum of its replicas
-// has not applied the merge.
+// number of Merges for any two of them, started with possibly outdated descriptors. A proposal is committed now, later
+// or never, and its proposer may not learn the outcome. Each node applies logs at its own pace, and deletes its replica
+// of a range when it applies the range's merge. So a subsumed range can commit entries as long as a quorum of its
+// replicas has not applied the merge.
 const lawSpace = base.KeyspaceID(9)
 
 type lawRange struct {
@@ -54,8 +54,8 @@ type law struct {
 	trace     bytes.Buffer
 	eng       engine.Engine
 	ranges    map[base.RangeID]*lawRange
-	undecided []*merge.Proposal // proposals that may still be committed
-	runs      []*merge.Run
+	undecided []*merge.MergeProposal // proposals that may still be committed
+	runs      []*merge.Merge
 	nextID    base.RangeID
 	merges    int
 	thawed    int
@@ -211,7 +211,7 @@ func (l *law) apply(r *lawRange, n base.NodeID) {
 }
 
 // confirmed returns the number of nodes that have applied a generation of a range.
-func (l *law) confirmed(c *merge.Confirm) (n int) {
+func (l *law) confirmed(c *merge.MergeConfirm) (n int) {
 	for _, node := range c.Nodes {
 		r := l.ranges[c.Range]
 		if at, ok := r.applied[node]; ok && at > 0 && desc.Generation(r.log[at-1].after) >= c.Generation {
@@ -223,8 +223,8 @@ func (l *law) confirmed(c *merge.Confirm) (n int) {
 
 var errLost = errors.New("response lost")
 
-// step performs the next step of a Run with a random outcome. With fair, the step succeeds.
-func (l *law) step(run *merge.Run, fair bool) {
+// step performs the next step of a Merge with a random outcome. With fair, the step succeeds.
+func (l *law) step(run *merge.Merge, fair bool) {
 	luck := 0
 	if !fair {
 		luck = l.draw(8)
@@ -294,7 +294,7 @@ func (l *law) begin() {
 		return r.machine.Descriptor()
 	}
 	if at := l.draw(len(live)); at+1 < len(live) {
-		l.runs = append(l.runs, merge.Begin(known(live[at]), known(live[at+1])))
+		l.runs = append(l.runs, merge.BeginMerge(known(live[at]), known(live[at+1])))
 	}
 }
 
@@ -308,9 +308,9 @@ func (l *law) act() {
 	case 1: // a leader completes a frozen or merged range, possibly with an outdated descriptor
 		d := r.history[max(0, len(r.history)-1-l.draw(3))]
 		if desc.IsFrozen(d) {
-			l.runs = append(l.runs, merge.Resume(d))
+			l.runs = append(l.runs, merge.ResumeMerge(d))
 		} else if d.Absorbing != 0 {
-			l.runs = append(l.runs, merge.Finish(d))
+			l.runs = append(l.runs, merge.FinishMerge(d))
 		}
 	case 2: // a delayed proposal is committed
 		if len(l.undecided) > 0 {
@@ -344,7 +344,7 @@ func (l *law) act() {
 		for range 1 + l.draw(8) {
 			l.apply(r, n)
 		}
-	default: // a Run continues, or its driver fails
+	default: // a Merge continues, or its driver fails
 		if len(l.runs) == 0 {
 			return
 		}
@@ -379,12 +379,12 @@ func (l *law) settle() {
 		open := false
 		for _, r := range l.live() {
 			d := r.machine.Descriptor()
-			var run *merge.Run
+			var run *merge.Merge
 			switch {
 			case desc.IsFrozen(d):
-				run = merge.Resume(d)
+				run = merge.ResumeMerge(d)
 			case d.Absorbing != 0:
-				run = merge.Finish(d)
+				run = merge.FinishMerge(d)
 			default:
 				continue
 			}

@@ -1,14 +1,14 @@
-// Package merge merges two neighbouring ranges, or ends a merge that another node began. A Run is a state machine
+// Package merge merges two neighbouring ranges, or ends a merge that another node began. A Merge is a state machine
 // without I/O: Next returns an action, and the driver performs the action and reports the result, until Next returns
-// Done. The node and the simulator drive the same code.
+// MergeDone. The node and the simulator drive the same code.
 //
-// docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short: Begin
-// freezes the right range, lets its nodes confirm that they have all of it on disk, and lets the left range subsume it.
-// If that fails, the left range's log records that the merge is abandoned, and only then does the right range unfreeze.
-// Resume ends the merge of a range that stays frozen after its driver died. Finish lets the left range change again,
-// once most replicas of the right range are gone.
+// docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short:
+// BeginMerge freezes the right range, lets its nodes confirm that they have all of it on disk, and lets the left range
+// subsume it. If that fails, the left range's log records that the merge is abandoned, and only then does the right
+// range unfreeze. ResumeMerge ends the merge of a range that stays frozen after its driver died. FinishMerge lets the
+// left range change again, once most replicas of the right range are gone.
 //
-// Losing a Run does no harm, because the descriptors record its progress. Several Runs may exist for one range, on
+// Losing a Merge does no harm, because the descriptors record its progress. Several Merges may exist for one range, on
 // several nodes, because each step names the generation that it expects.
 package merge
 
@@ -25,67 +25,68 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Step is the next action of a Run. Exactly one field is set.
-type Step struct {
-	Propose *Proposal
-	Confirm *Confirm
-	Lookup  *Lookup
-	Done    *Done
+// MergeStep is the next action of a Merge. Exactly one field is set.
+type MergeStep struct {
+	Propose *MergeProposal
+	Confirm *MergeConfirm
+	Lookup  *MergeLookup
+	Done    *MergeDone
 }
 
-// Proposal proposes a command to the range that holds Key. Report the result with Answered.
-type Proposal struct {
+// MergeProposal proposes a command to the range that holds Key. Report the result with Answered.
+type MergeProposal struct {
 	Keyspace base.KeyspaceID
 	Key      []byte
 	Command  *kvpb.Command
 }
 
-// Confirm asks nodes whether their replicas of a range have durably applied a generation. Report the number of
+// MergeConfirm asks nodes whether their replicas of a range have durably applied a generation. Report the number of
 // confirmations with Confirmed, as soon as Need nodes have confirmed.
-type Confirm struct {
+type MergeConfirm struct {
 	Nodes      []base.NodeID
 	Range      base.RangeID
 	Generation base.Generation
 	Need       int
 }
 
-// Lookup reads the descriptor of the range that holds Key, linearizably, from that range. Report it with Found.
-type Lookup struct {
+// MergeLookup reads the descriptor of the range that holds Key, linearizably, from that range. Report it with Found.
+type MergeLookup struct {
 	Keyspace base.KeyspaceID
 	Key      []byte
 }
 
-// Done ends a Run. Merged is the left range's descriptor if the merge has happened, now or earlier. Otherwise Err is
-// the reason, or says that the outcome is unknown.
-type Done struct {
+// MergeDone ends a Merge. Merged is the left range's descriptor if the merge has happened, now or earlier. Otherwise
+// Err is the reason, or says that the outcome is unknown.
+type MergeDone struct {
 	Merged *metapb.RangeDescriptor
 	Err    error
 }
 
-// ErrAborted means that the merge was abandoned. Both ranges continue as before.
-var ErrAborted = errors.New("merge abandoned")
+// ErrMergeAborted means that the merge was abandoned. Both ranges continue as before.
+var ErrMergeAborted = errors.New("merge abandoned")
 
-// maxSteps limits the lookups and proposals of a Run. It allows for a few retries after conflicts with other Runs.
-const maxSteps = 16
+// maxMergeSteps limits the lookups and proposals of a Merge. It allows for a few retries after conflicts with other
+// Merges.
+const maxMergeSteps = 16
 
-// Run is a merge in progress.
-type Run struct {
-	left, right *metapb.RangeDescriptor // right is nil in a Run that Finish created
+// Merge is a merge in progress.
+type Merge struct {
+	left, right *metapb.RangeDescriptor // right is nil in a Merge that FinishMerge created
 	frozen      *kvpb.FrozenRange
 	leftStop    *kvpb.ShardStop
-	next        Step
+	next        MergeStep
 	abortReason error // why the merge is abandoned
 	budget      int   // how many more lookups and proposals are allowed
 }
 
-// Begin merges right into left.
-func Begin(left, right *metapb.RangeDescriptor) *Run {
-	return BeginShards(left, right, nil /* leftStop */, nil /* rightStop */)
+// BeginMerge merges right into left.
+func BeginMerge(left, right *metapb.RangeDescriptor) *Merge {
+	return BeginShardMerge(left, right, nil /* leftStop */, nil /* rightStop */)
 }
 
-// BeginShards is Begin for two shards whose leaders have stopped.
-func BeginShards(left, right *metapb.RangeDescriptor, leftStop, rightStop *kvpb.ShardStop) *Run {
-	r := &Run{left: left, right: right, leftStop: leftStop, budget: maxSteps}
+// BeginShardMerge is BeginMerge for two shards whose leaders have stopped.
+func BeginShardMerge(left, right *metapb.RangeDescriptor, leftStop, rightStop *kvpb.ShardStop) *Merge {
+	r := &Merge{left: left, right: right, leftStop: leftStop, budget: maxMergeSteps}
 	if err := desc.Mergeable(left, right); err != nil {
 		return r.end(nil, err)
 	}
@@ -97,10 +98,10 @@ func BeginShards(left, right *metapb.RangeDescriptor, leftStop, rightStop *kvpb.
 	return r
 }
 
-// Resume ends the merge for which right is frozen. It never proposes the merge itself. If the left range has not
-// subsumed right yet, Resume aborts the merge and unfreezes right.
-func Resume(right *metapb.RangeDescriptor) *Run {
-	r := &Run{right: right, budget: maxSteps}
+// ResumeMerge ends the merge for which right is frozen. It never proposes the merge itself. If the left range has not
+// subsumed right yet, ResumeMerge aborts the merge and unfreezes right.
+func ResumeMerge(right *metapb.RangeDescriptor) *Merge {
+	r := &Merge{right: right, budget: maxMergeSteps}
 	if !desc.IsFrozen(right) {
 		return r.end(nil, fmt.Errorf("%s is not frozen", base.RangeID(right.RangeId)))
 	}
@@ -108,9 +109,9 @@ func Resume(right *metapb.RangeDescriptor) *Run {
 	return r
 }
 
-// Finish lets left change again after it has subsumed another range.
-func Finish(left *metapb.RangeDescriptor) *Run {
-	r := &Run{left: left, budget: maxSteps}
+// FinishMerge lets left change again after it has subsumed another range.
+func FinishMerge(left *metapb.RangeDescriptor) *Merge {
+	r := &Merge{left: left, budget: maxMergeSteps}
 	if left.Absorbing == 0 {
 		return r.end(left, nil)
 	}
@@ -121,13 +122,14 @@ func Finish(left *metapb.RangeDescriptor) *Run {
 }
 
 // Next returns the next action.
-func (r *Run) Next() Step { return r.next }
+func (r *Merge) Next() MergeStep { return r.next }
 
 // Answered reports the result of the proposal.
-func (r *Run) Answered(m proto.Message, err error) {
+func (r *Merge) Answered(m proto.Message, err error) {
 	var ambiguous *base.Ambiguous
 	if errors.As(err, &ambiguous) || r.budget <= 0 {
-		// The proposal may have been applied. If the right range stays frozen, its leader calls Resume after a while.
+		// The proposal may have been applied. If the right range stays frozen, its leader calls ResumeMerge after a
+		// while.
 		r.end(nil, err)
 		return
 	}
@@ -156,14 +158,14 @@ func (r *Run) Answered(m proto.Message, err error) {
 	}
 	var stale *base.StaleGeneration
 	if _, unfreeze := r.next.Propose.Command.Body.(*kvpb.Command_Unfreeze); unfreeze && errors.As(err, &stale) {
-		r.end(nil, r.abortError()) // another Run has unfrozen it
+		r.end(nil, r.abortError()) // another Merge has unfrozen it
 		return
 	}
 	r.onRefused(err)
 }
 
 // onRefused continues after a proposal that changed nothing, or whose effect must be looked up.
-func (r *Run) onRefused(err error) {
+func (r *Merge) onRefused(err error) {
 	switch {
 	case r.frozen == nil && !desc.IsFrozen(r.right):
 		r.end(nil, err) // nothing has started
@@ -175,14 +177,14 @@ func (r *Run) onRefused(err error) {
 	}
 }
 
-func (r *Run) onFrozen(f *kvpb.FrozenRange) {
+func (r *Merge) onFrozen(f *kvpb.FrozenRange) {
 	r.frozen, r.right = f, f.Descriptor_
 	nodes := nodesOf(r.right)
 	r.confirm(r.right, nodes, len(nodes))
 }
 
 // Confirmed reports the number of nodes that confirmed.
-func (r *Run) Confirmed(n int) {
+func (r *Merge) Confirmed(n int) {
 	need := r.next.Confirm.Need
 	switch {
 	case r.right == nil && n < need:
@@ -204,7 +206,7 @@ func (r *Run) Confirmed(n int) {
 }
 
 // Found reports the range that now holds the left range's first key.
-func (r *Run) Found(current *metapb.RangeDescriptor, err error) {
+func (r *Merge) Found(current *metapb.RangeDescriptor, err error) {
 	if r.budget--; err != nil || r.budget <= 0 {
 		r.end(nil, errors.Join(errNotResolved, err))
 		return
@@ -227,37 +229,37 @@ func (r *Run) Found(current *metapb.RangeDescriptor, err error) {
 
 var errNotResolved = errors.New("the outcome of the merge is not known yet")
 
-func (r *Run) abortError() error {
+func (r *Merge) abortError() error {
 	if r.abortReason == nil {
-		return ErrAborted
+		return ErrMergeAborted
 	}
-	return fmt.Errorf("%w: %w", ErrAborted, r.abortReason)
+	return fmt.Errorf("%w: %w", ErrMergeAborted, r.abortReason)
 }
 
-func (r *Run) proposeAbort(left *metapb.RangeDescriptor) {
+func (r *Merge) proposeAbort(left *metapb.RangeDescriptor) {
 	r.propose(left, &kvpb.Command{
 		Body: &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: left.Generation}},
 	})
 }
 
-func (r *Run) propose(to *metapb.RangeDescriptor, cmd *kvpb.Command) {
-	r.next = Step{Propose: &Proposal{Keyspace: base.KeyspaceID(to.KeyspaceId), Key: to.Start, Command: cmd}}
+func (r *Merge) propose(to *metapb.RangeDescriptor, cmd *kvpb.Command) {
+	r.next = MergeStep{Propose: &MergeProposal{Keyspace: base.KeyspaceID(to.KeyspaceId), Key: to.Start, Command: cmd}}
 }
 
-func (r *Run) confirm(d *metapb.RangeDescriptor, nodes []base.NodeID, need int) {
-	r.next = Step{
-		Confirm: &Confirm{Nodes: nodes, Range: base.RangeID(d.RangeId), Generation: desc.Generation(d), Need: need},
+func (r *Merge) confirm(d *metapb.RangeDescriptor, nodes []base.NodeID, need int) {
+	r.next = MergeStep{
+		Confirm: &MergeConfirm{Nodes: nodes, Range: base.RangeID(d.RangeId), Generation: desc.Generation(d), Need: need},
 	}
 }
 
-func (r *Run) lookUpLeft() {
-	r.next = Step{
-		Lookup: &Lookup{Keyspace: base.KeyspaceID(r.right.KeyspaceId), Key: r.right.GetFrozen().GetIntoStart()},
+func (r *Merge) lookUpLeft() {
+	r.next = MergeStep{
+		Lookup: &MergeLookup{Keyspace: base.KeyspaceID(r.right.KeyspaceId), Key: r.right.GetFrozen().GetIntoStart()},
 	}
 }
 
-func (r *Run) end(merged *metapb.RangeDescriptor, err error) *Run {
-	r.next = Step{Done: &Done{Merged: merged, Err: err}}
+func (r *Merge) end(merged *metapb.RangeDescriptor, err error) *Merge {
+	r.next = MergeStep{Done: &MergeDone{Merged: merged, Err: err}}
 	return r
 }
 

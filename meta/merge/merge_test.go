@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/meta/merge"
 )
 
-// TestStories runs the dialogues in testdata/stories. The first three commands start a Run, and the others report the
-// outcome of its step. Each command prints the next step.
+// TestMergeStories runs the dialogues in testdata/stories. The first three commands start a Merge, and the others
+// report the outcome of its step. Each command prints the next step.
 //
 //	begin         the input has the left and the right range
 //	resume        the input has the right range
@@ -29,9 +29,9 @@ import (
 //	refused       the proposal was refused, with a reason
 //	confirmed n=  n nodes have confirmed
 //	found         the input has a descriptor, or nothing if the lookup failed
-func TestStories(t *testing.T) {
+func TestMergeStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
-		s := &story{}
+		s := &mergeStory{}
 		datadriven.RunTest(t, path, func(t *testing.T, c *datadriven.TestData) string {
 			s.do(t, c)
 			return next(s.run)
@@ -39,8 +39,8 @@ func TestStories(t *testing.T) {
 	})
 }
 
-type story struct {
-	run         *merge.Run
+type mergeStory struct {
+	run         *merge.Merge
 	left, right *metapb.RangeDescriptor
 }
 
@@ -53,18 +53,18 @@ func parse(t *testing.T, line string) *metapb.RangeDescriptor {
 	return d
 }
 
-func (s *story) do(t *testing.T, c *datadriven.TestData) {
+func (s *mergeStory) do(t *testing.T, c *datadriven.TestData) {
 	lines := strings.Split(c.Input, "\n")
 	switch c.Cmd {
 	case "begin":
 		s.left, s.right = parse(t, lines[0]), parse(t, lines[1])
-		s.run = merge.Begin(s.left, s.right)
+		s.run = merge.BeginMerge(s.left, s.right)
 	case "resume":
 		s.right = parse(t, lines[0])
-		s.run = merge.Resume(s.right)
+		s.run = merge.ResumeMerge(s.right)
 	case "finish":
 		s.left = parse(t, lines[0])
-		s.run = merge.Finish(s.left)
+		s.run = merge.FinishMerge(s.left)
 	case "done":
 		s.run.Answered(s.effect(t), nil)
 	case "stale":
@@ -90,7 +90,7 @@ func (s *story) do(t *testing.T, c *datadriven.TestData) {
 }
 
 // effect applies the proposal to the ranges of the scenario.
-func (s *story) effect(t *testing.T) proto.Message {
+func (s *mergeStory) effect(t *testing.T) proto.Message {
 	must := func(d *metapb.RangeDescriptor, err error) *metapb.RangeDescriptor {
 		if err != nil {
 			t.Fatal(err)
@@ -119,8 +119,8 @@ func (s *story) effect(t *testing.T) proto.Message {
 	return nil
 }
 
-// next prints the next step of a Run.
-func next(r *merge.Run) string {
+// next prints the next step of a Merge.
+func next(r *merge.Merge) string {
 	switch step := r.Next(); {
 	case step.Propose != nil:
 		return fmt.Sprintf("propose to the range of %s %q: %s\n",
@@ -158,11 +158,11 @@ func command(c *kvpb.Command) string {
 	return fmt.Sprintf("%T", c.Body)
 }
 
-// TestRunEnds: a Run ends after a limited number of steps, whatever the outcomes are.
-func TestRunEnds(t *testing.T) {
+// TestMergeEnds: a Merge ends after a limited number of steps, whatever the outcomes are.
+func TestMergeEnds(t *testing.T) {
 	left := parse(t, "r9 ks9 [b, k) gen 5: 1@n1 2@n2 next 3")
 	frozen := parse(t, "r10 ks9 [k, p) gen 8: 1@n1 2@n2 next 3 frozen for r9 gen 5 at b")
-	run := merge.Resume(frozen)
+	run := merge.ResumeMerge(frozen)
 	for steps := 0; run.Next().Done == nil; steps++ {
 		if steps > 100 {
 			t.Fatalf("the Run does not end: %s", next(run))

@@ -15,7 +15,7 @@ func TestObserverAllowsMergeButIsNoPartOfMajority(t *testing.T) {
 		t.Errorf("ranges with the same observer: got %v, want them to be mergeable", err)
 	}
 	left.Absorbing = right.RangeId
-	if c := merge.Finish(left).Next().Confirm; len(c.Nodes) != 3 || c.Need != 2 {
+	if c := merge.FinishMerge(left).Next().Confirm; len(c.Nodes) != 3 || c.Need != 2 {
 		t.Errorf("got %d confirmations out of %v, want 2 of the 3 voters", c.Need, c.Nodes)
 	}
 }

@@ -20,14 +20,14 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Kind is the type of a request.
-type Kind uint8
+// ReadRequestKind is the type of a request.
+type ReadRequestKind uint8
 
 // Request types.
 const (
 	// Block asks the leader of the range that contains Key for a write barrier. It is retried like a read, and answered
 	// with a Grant.
-	Block Kind = iota + 1
+	Block ReadRequestKind = iota + 1
 	// BumpBlocked raises the Grant's range to Revision through its barrier. It is sent to the node that granted the
 	// barrier, and is never retried.
 	BumpBlocked
@@ -40,24 +40,24 @@ const (
 	ReadPart
 	// Pause waits for the duration For.
 	Pause
-	// Lock chooses the revision for the span of Request with a transaction (txn.FixRevision). It is answered with
+	// Lock chooses the revision for the span of Request with a transaction (FixRevision). It is answered with
 	// Revision.
 	Lock
 )
 
-// Request is a request that the caller must send. Each is answered once, except Release.
-type Request struct {
-	Kind     Kind
+// ReadRequest is a request that the caller must send. Each is answered once, except Release.
+type ReadRequest struct {
+	Kind     ReadRequestKind
 	ID       raftgroup.BarrierID
 	Key      []byte
-	Grant    *Grant
+	Grant    *BarrierGrant
 	Revision int64
 	Request  *pb.RangeRequest
 	For      time.Duration
 }
 
-// Grant is a blocked range, and the node of its leader.
-type Grant struct {
+// BarrierGrant is a blocked range, and the node of its leader.
+type BarrierGrant struct {
 	Node       base.NodeID
 	Descriptor *metapb.RangeDescriptor
 	Revision   int64
@@ -65,16 +65,16 @@ type Grant struct {
 	Repeated   bool // an earlier copy of the request was not answered, and may still arrive
 }
 
-// Response is the response to a Request.
-type Response struct {
-	Grant    *Grant
+// ReadResponse is the response to a ReadRequest.
+type ReadResponse struct {
+	Grant    *BarrierGrant
 	Response *pb.RangeResponse
 	Revision int64
 	Err      error
 }
 
-// Find returns the cached descriptor of the range that contains a key, or nil. It may be stale.
-type Find func(key []byte) *metapb.RangeDescriptor
+// FindRanges returns the cached descriptor of the range that contains a key, or nil. It may be stale.
+type FindRanges func(key []byte) *metapb.RangeDescriptor
 
 // Read is a read over several ranges.
 type Read struct {
@@ -83,13 +83,13 @@ type Read struct {
 	id           raftgroup.BarrierID
 	tries        int
 	failedRaises int // attempts that have failed after all barriers were granted
-	phase        phase
+	phase        readPhase
 	revisionOnly bool // only choose the revision, without reading
 
-	pending      int      // number of unanswered requests
-	attemptErr   error    // first failure of this attempt
-	grants       []*Grant // barriers granted in this attempt; they may have expired
-	barrierCount int      // barriers requested in this attempt
+	pending      int             // number of unanswered requests
+	attemptErr   error           // first failure of this attempt
+	grants       []*BarrierGrant // barriers granted in this attempt; they may have expired
+	barrierCount int             // barriers requested in this attempt
 	revision     int64
 
 	parts     parts
@@ -99,10 +99,10 @@ type Read struct {
 	err       error
 }
 
-type phase uint8
+type readPhase uint8
 
 const (
-	starting phase = iota
+	starting readPhase = iota
 	blocking
 	raising
 	pausing
@@ -110,9 +110,9 @@ const (
 	ended
 )
 
-// New returns a read of the requested keys. The ID must be unique among the reads of a node; it identifies the
+// NewRead returns a read of the requested keys. The ID must be unique among the reads of a node; it identifies the
 // barriers.
-func New(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
+func NewRead(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
 	if len(req.RangeEnd) == 0 { // treat a single key as a span
 		req = proto.CloneOf(req)
 		req.RangeEnd = append(bytes.Clone(req.Key), 0)
@@ -125,12 +125,12 @@ func New(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read
 	return r
 }
 
-// NewRevisionOnly returns a read that only chooses the revision. The result is a response without keys, with the
+// NewRevisionRead returns a read that only chooses the revision. The result is a response without keys, with the
 // revision in its header. All later reads at that revision belong to one snapshot, so the data can be read in pages.
-func NewRevisionOnly(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
+func NewRevisionRead(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
 	req = proto.CloneOf(req)
 	req.Revision = 0
-	r := New(ks, req, id)
+	r := NewRead(ks, req, id)
 	r.revisionOnly = true
 	return r
 }
@@ -141,11 +141,11 @@ func (r *Read) Result() (resp *pb.RangeResponse, err error, done bool) {
 }
 
 // Next returns the requests to send now. It returns none while requests are unanswered.
-func (r *Read) Next(find Find) []Request {
+func (r *Read) Next(find FindRanges) []ReadRequest {
 	if r.pending > 0 || r.phase == ended {
 		return nil
 	}
-	var requests []Request
+	var requests []ReadRequest
 	switch r.phase {
 	case starting, pausing:
 		r.phase, r.grants, r.barrierCount, r.attemptErr = blocking, nil, 0, nil
@@ -153,7 +153,7 @@ func (r *Read) Next(find Find) []Request {
 		requests = r.block(find)
 	case blocking:
 		if requests = r.blockGapsOrRaise(find); r.phase == ended { // too many ranges
-			return slices.DeleteFunc(requests, func(a Request) bool { return a.Kind != Release })
+			return slices.DeleteFunc(requests, func(a ReadRequest) bool { return a.Kind != Release })
 		}
 		if r.attemptErr != nil {
 			requests = r.retry()
@@ -181,21 +181,21 @@ func (r *Read) Next(find Find) []Request {
 }
 
 // Abandon ends a read whose caller is gone. It returns only Release requests.
-func (r *Read) Abandon() []Request {
+func (r *Read) Abandon() []ReadRequest {
 	r.phase = ended
 	return r.release()
 }
 
-func (r *Read) release() (requests []Request) {
+func (r *Read) release() (requests []ReadRequest) {
 	for _, g := range r.grants {
-		requests = append(requests, Request{Kind: Release, ID: r.id, Grant: g})
+		requests = append(requests, ReadRequest{Kind: Release, ID: r.id, Grant: g})
 	}
 	r.grants = nil
 	return requests
 }
 
 // OnResponse handles the response to a request.
-func (r *Read) OnResponse(req Request, result Response) {
+func (r *Read) OnResponse(req ReadRequest, result ReadResponse) {
 	r.pending--
 	if r.phase == ended {
 		return
@@ -230,7 +230,7 @@ func (r *Read) failAttempt(err error) {
 //
 // All barriers of an attempt share one ID, so a range cannot tell for which grant a raise is meant. The attempt
 // therefore fails if a range may have granted a second barrier at a different state than the recorded grant.
-func (r *Read) addGrant(g *Grant) {
+func (r *Read) addGrant(g *BarrierGrant) {
 	if g.Repeated {
 		r.failAttempt(errBarrierReplaced())
 	}
@@ -254,14 +254,14 @@ func errBarrierReplaced() error {
 
 // block requests barriers for the cached ranges of the span, up to the first key that is not cached. The grant for that
 // key shows where the next range begins.
-func (r *Read) block(find Find) []Request {
+func (r *Read) block(find FindRanges) []ReadRequest {
 	return r.blockSpan(r.req.Key, r.req.RangeEnd, find)
 }
 
-func (r *Read) blockSpan(key, end []byte, find Find) (requests []Request) {
+func (r *Read) blockSpan(key, end []byte, find FindRanges) (requests []ReadRequest) {
 	for {
-		requests = append(requests, Request{Kind: Block, ID: r.id, Key: key})
-		if r.barrierCount++; r.barrierCount > maxRanges {
+		requests = append(requests, ReadRequest{Kind: Block, ID: r.id, Key: key})
+		if r.barrierCount++; r.barrierCount > maxReadRanges {
 			r.failAttempt(&base.Throttled{
 				What:       "read of too many ranges at once (read them in parts)",
 				RetryAfter: base.RetryMax,
@@ -288,19 +288,19 @@ func IsToEnd(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 
 // blockGapsOrRaise requests the missing barriers if the grants do not cover the span. Otherwise it continues with the
 // raises.
-func (r *Read) blockGapsOrRaise(find Find) []Request {
+func (r *Read) blockGapsOrRaise(find FindRanges) []ReadRequest {
 	if r.attemptErr != nil {
 		return nil
 	}
-	if slices.ContainsFunc(r.grants, func(g *Grant) bool { return g.Locked }) {
+	if slices.ContainsFunc(r.grants, func(g *BarrierGrant) bool { return g.Locked }) {
 		r.phase = raising
-		return append(r.release(), Request{Kind: Lock, Request: r.req})
+		return append(r.release(), ReadRequest{Kind: Lock, Request: r.req})
 	}
-	slices.SortFunc(r.grants, func(a, b *Grant) int {
+	slices.SortFunc(r.grants, func(a, b *BarrierGrant) int {
 		return cmp.Or(bytes.Compare(a.Descriptor.Start, b.Descriptor.Start),
 			cmp.Compare(a.Descriptor.RangeId, b.Descriptor.RangeId))
 	})
-	var requests []Request
+	var requests []ReadRequest
 	key := r.req.Key
 	for _, g := range r.grants {
 		d := g.Descriptor
@@ -328,13 +328,13 @@ func (r *Read) blockGapsOrRaise(find Find) []Request {
 }
 
 // raise returns the requests that raise each range to the largest of their revisions.
-func (r *Read) raise() (requests []Request) {
+func (r *Read) raise() (requests []ReadRequest) {
 	r.phase, r.revision = raising, 0
 	for _, g := range r.grants {
 		r.revision = max(r.revision, g.Revision)
 	}
 	for _, g := range r.grants {
-		requests = append(requests, Request{
+		requests = append(requests, ReadRequest{
 			Kind:     BumpBlocked,
 			ID:       r.id,
 			Grant:    g,
@@ -346,17 +346,17 @@ func (r *Read) raise() (requests []Request) {
 }
 
 // retry releases the barriers and starts again after a pause, or ends the read with an error after too many attempts.
-func (r *Read) retry() []Request {
+func (r *Read) retry() []ReadRequest {
 	requests := r.release()
 	if r.phase == raising {
 		r.failedRaises++
 	}
 	var ambiguous *base.Ambiguous
 	switch r.tries++; {
-	case r.tries < maxAttempts && r.phase == raising && r.failedRaises%failedRaisesBeforeLock == 0:
+	case r.tries < maxReadAttempts && r.phase == raising && r.failedRaises%failedRaisesBeforeLock == 0:
 		r.attemptErr = nil
-		return append(requests, Request{Kind: Lock, Request: r.req})
-	case r.tries < maxAttempts:
+		return append(requests, ReadRequest{Kind: Lock, Request: r.req})
+	case r.tries < maxReadAttempts:
 	case errors.As(r.attemptErr, &ambiguous): // only a raise is ambiguous, and a client cannot see its effect
 		r.end(nil, &base.Throttled{
 			What:       "read of several ranges during leader changes",
@@ -368,7 +368,7 @@ func (r *Read) retry() []Request {
 		return requests
 	}
 	r.phase = pausing
-	return append(requests, Request{Kind: Pause, For: min(base.RetryMin<<min(r.tries-1, 8), base.RetryMax)})
+	return append(requests, ReadRequest{Kind: Pause, For: min(base.RetryMin<<min(r.tries-1, 8), base.RetryMax)})
 }
 
 func (r *Read) end(resp *pb.RangeResponse, err error) { r.phase, r.resp, r.err = ended, resp, err }
@@ -377,7 +377,7 @@ func (r *Read) end(resp *pb.RangeResponse, err error) { r.phase, r.resp, r.err =
 // refuses a revision that is ahead of that time. This check is meant for BumpRevision, whose revision comes from a
 // client. The revision of a BumpBlocked comes from another range, so the time is advanced to it if this node's clock is
 // behind.
-func (a *Request) Command(nowMicros int64) *kvpb.Command {
+func (a *ReadRequest) Command(nowMicros int64) *kvpb.Command {
 	if a.Kind == BumpBlocked {
 		nowMicros = max(nowMicros, a.Revision)
 	}

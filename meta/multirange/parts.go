@@ -34,16 +34,16 @@ func newParts(req *pb.RangeRequest, revision int64) parts {
 }
 
 // nextPart returns the request for the next part.
-func (r *Read) nextPart(find Find) []Request {
+func (r *Read) nextPart(find FindRanges) []ReadRequest {
 	p := &r.parts
 	if r.mustRaise {
-		return []Request{{Kind: BumpRevision, Key: p.key, Revision: p.revision}}
+		return []ReadRequest{{Kind: BumpRevision, Key: p.key, Revision: p.revision}}
 	}
 	part := p.next()
 	if d := find(p.key); d != nil && !reaches(d.End, r.req.RangeEnd) {
 		part.RangeEnd = d.End
 	}
-	return []Request{{Kind: ReadPart, Key: p.key, Request: part}}
+	return []ReadRequest{{Kind: ReadPart, Key: p.key, Request: part}}
 }
 
 // next returns the request for the next range. If the client wants an order other than by key, each range returns its
@@ -82,7 +82,7 @@ func (p *parts) dropSurplus(part *pb.RangeRequest) {
 func (r *Read) KeptBytes() int { return r.parts.keptBytes }
 
 // onPart handles the response to a part.
-func (r *Read) onPart(req *Request, result *Response) {
+func (r *Read) onPart(req *ReadRequest, result *ReadResponse) {
 	var several *base.SeveralRanges
 	switch {
 	case errors.As(result.Err, &several):

@@ -23,10 +23,10 @@ func TestLargestLimitReadsKeys(t *testing.T) {
 func TestRestartAfterCompactionKeepsNoPairs(t *testing.T) {
 	req := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z")}
 	r := &Read{req: req, phase: reading, parts: newParts(req, 5 /* revision */)}
-	part := &Request{Request: &pb.RangeRequest{Key: req.Key, RangeEnd: []byte("m")}}
-	r.onPart(part, &Response{Response: &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{{Key: req.Key}}}})
+	part := &ReadRequest{Request: &pb.RangeRequest{Key: req.Key, RangeEnd: []byte("m")}}
+	r.onPart(part, &ReadResponse{Response: &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{{Key: req.Key}}}})
 	before := r.KeptBytes()
-	r.onPart(part, &Response{Err: rpctypes.ErrGRPCCompacted})
+	r.onPart(part, &ReadResponse{Err: rpctypes.ErrGRPCCompacted})
 	if after := r.KeptBytes(); before == 0 || after != 0 {
 		t.Errorf("got %d bytes before the compaction and %d after it, want some and none", before, after)
 	}

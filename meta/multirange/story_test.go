@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// TestStories runs the dialogues in testdata: the requests of a read, which are numbered, and their responses. The
+// TestReadStories runs the dialogues in testdata: the requests of a read, which are numbered, and their responses. The
 // commands are:
 //
 //	known               the ranges known to the reader, one per line: ID START END, "-" for no bound
@@ -31,18 +31,18 @@ import (
 //	1 kvs REVISION a b c                   keys of a part
 //	1 several | moved | compacted | future | throttled | ambiguous
 //	abandon
-func TestStories(t *testing.T) {
+func TestReadStories(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
-		s := &story{t: t}
+		s := &readStory{t: t}
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string { return s.do(d) })
 	})
 }
 
-type story struct {
+type readStory struct {
 	t          *testing.T
 	known      []*metapb.RangeDescriptor
 	reader     *Read
-	requests   map[int]Request
+	requests   map[int]ReadRequest
 	lastNumber int
 }
 
@@ -62,7 +62,7 @@ func text(k []byte) string {
 	return strings.ReplaceAll(string(k), "\x00", "∞")
 }
 
-func (s *story) number(w string) int64 {
+func (s *readStory) number(w string) int64 {
 	n, err := strconv.ParseInt(w, 10, 64)
 	if err != nil {
 		s.t.Fatal(err)
@@ -70,7 +70,7 @@ func (s *story) number(w string) int64 {
 	return n
 }
 
-func (s *story) rangeOf(f []string) *metapb.RangeDescriptor {
+func (s *readStory) rangeOf(f []string) *metapb.RangeDescriptor {
 	return &metapb.RangeDescriptor{
 		RangeId:    uint64(s.number(f[0])),
 		KeyspaceId: uint64(space),
@@ -80,7 +80,7 @@ func (s *story) rangeOf(f []string) *metapb.RangeDescriptor {
 	}
 }
 
-func (s *story) find(key []byte) *metapb.RangeDescriptor {
+func (s *readStory) find(key []byte) *metapb.RangeDescriptor {
 	for _, d := range s.known {
 		if bytes.Compare(d.Start, key) <= 0 && (len(d.End) == 0 || bytes.Compare(key, d.End) < 0) {
 			return d
@@ -89,7 +89,7 @@ func (s *story) find(key []byte) *metapb.RangeDescriptor {
 	return nil
 }
 
-func (s *story) do(d *datadriven.TestData) string {
+func (s *readStory) do(d *datadriven.TestData) string {
 	switch d.Cmd {
 	case "known":
 		s.known = nil
@@ -108,11 +108,11 @@ func (s *story) do(d *datadriven.TestData) string {
 		if d.HasArg("limit") {
 			d.ScanArgs(s.t, "limit", &req.Limit)
 		}
-		s.reader, s.requests, s.lastNumber = New(space, req, raftgroup.BarrierID{
+		s.reader, s.requests, s.lastNumber = NewRead(space, req, raftgroup.BarrierID{
 			Began: 1,
 			Node:  1,
 			Seq:   1,
-		}), map[int]Request{}, 0
+		}), map[int]ReadRequest{}, 0
 	case "abandon":
 		return s.show(s.reader.Abandon())
 	case "answers":
@@ -123,7 +123,7 @@ func (s *story) do(d *datadriven.TestData) string {
 	return s.show(s.reader.Next(s.find))
 }
 
-func (s *story) answer(f []string) {
+func (s *readStory) answer(f []string) {
 	n := int(s.number(f[0]))
 	a, ok := s.requests[n]
 	if !ok {
@@ -137,10 +137,10 @@ func (s *story) answer(f []string) {
 		"throttled": &base.Throttled{What: "expired barrier"},
 		"ambiguous": &base.Ambiguous{Cause: errors.New("no response")},
 	}
-	x := Response{Err: refusals[f[1]]}
+	x := ReadResponse{Err: refusals[f[1]]}
 	switch f[1] {
 	case "grant":
-		x.Grant = &Grant{
+		x.Grant = &BarrierGrant{
 			Node:       base.NodeID(s.number(f[2])),
 			Descriptor: s.rangeOf(f[2:5]),
 			Revision:   s.number(f[5]),
@@ -159,7 +159,7 @@ func (s *story) answer(f []string) {
 }
 
 // show prints and numbers the requests.
-func (s *story) show(asks []Request) string {
+func (s *readStory) show(asks []ReadRequest) string {
 	var b strings.Builder
 	for _, a := range asks {
 		if a.Kind != Release {
@@ -211,28 +211,28 @@ func (s *story) show(asks []Request) string {
 func TestReadEndsAfterFailedTries(t *testing.T) {
 	known := []*metapb.RangeDescriptor{{RangeId: 1, End: []byte("m")}, {RangeId: 2, Start: []byte("m")}}
 	find := func(key []byte) *metapb.RangeDescriptor { return known[min(1, bytes.Compare(key, []byte("m"))+1)] }
-	r := New(space, &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}, raftgroup.BarrierID{})
+	r := NewRead(space, &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}, raftgroup.BarrierID{})
 	barriers, freed, locks := 0, 0, 0
 	for {
 		for _, a := range r.Next(find) {
 			switch a.Kind {
 			case Block:
 				barriers++
-				r.OnResponse(a, Response{Grant: &Grant{Node: 1, Descriptor: find(a.Key)}})
+				r.OnResponse(a, ReadResponse{Grant: &BarrierGrant{Node: 1, Descriptor: find(a.Key)}})
 			case BumpBlocked:
-				r.OnResponse(a, Response{Err: &base.Ambiguous{Cause: errors.New("no response")}})
+				r.OnResponse(a, ReadResponse{Err: &base.Ambiguous{Cause: errors.New("no response")}})
 			case Lock:
 				locks++
-				r.OnResponse(a, Response{Err: &base.Ambiguous{Cause: errors.New("no response")}})
+				r.OnResponse(a, ReadResponse{Err: &base.Ambiguous{Cause: errors.New("no response")}})
 			case Release:
 				freed++
 			default:
-				r.OnResponse(a, Response{})
+				r.OnResponse(a, ReadResponse{})
 			}
 		}
 		if _, err, done := r.Result(); done {
 			var throttled *base.Throttled
-			if !errors.As(err, &throttled) || locks == 0 || barriers != 2*(maxAttempts-locks) || freed != barriers {
+			if !errors.As(err, &throttled) || locks == 0 || barriers != 2*(maxReadAttempts-locks) || freed != barriers {
 				t.Fatalf("got error %v after %d locks and %d barriers, %d of them released",
 					err, locks, barriers, freed)
 			}
@@ -244,7 +244,7 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 // TestReadOverTooManyRangesIsRejected: a read over too many ranges is rejected, and releases its barriers.
 func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 	var known []*metapb.RangeDescriptor
-	for i := range maxRanges + 2 {
+	for i := range maxReadRanges + 2 {
 		known = append(known, &metapb.RangeDescriptor{
 			RangeId: uint64(i),
 			Start:   fmt.Appendf(nil, "%06d", i),
@@ -260,7 +260,7 @@ func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 		}
 		return known[i]
 	}
-	r := New(space, &pb.RangeRequest{Key: known[0].Start, RangeEnd: []byte{0}}, raftgroup.BarrierID{})
+	r := NewRead(space, &pb.RangeRequest{Key: known[0].Start, RangeEnd: []byte{0}}, raftgroup.BarrierID{})
 	if asks := r.Next(find); len(asks) != 0 {
 		t.Errorf("got %d requests, want none", len(asks))
 	}
@@ -271,7 +271,7 @@ func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 
 	// The reader knows only some of the ranges at first, so it holds barriers when it reaches the limit.
 	const cached = 8000
-	r = New(space, &pb.RangeRequest{Key: known[0].Start, RangeEnd: []byte{0}}, raftgroup.BarrierID{})
+	r = NewRead(space, &pb.RangeRequest{Key: known[0].Start, RangeEnd: []byte{0}}, raftgroup.BarrierID{})
 	blocks := r.Next(func(key []byte) *metapb.RangeDescriptor {
 		if bytes.Compare(key, known[cached].Start) >= 0 {
 			return nil
@@ -279,10 +279,10 @@ func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 		return find(key)
 	})
 	for _, a := range blocks {
-		r.OnResponse(a, Response{Grant: &Grant{Node: 1, Descriptor: find(a.Key)}})
+		r.OnResponse(a, ReadResponse{Grant: &BarrierGrant{Node: 1, Descriptor: find(a.Key)}})
 	}
 	asks := r.Next(find)
-	if len(asks) != len(blocks) || slices.ContainsFunc(asks, func(a Request) bool { return a.Kind != Release }) {
+	if len(asks) != len(blocks) || slices.ContainsFunc(asks, func(a ReadRequest) bool { return a.Kind != Release }) {
 		t.Errorf("got %d requests, want %d releases", len(asks), len(blocks))
 	}
 	if _, err, done := r.Result(); !done || !errors.As(err, &throttled) {
@@ -293,12 +293,12 @@ func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 // TestReadOfOneKeyIsOneRequest: a read of a single key remains a single request.
 func TestReadOfOneKeyIsOneRequest(t *testing.T) {
 	find := func([]byte) *metapb.RangeDescriptor { return &metapb.RangeDescriptor{RangeId: 1, End: []byte("m")} }
-	r := New(space, &pb.RangeRequest{Key: []byte("a"), Revision: 3}, raftgroup.BarrierID{})
+	r := NewRead(space, &pb.RangeRequest{Key: []byte("a"), Revision: 3}, raftgroup.BarrierID{})
 	asks := r.Next(find)
 	if len(asks) != 1 || string(asks[0].Request.Key) != "a" || string(asks[0].Request.RangeEnd) != "a\x00" {
 		t.Fatalf("got requests %v", asks)
 	}
-	r.OnResponse(asks[0], Response{
+	r.OnResponse(asks[0], ReadResponse{
 		Response: &pb.RangeResponse{
 			Header: &pb.ResponseHeader{Revision: 3},
 			Kvs:    []*mvccpb.KeyValue{{Key: []byte("a")}},

@@ -58,7 +58,7 @@ func checkPolicy(r *metapb.Rollout) error {
 					"use a program in the checks/ directory of each node's store")
 		}
 		if len(check) > maxCheckBytes || strings.ContainsFunc(check, unicode.IsControl) ||
-			!IsURL(check) && document.CheckName(check) != nil {
+			!IsURL(check) && document.CheckDocumentName(check) != nil {
 			return fmt.Errorf(
 				"invalid check %q: want an HTTP URL, "+
 					"or the name of a program in the checks/ directory of each node's store",

@@ -26,19 +26,19 @@ func CheckBoundary(left, right *metapb.RangeDescriptor, group *metapb.PolicyReco
 	return nil
 }
 
-// OutcomeOf classifies the error of an attempt to split or merge a shard, and returns the obstacle for operators.
-func OutcomeOf(d *metapb.RangeDescriptor, err error) (Outcome, error) {
+// TriggerResultOf classifies the error of an attempt to split or merge a shard, and returns the obstacle for operators.
+func TriggerResultOf(d *metapb.RangeDescriptor, err error) (TriggerResult, error) {
 	switch {
 	case err == nil:
-		return Done, nil
+		return TriggerDone, nil
 	case !errors.Is(err, reshard.ErrNoKey):
-		return Failed, cmp.Or(errors.Unwrap(err), err) // without the name of the shard
+		return TriggerFailed, cmp.Or(errors.Unwrap(err), err) // without the name of the shard
 	case d.Shard.Partition == metapb.ShardPartition_SHARD_PARTITION_HASH && hasOneHash(d):
-		return NoKey, fmt.Errorf("the shard has only the keys with the hash %x", d.Start)
+		return TriggerNoKey, fmt.Errorf("the shard has only the keys with the hash %x", d.Start)
 	case string(d.End) == string(d.Start)+"\x00":
-		return NoKey, fmt.Errorf("the shard has only the key %.64q", d.Start)
+		return TriggerNoKey, fmt.Errorf("the shard has only the key %.64q", d.Start)
 	}
-	return NoKey, errors.New("the database knows no key at which a split would help")
+	return TriggerNoKey, errors.New("the database knows no key at which a split would help")
 }
 
 func hasOneHash(d *metapb.RangeDescriptor) bool {

@@ -1,6 +1,6 @@
 // Package triggers decides when a shard of a partitioned group splits or merges without an operator. The leader of each
-// shard passes its size and load to a Shard once a second, carries out the Action that is due, and reports the outcome.
-// meta/reshard has the protocol that follows, and RFC 29 has the reasons for the rules.
+// shard passes its size and load to its Triggers once a second, carries out the TriggerAction that is due, and reports
+// the outcome. RFC 29 has the reasons for the rules.
 //
 // The state is only in memory. A new leader measures again, which delays a split or merge, but never causes one.
 package triggers
@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/meta/policy"
 )
 
-// Facts is one measurement of a shard by its leader.
-type Facts struct {
+// TriggerFacts is one measurement of a shard by its leader.
+type TriggerFacts struct {
 	Now    base.Instant
 	Limits policy.SplitLimits
 	Bytes  int64
@@ -28,42 +28,42 @@ type Facts struct {
 	HasSibling  bool
 }
 
-// Action is what the leader of a shard should attempt.
-type Action int
+// TriggerAction is what the leader of a shard should attempt.
+type TriggerAction int
 
 // The actions.
 const (
-	None Action = iota
+	NoAction TriggerAction = iota
 	SplitByLoad
 	SplitBySize
-	Merge // offer a merge to each neighbor, and carry it out if one accepts
+	MergeCold // offer a merge to each neighbor, and carry it out if one accepts
 	numActions
 )
 
-// Outcome is the result of an Action.
-type Outcome int
+// TriggerResult is the result of a TriggerAction.
+type TriggerResult int
 
-// The outcomes. Only after Done and Failed can clients have noticed the attempt.
+// The outcomes. Only after TriggerDone and TriggerFailed can clients have noticed the attempt.
 const (
-	Done     Outcome = iota
-	Blocked          // a copy lags or moves, or another change is in progress
-	Declined         // the group has max_shards shards, or no neighbor accepts the merge
-	NoKey            // the storage knows no key at which a split helps
-	Failed
+	TriggerDone     TriggerResult = iota
+	TriggerBlocked                // a copy lags or moves, or another change is in progress
+	TriggerDeclined               // the group has max_shards shards, or no neighbor accepts the merge
+	TriggerNoKey                  // the storage knows no key at which a split helps
+	TriggerFailed
 )
 
-// Summary sums up the triggers of the shards of a group that one node leads.
-type Summary struct {
+// LoadSummary sums up the triggers of the shards of a group that one node leads.
+type LoadSummary struct {
 	SplitsBySize, SplitsByLoad, Merges uint64   // since the node has started
 	Hot                                []uint32 // in ascending order
 	Overdue                            int      // not counting the hot shards
 }
 
-// Shard is the state of the triggers of one shard. Call OnLeading first. It is not safe for concurrent use.
-type Shard struct {
-	facts    Facts
+// Triggers is the state of the triggers of one shard. Call OnLeading first. It is not safe for concurrent use.
+type Triggers struct {
+	facts    TriggerFacts
 	triggers [numActions]trigger
-	running  Action
+	running  TriggerAction
 	failures int // failed attempts so far
 
 	promisedUntil base.Instant // a neighbor is about to merge with this shard
@@ -75,7 +75,7 @@ type Shard struct {
 	fromLoadSplit bool         // that split was by load
 }
 
-// trigger is the state of one Action.
+// trigger is the state of one TriggerAction.
 type trigger struct {
 	since    base.Instant // since when its condition holds; base.Never if it does not
 	retryAt  base.Instant
@@ -83,27 +83,27 @@ type trigger struct {
 }
 
 // Successor returns the state for a result of this shard's split.
-func (s *Shard) Successor() Shard {
-	next := Shard{futileSplits: s.futileSplits, unjudged: true, overloadedAt: s.overloadedAt}
+func (s *Triggers) Successor() Triggers {
+	next := Triggers{futileSplits: s.futileSplits, unjudged: true, overloadedAt: s.overloadedAt}
 	next.fromLoadSplit = s.splitByLoad
 	return next
 }
 
 // OnLeading restarts the measurement at the start of an epoch. It keeps the pauses, because a failed attempt may itself
 // end an epoch.
-func (s *Shard) OnLeading() {
+func (s *Triggers) OnLeading() {
 	for a := range s.triggers {
 		s.triggers[a].since = base.Never
 	}
 }
 
 // Observe records a measurement, and returns the action that is due.
-func (s *Shard) Observe(f Facts) Action {
+func (s *Triggers) Observe(f TriggerFacts) TriggerAction {
 	s.facts = f
 	overloaded := f.Limits.ByLoad && f.Load > f.Limits.Load
 	s.triggers[SplitByLoad].observe(f.Now, overloaded)
 	s.triggers[SplitBySize].observe(f.Now, f.Limits.BySize && f.Bytes > f.Limits.Bytes)
-	s.triggers[Merge].observe(f.Now, f.Limits.Merge && f.isCold())
+	s.triggers[MergeCold].observe(f.Now, f.Limits.Merge && f.isCold())
 	switch {
 	case overloaded:
 		s.overloadedAt = f.Now
@@ -114,67 +114,67 @@ func (s *Shard) Observe(f Facts) Action {
 		s.judgeSplit()
 	}
 	if s.isBusy() {
-		return None
+		return NoAction
 	}
 	for a := SplitByLoad; a < numActions; a++ {
 		if s.remaining(a) <= 0 && f.Now >= s.triggers[a].retryAt && (a != SplitByLoad || !f.peakIsOver()) {
 			return a
 		}
 	}
-	return None
+	return NoAction
 }
 
 // Precedes reports whether a due action of this shard goes before that of another. First attempts come first, the most
 // urgent one ahead. Repeated attempts take turns, so shards that cannot change never keep the others waiting.
-func (s *Shard) Precedes(a Action, other *Shard, b Action) bool {
+func (s *Triggers) Precedes(a TriggerAction, other *Triggers, b TriggerAction) bool {
 	if own, others := s.triggers[a].retryAt, other.triggers[b].retryAt; own != others {
 		return own < others
 	}
 	return s.urgency() > other.urgency()
 }
 
-func (s *Shard) urgency() float64 {
+func (s *Triggers) urgency() float64 {
 	return max(s.facts.Load/s.facts.Limits.Load, float64(s.facts.Bytes)/float64(s.facts.Limits.Bytes))
 }
 
 // Begin records the start of an action that Observe has returned, and returns its reason.
-func (s *Shard) Begin(a Action) (reason string) {
+func (s *Triggers) Begin(a TriggerAction) (reason string) {
 	s.running, s.splitByLoad = a, a == SplitByLoad
-	if a == Merge {
+	if a == MergeCold {
 		return "both shards were below a quarter of split_size and split_load for " +
 			policy.FormatDuration(s.facts.Limits.MergeAfter)
 	}
 	return s.condition(a)
 }
 
-// End records the outcome of the running action, and the obstacle unless the outcome is Done.
-func (s *Shard) End(now base.Instant, o Outcome, obstacle string) {
+// End records the outcome of the running action, and the obstacle unless the outcome is TriggerDone.
+func (s *Triggers) End(now base.Instant, o TriggerResult, obstacle string) {
 	a, pause := s.running, recheck
 	switch {
-	case o == Blocked:
+	case o == TriggerBlocked:
 		pause = blockedRetry
-	case o == Failed:
+	case o == TriggerFailed:
 		pause = failureRetry << min(s.failures, maxDoublings)
 		s.failures++
-	case o == NoKey && a == SplitByLoad:
+	case o == TriggerNoKey && a == SplitByLoad:
 		s.hotReason = obstacle
-	case a == Merge:
+	case a == MergeCold:
 		pause = 0
 	}
-	if a == Merge {
+	if a == MergeCold {
 		pause = max(pause, s.facts.Limits.MergeAfter/offersPerPeriod)
 	}
-	s.running, s.triggers[a].retryAt, s.triggers[a].obstacle = None, now.Add(pause), obstacle
+	s.running, s.triggers[a].retryAt, s.triggers[a].obstacle = NoAction, now.Add(pause), obstacle
 }
 
 // AcceptMerge answers the offer of a cold neighbor with the given size. It returns the reason if it declines. The
 // smaller shard moves to the nodes of the larger one, whose leader runs the merge. Of two equal shards, the right one
 // moves.
-func (s *Shard) AcceptMerge(bytes int64, fromLeft bool) error {
+func (s *Triggers) AcceptMerge(bytes int64, fromLeft bool) error {
 	switch {
-	case s.triggers[Merge].since == base.Never:
+	case s.triggers[MergeCold].since == base.Never:
 		return errors.New("it is too large or too busy")
-	case s.remaining(Merge) > 0:
+	case s.remaining(MergeCold) > 0:
 		return errors.New("it has not been small and quiet for long enough")
 	case s.facts.Bytes > bytes || s.facts.Bytes == bytes && !fromLeft:
 		return errors.New("its own leader will start the merge")
@@ -186,22 +186,22 @@ func (s *Shard) AcceptMerge(bytes int64, fromLeft bool) error {
 }
 
 // Hot reports whether the load is above split_load, and splits cannot spread it.
-func (s *Shard) Hot() bool { return s.hotReason != "" }
+func (s *Triggers) Hot() bool { return s.hotReason != "" }
 
 // Overdue reports whether the shard is above a limit, and the latest attempt to split it has changed nothing.
-func (s *Shard) Overdue() bool {
+func (s *Triggers) Overdue() bool {
 	return s.triggers[SplitBySize].obstacle != "" || s.triggers[SplitByLoad].obstacle != ""
 }
 
 // Explain returns a sentence for operators about what will happen to the shard, and why.
-func (s *Shard) Explain() string {
+func (s *Triggers) Explain() string {
 	f := s.facts
 	if f.Limits == (policy.SplitLimits{}) {
 		return "the leader has not measured the shard yet"
 	}
 	for a := SplitByLoad; a < numActions; a++ {
 		verb := "split"
-		if a == Merge {
+		if a == MergeCold {
 			verb = "merge"
 		}
 		switch t := s.triggers[a]; {
@@ -226,12 +226,12 @@ func (s *Shard) Explain() string {
 		formatBytes(f.Bytes), f.Load, f.Limits)
 }
 
-func (f Facts) isCold() bool {
+func (f TriggerFacts) isCold() bool {
 	return f.Bytes < f.Limits.Bytes/coldFraction && f.Load < f.Limits.Load/coldFraction
 }
 
 // peakIsOver reports whether the load has fallen. Its average stays high for a while after that.
-func (f Facts) peakIsOver() bool { return f.LatestLoad < f.Limits.Load/2 }
+func (f TriggerFacts) peakIsOver() bool { return f.LatestLoad < f.Limits.Load/2 }
 
 func (t *trigger) observe(now base.Instant, holds bool) {
 	if t.since = min(t.since, now); !holds {
@@ -239,14 +239,14 @@ func (t *trigger) observe(now base.Instant, holds bool) {
 	}
 }
 
-func (s *Shard) isBusy() bool { return s.running != None || s.facts.Now < s.promisedUntil }
+func (s *Triggers) isBusy() bool { return s.running != NoAction || s.facts.Now < s.promisedUntil }
 
 // remaining returns for how much longer the condition of an action must hold.
-func (s *Shard) remaining(a Action) time.Duration {
+func (s *Triggers) remaining(a TriggerAction) time.Duration {
 	switch since := s.triggers[a].since; {
 	case since == base.Never:
 		return math.MaxInt64
-	case a == Merge:
+	case a == MergeCold:
 		return max(s.facts.Limits.MergeAfter, splitAfter) - s.facts.Now.Sub(since)
 	default:
 		return splitAfter - s.facts.Now.Sub(since)
@@ -255,7 +255,7 @@ func (s *Shard) remaining(a Action) time.Duration {
 
 // judgeSplit finds out whether the split that has created this shard has spread the load. No split does if the keys
 // only grow, or if the storage proposes keys without knowing the requests.
-func (s *Shard) judgeSplit() {
+func (s *Triggers) judgeSplit() {
 	switch s.unjudged = false; {
 	case !s.facts.HasSibling: // the split counts neither way
 	case s.facts.SiblingLoad >= s.facts.Load/futileFraction:
@@ -272,7 +272,7 @@ func (s *Shard) judgeSplit() {
 }
 
 // condition describes the condition of an action. It rounds up, so that a figure above its limit also looks so.
-func (s *Shard) condition(a Action) string {
+func (s *Triggers) condition(a TriggerAction) string {
 	switch f := s.facts; a {
 	case SplitByLoad:
 		return fmt.Sprintf("load %.0f/s is above split_load=%.0f", math.Ceil(f.Load), f.Limits.Load)

@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/meta/triggers"
 )
 
-// TestStories runs the dialogues in testdata.
+// TestTriggerStories runs the dialogues in testdata.
 //
 //	policy KEY=VALUE…                     changes the policy
 //	run for= kib= load= latest= sibling=  measures once a second, until an action is due, and begins that action
@@ -25,21 +25,21 @@ import (
 //	successor                             continues with a result of the split
 //	epoch                                 starts a new epoch
 //	offer kib= [left]                     a neighbor offers a merge
-func TestStories(t *testing.T) {
+func TestTriggerStories(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
-		s := &story{record: &metapb.PolicyRecord{}}
+		s := &triggerStory{record: &metapb.PolicyRecord{}}
 		s.shard.OnLeading()
 		datadriven.RunTest(t, path, s.do)
 	})
 }
 
-type story struct {
-	shard  triggers.Shard
+type triggerStory struct {
+	shard  triggers.Triggers
 	record *metapb.PolicyRecord
 	now    base.Instant
 }
 
-func (s *story) do(t *testing.T, c *datadriven.TestData) string {
+func (s *triggerStory) do(t *testing.T, c *datadriven.TestData) string {
 	number := func(name string, otherwise float64) float64 {
 		text := fmt.Sprint(otherwise)
 		c.MaybeScanArgs(t, name, &text)
@@ -58,7 +58,7 @@ func (s *story) do(t *testing.T, c *datadriven.TestData) string {
 			}
 		}
 	case "run":
-		return s.run(int(number("for", 3600)), triggers.Facts{
+		return s.run(int(number("for", 3600)), triggers.TriggerFacts{
 			Limits:      policy.SplitLimitsOf(s.record.Placement),
 			Bytes:       bytes,
 			Load:        number("load", 0),
@@ -68,7 +68,7 @@ func (s *story) do(t *testing.T, c *datadriven.TestData) string {
 		})
 	case "end":
 		outcome := slices.Index([]string{"done", "blocked", "declined", "nokey", "failed"}, c.CmdArgs[0].Key)
-		s.shard.End(s.now, triggers.Outcome(outcome), c.Input)
+		s.shard.End(s.now, triggers.TriggerResult(outcome), c.Input)
 		return s.explain()
 	case "successor":
 		s.shard = s.shard.Successor()
@@ -85,18 +85,18 @@ func (s *story) do(t *testing.T, c *datadriven.TestData) string {
 	return "ok"
 }
 
-func (s *story) run(seconds int, f triggers.Facts) string {
+func (s *triggerStory) run(seconds int, f triggers.TriggerFacts) string {
 	for i := range seconds {
 		s.now = s.now.Add(time.Second)
 		f.Now = s.now
-		if a := s.shard.Observe(f); a != triggers.None {
+		if a := s.shard.Observe(f); a != triggers.NoAction {
 			return fmt.Sprintf("begins after %d s: %s", i+1, s.shard.Begin(a))
 		}
 	}
 	return s.explain()
 }
 
-func (s *story) explain() string {
+func (s *triggerStory) explain() string {
 	var b strings.Builder
 	if s.shard.Hot() {
 		b.WriteString("hot: ")
@@ -108,7 +108,7 @@ func (s *story) explain() string {
 
 // piece is a shard in TestChangesEndUnderSteadyLoad. It has the loads of its keys.
 type piece struct {
-	triggers.Shard
+	triggers.Triggers
 	keys []float64
 }
 
@@ -138,14 +138,14 @@ func TestChangesEndUnderSteadyLoad(t *testing.T) {
 			for i := 0; i < len(pieces); i++ {
 				p := pieces[i]
 				load := sum(p) * (0.7 + 0.6*rnd.Float64())
-				a := p.Observe(triggers.Facts{Now: now, Limits: limits, Load: load, LatestLoad: load})
+				a := p.Observe(triggers.TriggerFacts{Now: now, Limits: limits, Load: load, LatestLoad: load})
 				switch {
 				case a == triggers.SplitByLoad && merged[p]:
 					t.Fatalf("seed %d: the result of a merge splits, with load %.0f", seed, sum(p))
 				case a == triggers.SplitByLoad && len(p.keys) > 1:
 					at := 1 + rnd.IntN(len(p.keys)-1)
 					pieces = slices.Replace(pieces, i, i+1, newPiece(p.keys[:at]), newPiece(p.keys[at:]))
-				case a == triggers.Merge && i+1 < len(pieces) && pieces[i+1].AcceptMerge(0, true) == nil:
+				case a == triggers.MergeCold && i+1 < len(pieces) && pieces[i+1].AcceptMerge(0, true) == nil:
 					pieces = slices.Replace(pieces, i, i+2, newPiece(slices.Concat(p.keys, pieces[i+1].keys)))
 					merged[pieces[i]] = true
 				}

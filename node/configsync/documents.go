@@ -112,7 +112,7 @@ func (d *Delivery) fetch(t *metapb.DocumentTarget) (v *version, err error) {
 		return nil, busyError{fmt.Errorf("cannot read it: %w", err)}
 	}
 	v = &version{Number: t.Version, Text: record.Text, Features: t.Features}
-	v.parsed, err = config.Parse(v.Text)
+	v.parsed, err = config.ParseDocument(v.Text)
 	return v, err
 }
 

@@ -64,7 +64,7 @@ func (d *Delivery) load(name string) *version {
 		err = json.Unmarshal(raw, v)
 	}
 	if err == nil {
-		v.parsed, err = config.Parse(v.Text)
+		v.parsed, err = config.ParseDocument(v.Text)
 	}
 	if err != nil {
 		return nil

@@ -60,8 +60,8 @@ const (
 	// has 9 MB.
 	historySpan  = time.Hour
 	historyBytes = 24 << 20
-	// archiveBytes limits the files of the history. A frame may take a quarter of it.
-	archiveBytes = 48 << 20
+	// historyFileBytes limits the files of the history. A frame may take a quarter of it.
+	historyFileBytes = 48 << 20
 	// wholeInterval is the time between two frames with all entries. A restart must start reading at such a frame, so
 	// it reads this much further back than historySpan.
 	wholeInterval = 30 * time.Minute

@@ -34,11 +34,11 @@ type sample struct {
 // sampler is the state of the goroutine that samples the cluster.
 type sampler struct {
 	*Console
-	archive    archive
-	last       *sample
-	records    *records // nil: not read
-	rangeCount int      // number of ranges in the last records that were read
-	staleSince int64
+	historyFile historyFile
+	last        *sample
+	records     *records // nil: not read
+	rangeCount  int      // number of ranges in the last records that were read
+	staleSince  int64
 
 	nodesMeasured, rangesMeasured time.Time
 
@@ -51,9 +51,9 @@ type sampler struct {
 
 // run samples until the console stops. A survey runs in another goroutine, because it waits for nodes that are down.
 func (s *sampler) run(ctx context.Context) {
-	s.archive.file = recorder.Open(recorder.Config{Path: s.cfg.Path, MaxBytes: archiveBytes, Logger: s.cfg.Logger})
-	defer s.archive.file.Close()
-	s.archive.restore(s.history, s.now())
+	s.historyFile.file = recorder.Open(recorder.Config{Path: s.cfg.Path, MaxBytes: historyFileBytes, Logger: s.cfg.Logger})
+	defer s.historyFile.file.Close()
+	s.historyFile.restore(s.history, s.now())
 	timer := time.NewTimer(idleInterval)
 	defer timer.Stop()
 	surveys, surveying := make(chan *survey, 1), false
@@ -158,7 +158,7 @@ func markIfDue(last *time.Time, now time.Time, interval time.Duration) bool {
 
 // publish completes a frame with the changes of the view, and adds it to the history unless it is empty.
 func (s *sampler) publish(f frame, x *sample) {
-	f.Time, f.Whole, f.Set = x.now.UnixMilli(), s.archive.wholeDue(x.now), map[string]json.RawMessage{}
+	f.Time, f.Whole, f.Set = x.now.UnixMilli(), s.historyFile.wholeDue(x.now), map[string]json.RawMessage{}
 	for name, entry := range x.view {
 		if f.Whole || !reflect.DeepEqual(entry, x.previous[name]) {
 			f.Set[name] = encode(entry)
@@ -172,7 +172,7 @@ func (s *sampler) publish(f frame, x *sample) {
 	}
 	x.previous, s.last = nil, x
 	if len(f.Set)+len(f.Events) > 0 {
-		s.history.add(s.archive.append(f))
+		s.history.add(s.historyFile.append(f))
 	}
 }
 

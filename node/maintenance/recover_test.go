@@ -155,7 +155,7 @@ func mustNotAdmit(t *testing.T, dir string, lost ...base.NodeID) {
 	eng, _, err := OpenStopped(dir, true, nil)
 	must(t, err)
 	defer eng.Close()
-	w, err := store.OpenWitness(eng)
+	w, err := store.OpenStartLog(eng)
 	must(t, err)
 	for _, n := range lost {
 		for _, count := range []uint64{1, 1000} {
@@ -217,7 +217,7 @@ func TestApplyRefusesRangeThatWasWrittenTo(t *testing.T) {
 				stale.Steps[1].Source.LastTerm, stale.Steps[1].Source.LastIndex, err)
 		}
 	}
-	w, err := store.OpenWitness(openStore(t, dir))
+	w, err := store.OpenStartLog(openStore(t, dir))
 	must(t, err)
 	if err := w.Admit(2, &metapb.Lineage{Count: 1, Ids: []uint64{7}}); err != nil {
 		t.Errorf("after the refusal, n2 is not admitted: %v", err)

@@ -1,8 +1,8 @@
 // Package membership makes a node a member of a cluster, and tracks which members are healthy.
 //
 // Members combines the parts that a member runs. Registry holds the records and addresses of all nodes, and Gossip
-// spreads them. Monitor sends heartbeats, and on the leader of `sys` judges them (meta/liveness). Witness refuses old
-// copies of a store (meta/lineage).
+// spreads them. Monitor sends heartbeats, and on the leader of `sys` judges them (meta/liveness). StartChecker refuses
+// old copies of a store (meta/lineage).
 //
 // A node joins once, to get its id. It announces itself, to update its record, at every start and after it was declared
 // failed. Until then, Fence keeps it from serving.

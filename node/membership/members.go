@@ -331,7 +331,7 @@ func (m *Members) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cluste
 func (m *Members) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 	id := base.NodeID(req.GetNode().GetNodeId())
 	if err := m.disk.Starts.Admit(id, req.Lineage); err != nil {
-		var missing *lineage.Missing
+		var missing *lineage.MissingStart
 		if errors.As(err, &missing) {
 			err = OutdatedStoreError(id, err, m.disk.Node().String())
 		}

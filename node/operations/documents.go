@@ -20,7 +20,7 @@ import (
 func (m *Manager) SetConfig(
 	ctx context.Context, req *clusterpb.SetConfigRequest,
 ) (resp *clusterpb.SetConfigResponse, err error) {
-	if err := config.CheckName(req.Name); err != nil {
+	if err := config.CheckDocumentName(req.Name); err != nil {
 		return nil, malformed(err)
 	}
 	if len(req.Author)+len(req.Comment) > maxCommentBytes {
@@ -118,7 +118,7 @@ func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) err
 
 // parse parses a version, and checks it against its schema for the given nodes.
 func parse(name string, v *metapb.DocumentVersion, nodes []*metapb.NodeRecord) (*config.Document, error) {
-	d, err := config.Parse(v.Text)
+	d, err := config.ParseDocument(v.Text)
 	if err == nil {
 		err = d.Validate(v.Schema, nodes)
 	}
@@ -231,7 +231,7 @@ func (m *Manager) withDocument(
 	if err != nil {
 		return nil, err
 	}
-	from, err := config.Parse(stable.Text)
+	from, err := config.ParseDocument(stable.Text)
 	if err != nil {
 		return nil, err
 	}

@@ -103,22 +103,22 @@ func (m *Keyspaces) awaitStable(ctx context.Context, ks base.KeyspaceID, key []b
 func (m *Keyspaces) MergeNow(
 	ctx context.Context, left, right *metapb.RangeDescriptor,
 ) (*metapb.RangeDescriptor, error) {
-	return m.drive(ctx, merge.Begin(left, right))
+	return m.drive(ctx, merge.BeginMerge(left, right))
 }
 
 // ResolveMerge abandons the merge that has frozen the given right-hand range, unless the left range has already
 // subsumed it. It returns nil if the merge was abandoned.
 func (m *Keyspaces) ResolveMerge(ctx context.Context, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
-	return m.drive(ctx, merge.Resume(right))
+	return m.drive(ctx, merge.ResumeMerge(right))
 }
 
 // FinishMerge lets a range change again after it has subsumed its neighbor.
 func (m *Keyspaces) FinishMerge(ctx context.Context, left *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
-	return m.drive(ctx, merge.Finish(left))
+	return m.drive(ctx, merge.FinishMerge(left))
 }
 
 // drive executes the steps of a merge.
-func (m *Keyspaces) drive(ctx context.Context, run *merge.Run) (*metapb.RangeDescriptor, error) {
+func (m *Keyspaces) drive(ctx context.Context, run *merge.Merge) (*metapb.RangeDescriptor, error) {
 	for {
 		switch step := run.Next(); {
 		case step.Propose != nil:
@@ -135,7 +135,7 @@ func (m *Keyspaces) drive(ctx context.Context, run *merge.Run) (*metapb.RangeDes
 
 // confirm asks c.Nodes in parallel whether they have applied c.Generation. It returns the number of confirmations, as
 // soon as there are c.Need of them, and at the latest after MergeConfirmTime.
-func (m *Keyspaces) confirm(ctx context.Context, c *merge.Confirm) int {
+func (m *Keyspaces) confirm(ctx context.Context, c *merge.MergeConfirm) int {
 	ctx, cancel := context.WithTimeout(ctx, MergeConfirmTime)
 	defer cancel()
 	var confirmed atomic.Int64

@@ -78,7 +78,7 @@ func (c *Controller) MergeShards(
 	defer c.merging.Delete(id)
 	c.router.Learn(left)
 	c.router.Learn(right)
-	return c.keyspaces.drive(ctx, merge.BeginShards(left, right, leftStop, rightStop))
+	return c.keyspaces.drive(ctx, merge.BeginShardMerge(left, right, leftStop, rightStop))
 }
 
 // CheckPlacement returns a *base.Refused if a split or merge would work against the placement of the shards. For a

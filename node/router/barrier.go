@@ -25,8 +25,8 @@ var errRefused = errors.New("barrier refused")
 
 // blockWrites sets a barrier on the range that holds a key.
 func (r *Router) blockWrites(
-	ctx context.Context, ks base.KeyspaceID, a *multirange.Request,
-) (*multirange.Grant, error) {
+	ctx context.Context, ks base.KeyspaceID, a *multirange.ReadRequest,
+) (*multirange.BarrierGrant, error) {
 	body, err := proto.Marshal(&rangepb.BlockWritesRequest{Id: encodeBarrier(a.ID), KeyspaceId: uint64(ks), Key: a.Key})
 	if err != nil {
 		return nil, err
@@ -61,7 +61,7 @@ func (r *Router) blockWrites(
 	case err != nil:
 		return nil, err
 	}
-	return &multirange.Grant{
+	return &multirange.BarrierGrant{
 		Node:       node,
 		Descriptor: granted.Descriptor_,
 		Revision:   granted.Revision,
@@ -72,7 +72,7 @@ func (r *Router) blockWrites(
 
 // bumpBlocked raises the revision of a range with a proposal that passes through the write barrier and releases it.
 // Only the node that granted the barrier can make this proposal.
-func (r *Router) bumpBlocked(ctx context.Context, a *multirange.Request) error {
+func (r *Router) bumpBlocked(ctx context.Context, a *multirange.ReadRequest) error {
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	cmd, err := proto.Marshal(a.Command(r.SinceCreation()))
 	if err != nil {
@@ -91,7 +91,7 @@ func (r *Router) bumpBlocked(ctx context.Context, a *multirange.Request) error {
 }
 
 // unblockWrites removes a barrier without waiting for a response. If the message is lost, the barrier expires.
-func (r *Router) unblockWrites(a *multirange.Request) {
+func (r *Router) unblockWrites(a *multirange.ReadRequest) {
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	if a.Grant.Node == r.cfg.Node {
 		r.store.UnblockWrites(id, a.ID)

@@ -91,7 +91,7 @@ func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal er
 
 // BumpRevision makes all later writes of the range that holds key get revisions above the given one.
 func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byte, revision int64) error {
-	bump := multirange.Request{Kind: multirange.BumpRevision, Key: key, Revision: revision}
+	bump := multirange.ReadRequest{Kind: multirange.BumpRevision, Key: key, Revision: revision}
 	// The revision of a transaction may be ahead of the clock.
 	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.CeilingAhead))
 	if multirange.IsFutureRevision(err) && r.anyRangeReached(ctx, ks, revision) {

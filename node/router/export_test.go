@@ -51,14 +51,14 @@ func (r *Router) ChangesHere(
 }
 
 func (r *Router) BlockWrites(
-	ctx context.Context, ks base.KeyspaceID, a *multirange.Request,
-) (*multirange.Grant, error) {
+	ctx context.Context, ks base.KeyspaceID, a *multirange.ReadRequest,
+) (*multirange.BarrierGrant, error) {
 	return r.blockWrites(ctx, ks, a)
 }
 
-func (r *Router) UnblockWrites(a *multirange.Request) { r.unblockWrites(a) }
+func (r *Router) UnblockWrites(a *multirange.ReadRequest) { r.unblockWrites(a) }
 
-func (r *Router) BumpBlocked(ctx context.Context, a *multirange.Request) error {
+func (r *Router) BumpBlocked(ctx context.Context, a *multirange.ReadRequest) error {
 	return r.bumpBlocked(ctx, a)
 }
 

@@ -24,13 +24,13 @@ import (
 
 // readSeveral reads keys of several ranges.
 func (r *Router) readSeveral(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-	return r.runMultiRange(ctx, ks, multirange.New(ks, req, r.newBarrier()))
+	return r.runMultiRange(ctx, ks, multirange.NewRead(ks, req, r.newBarrier()))
 }
 
 // FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes
 // all writes completed before the request.
 func (r *Router) FixRevision(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (int64, error) {
-	resp, err := r.runMultiRange(ctx, ks, multirange.NewRevisionOnly(ks, req, r.newBarrier()))
+	resp, err := r.runMultiRange(ctx, ks, multirange.NewRevisionRead(ks, req, r.newBarrier()))
 	return resp.GetHeader().GetRevision(), err
 }
 
@@ -91,8 +91,8 @@ func (r *Router) runMultiRange(
 ) (*pb.RangeResponse, error) {
 	find := func(key []byte) *metapb.RangeDescriptor { return r.routes.find(ks, key) }
 	type answered struct {
-		ask    multirange.Request
-		answer multirange.Response
+		ask    multirange.ReadRequest
+		answer multirange.ReadResponse
 	}
 	requestCtx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
@@ -144,7 +144,7 @@ func (r *Router) runMultiRange(
 }
 
 // execute executes one request of a read of several ranges.
-func (r *Router) execute(ctx context.Context, ks base.KeyspaceID, a *multirange.Request) (x multirange.Response) {
+func (r *Router) execute(ctx context.Context, ks base.KeyspaceID, a *multirange.ReadRequest) (x multirange.ReadResponse) {
 	switch a.Kind {
 	case multirange.Block:
 		x.Grant, x.Err = r.blockWrites(ctx, ks, a)

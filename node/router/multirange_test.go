@@ -180,8 +180,8 @@ func TestSeveralRangesAreSortedAndLimited(t *testing.T) {
 }
 
 // blockRequest asks for a barrier of node 2 on the range that holds key.
-func blockRequest(seq uint64, key string) *multirange.Request {
-	return &multirange.Request{
+func blockRequest(seq uint64, key string) *multirange.ReadRequest {
+	return &multirange.ReadRequest{
 		Kind: multirange.Block,
 		ID:   raftgroup.BarrierID{Began: 1, Node: 2, Seq: seq, Try: 1},
 		Key:  []byte(key),
@@ -203,7 +203,7 @@ func TestBarrierExpires(t *testing.T) {
 	if took := time.Since(began); took < raftgroup.BarrierDuration/2 {
 		t.Errorf("a write passed the barrier after %s, want at least %s", took, raftgroup.BarrierDuration/2)
 	}
-	bump := &multirange.Request{
+	bump := &multirange.ReadRequest{
 		Kind:     multirange.BumpBlocked,
 		ID:       ask.ID,
 		Grant:    grant,
@@ -229,7 +229,7 @@ func TestRemovedBarrierDelaysNoWrite(t *testing.T) {
 		must(t, err)
 		var write sync.WaitGroup
 		write.Go(func() { put(t, c, c.Nodes[1], sharded, key+"/a", "x") })
-		n.UnblockWrites(&multirange.Request{ID: ask.ID, Grant: grant})
+		n.UnblockWrites(&multirange.ReadRequest{ID: ask.ID, Grant: grant})
 		write.Wait()
 		if took := time.Since(began); took > raftgroup.BarrierDuration-50*time.Millisecond {
 			t.Errorf("a write of %q took %s although the barrier was removed", key, took)
@@ -255,7 +255,7 @@ func TestOnlyOwnBumpPassesBarrier(t *testing.T) {
 			t.Errorf("command %x at a barrier = %v, want InvalidArgument", command, err)
 		}
 	}
-	bump := multirange.Request{Kind: multirange.BumpBlocked, Key: grant.Descriptor.Start, Revision: grant.Revision}
+	bump := multirange.ReadRequest{Kind: multirange.BumpBlocked, Key: grant.Descriptor.Start, Revision: grant.Revision}
 	var throttled *base.Throttled
 	if err := pass(3, routertest.Encode(bump.Command(1))); !errors.As(err, &throttled) {
 		t.Errorf("bump of n3 at a barrier of n2 = %v, want a Throttled", err)

@@ -129,7 +129,7 @@ func (s *connMux) accept() {
 }
 
 // dispatch waits for the first bytes of a connection, and reports whether it has handed it to the right server.
-func (s *connMux) dispatch(c net.Conn, slot *openfiles.Slot) bool {
+func (s *connMux) dispatch(c net.Conn, slot *openfiles.FileSlot) bool {
 	if !s.track(c) {
 		return false
 	}

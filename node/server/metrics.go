@@ -112,7 +112,7 @@ type Group struct {
 	Bytes                   uint64
 	Rate                    float64
 	Backups                 backup.Summary
-	Triggers                triggers.Summary
+	Triggers                triggers.LoadSummary
 
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
 	DisconnectedObservers                            uint32

@@ -32,7 +32,7 @@ func (s *clusterService) ListShardLoad(
 	query := &clusterpb.LoadQuery{KeyspaceId: rec.KeyspaceId, Seconds: req.Seconds, Limit: uint32(share)}
 	resp := &clusterpb.ListShardLoadResponse{
 		UnixMicros: s.services.UnixMicros(),
-		StepMillis: uint32(heat.Step.Milliseconds()),
+		StepMillis: uint32(heat.HeatStep.Milliseconds()),
 	}
 	for _, a := range s.services.askAll(ctx, &clusterpb.NodeStatusRequest{Load: query}) {
 		if a.err != nil && !liveness.IsFinal(a.record.State) {

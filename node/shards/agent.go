@@ -63,7 +63,7 @@ func newAgent(g *Group, s *store.Store) (a *agent, err error) {
 	a.conn, err = dial.Direct("unix:"+g.Socket,
 		grpc.WithUnaryInterceptor(a.inSession),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.Timeout}))
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.LoanTimeout}))
 	if err != nil {
 		return nil, fmt.Errorf("storage agent of %s: %w", g.Name, err)
 	}
@@ -108,8 +108,8 @@ func (a *agent) awaitLend(ctx context.Context) {
 // run keeps the agent attached until the node stops.
 func (a *agent) run(s *Shards) {
 	defer a.conn.Close()
-	silenceTimer := time.AfterFunc(lending.Timeout, func() {
-		a.reportNotAttached(s, eventpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.Timeout))
+	silenceTimer := time.AfterFunc(lending.LoanTimeout, func() {
+		a.reportNotAttached(s, eventpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.LoanTimeout))
 	})
 	for refusal := ""; s.ctx.Err() == nil; {
 		notBefore := time.After(base.RetryMax)
@@ -238,7 +238,7 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (stopping bool, err error) {
 	failoverAfter := s.failoverAfter(a.group)
 	req.FailoverAfter = uint64(failoverAfter)
-	ctx, cancel := context.WithTimeout(ctx, lending.Timeout+failoverAfter)
+	ctx, cancel := context.WithTimeout(ctx, lending.LoanTimeout+failoverAfter)
 	defer cancel()
 	// Convert the deadline from the store's clock to the time since boot, which the agent uses. A pause between the two
 	// readings only shortens the loan.
@@ -247,7 +247,7 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 	req.Until = uint64(max(0, sinceBoot+remaining))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {
-		return false, noAnswer(lending.Timeout + failoverAfter)
+		return false, noAnswer(lending.LoanTimeout + failoverAfter)
 	} else if err != nil {
 		return false, err
 	}

@@ -22,7 +22,7 @@ type GroupCounts struct {
 	Bytes                   uint64
 	Rate                    float64 // requests per second
 	Backups                 backup.Summary
-	Triggers                triggers.Summary
+	Triggers                triggers.LoadSummary
 
 	// The remaining fields cover the shards whose ranges this node leads. See clusterpb.AgentStatus.
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32

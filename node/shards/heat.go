@@ -18,12 +18,12 @@ const leastRecordedRate = 0.5
 // loadHistory is the recent load of one group's shards that this node has led.
 type loadHistory struct {
 	mu sync.Mutex
-	heat.History
+	heat.HeatHistory
 }
 
 // RecentLoad returns the load of the partitioned shards that this node has led.
 func (s *Shards) RecentLoad(q *clusterpb.LoadQuery) (bands []*clusterpb.LoadBand) {
-	period := cmp.Or(time.Duration(q.Seconds)*time.Second, heat.Retention)
+	period := cmp.Or(time.Duration(q.Seconds)*time.Second, heat.HeatRetention)
 	for _, m := range s.monitors {
 		m.load.mu.Lock()
 		bands = append(bands, m.load.Bands(s.store.Now(), base.KeyspaceID(q.KeyspaceId), period, int(q.Limit))...)
@@ -37,15 +37,15 @@ func (s *Shards) RecentLoad(q *clusterpb.LoadQuery) (bands []*clusterpb.LoadBand
 
 // recordLoad adds the present rates to the history, if the monitor's group is partitioned.
 func (m *monitor) recordLoad(rates map[base.RangeID]float64) {
-	var samples []heat.Sample
+	var samples []heat.HeatSample
 	for id, rate := range rates {
 		c := m.shards.findCopy(id)
 		if rate < leastRecordedRate || c == nil || c.group != m.group || c.serving.Load() == nil {
 			continue
 		}
 		if d := m.shards.descriptorOf(c); desc.Partitioned(d) {
-			name := heat.Shard{Keyspace: base.KeyspaceID(d.KeyspaceId), ID: desc.ShardNumber(d)}
-			samples = append(samples, heat.Sample{Shard: name, Start: d.Start, End: d.End, Rate: rate})
+			name := heat.HeatShard{Keyspace: base.KeyspaceID(d.KeyspaceId), ID: desc.ShardNumber(d)}
+			samples = append(samples, heat.HeatSample{HeatShard: name, Start: d.Start, End: d.End, Rate: rate})
 		} else if d != nil {
 			break // a modulo group may have very many shards, and none has a span
 		}

@@ -38,7 +38,7 @@ func (s *Shards) ReadPosition(
 	return &nodepb.ReadPositionResponse{Position: positionOf(all[0].Held.Position).Proto()}, nil
 }
 
-// findHolders returns claims.Facts.Elsewhere for the given shards.
+// findHolders returns claims.ClaimFacts.Elsewhere for the given shards.
 func (s *Shards) findHolders(ctx context.Context, shards []*metapb.RangeDescriptor) map[uint32]leadership.Position {
 	var mu sync.Mutex
 	found := map[uint32]leadership.Position{}

@@ -125,8 +125,8 @@ func (s *Shards) knownRecoveries(c *localCopy) (recoveries uint64, _ error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.outdated != nil && c.outdated.step.Action == claims.Drop {
-		facts := claims.Facts{Claim: c.record, Descriptors: c.outdated.basis}
+	if c.outdated != nil && c.outdated.step.Action == claims.DropCopy {
+		facts := claims.ClaimFacts{Claim: c.record, Descriptors: c.outdated.basis}
 		for _, d := range facts.Cover() {
 			recoveries = max(recoveries, d.Recovery)
 		}

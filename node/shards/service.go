@@ -185,7 +185,7 @@ func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait ti
 	}
 	session := v.session
 	session.cursor, wait = 0, time.Until(session.renewAt)
-	session.silence.Reset(lending.Timeout + v.shards.failoverAfter(v.group))
+	session.silence.Reset(lending.LoanTimeout + v.shards.failoverAfter(v.group))
 	for id, t := range session.tasks {
 		t.AddLoad(min(req.Load[id], maxServiceLoad))
 		if t.announced && req.Running[id] != uint64(t.Epoch) {
@@ -263,7 +263,7 @@ func (v *service) release(t *task, failure string) {
 func (v *service) attach() {
 	session := &serviceSession{tasks: map[uint32]*task{}, leased: map[uint32]uint64{}}
 	session.ctx, session.end = context.WithCancelCause(v.shards.ctx)
-	session.silence = time.AfterFunc(lending.Timeout, func() { session.end(errServiceSilent) })
+	session.silence = time.AfterFunc(lending.LoanTimeout, func() { session.end(errServiceSilent) })
 	context.AfterFunc(session.ctx, v.detach)
 	v.session = session
 	v.lender.OnAttached()

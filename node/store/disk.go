@@ -18,7 +18,7 @@ import (
 // concurrent use.
 type Disk struct {
 	engine.Engine
-	Starts  *Witness // records the process starts of other nodes
+	Starts  *StartLog // records the process starts of other nodes
 	lineage *metapb.Lineage
 
 	mu       sync.RWMutex
@@ -32,7 +32,7 @@ func OpenDisk(eng engine.Engine) (*Disk, error) {
 	if err != nil {
 		return nil, err
 	}
-	w, err := OpenWitness(eng)
+	w, err := OpenStartLog(eng)
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +44,7 @@ func OpenDisk(eng engine.Engine) (*Disk, error) {
 func (d *Disk) Lineage() *metapb.Lineage { return d.lineage }
 
 // Start returns the lineage's record of the current process start.
-func (d *Disk) Start() *metapb.Start { return lineage.Newest(d.lineage) }
+func (d *Disk) Start() *metapb.Start { return lineage.NewestStart(d.lineage) }
 
 // Incarnation returns how often a process has started on this store, including this one.
 func (d *Disk) Incarnation() base.Incarnation { return base.Incarnation(d.lineage.Count) }

@@ -80,7 +80,7 @@ func RecordStart(r engine.Reader, w engine.Writer, id uint64) (*metapb.Lineage, 
 	if _, err := getProto(r, keys.StoreLineage(), l); err != nil {
 		return nil, err
 	}
-	l = lineage.Extend(l, count, id)
+	l = lineage.AddStart(l, count, id)
 	if err := w.Set(keys.StoreIncarnation(), appendUint64(nil, l.Count)); err != nil {
 		return nil, err
 	}

@@ -35,7 +35,7 @@ func (s *Store) NewLender(group string) *Lender {
 	if s.cfg.Incarnation > 1 {
 		all.oldLoansEnd = s.cfg.LockedAt.Add(lending.MaxLoan)
 	}
-	all.byGroup[group] = &Lender{store: s, due: make(chan struct{}, 1), core: lending.New()}
+	all.byGroup[group] = &Lender{store: s, due: make(chan struct{}, 1), core: lending.NewLender()}
 	return all.byGroup[group]
 }
 

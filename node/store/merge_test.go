@@ -44,7 +44,7 @@ func (n *splitNode) splitAndFreeze() *kvpb.FrozenRange {
 	n.t.Helper()
 	n.split()
 	left, right := n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor
-	cmd := merge.Begin(left, right).Next().Propose.Command
+	cmd := merge.BeginMerge(left, right).Next().Propose.Command
 	return n.execute(rightRange, cmd).(*kvpb.FreezeResponse).Right
 }
 
@@ -52,7 +52,7 @@ func (n *splitNode) splitAndFreeze() *kvpb.FrozenRange {
 func (n *splitNode) merge() {
 	n.t.Helper()
 	left, right := n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor
-	frozen := n.execute(rightRange, merge.Begin(left, right).Next().Propose.Command).(*kvpb.FreezeResponse).Right
+	frozen := n.execute(rightRange, merge.BeginMerge(left, right).Next().Propose.Command).(*kvpb.FreezeResponse).Right
 	n.execute(leftRange, n.mergeCommand(frozen))
 }
 
@@ -409,7 +409,7 @@ func TestMergedRangeIsCompacted(t *testing.T) {
 	compact(leftRange)
 	n.stepped.Compact()
 	right := n.execute(rightRange,
-		merge.Begin(n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor).Next().
+		merge.BeginMerge(n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor).Next().
 			Propose.Command).(*kvpb.FreezeResponse).Right
 	n.execute(leftRange, n.mergeCommand(right))
 	n.stepped.Compact()

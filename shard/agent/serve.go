@@ -93,7 +93,7 @@ func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (
 	defer rpc.Stop()
 	agentpb.RegisterAgentServer(rpc, a)
 	failed := make(chan error, 1)
-	go func() { failed <- rpc.Serve(openfiles.Listener(l, slog.Default())) }()
+	go func() { failed <- rpc.Serve(openfiles.LimitListener(l, slog.Default())) }()
 	select {
 	case err := <-failed:
 		return err

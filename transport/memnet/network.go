@@ -32,8 +32,8 @@ type frame struct {
 	bytes []byte
 }
 
-// New returns a network without nodes.
-func New() *Network {
+// NewNetwork returns a network without nodes.
+func NewNetwork() *Network {
 	return &Network{nodes: make(map[base.NodeID]*Node), cut: make(map[link]bool), held: make(map[link]bool)}
 }
 

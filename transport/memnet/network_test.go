@@ -15,7 +15,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestConformance(t *testing.T) {
 	transporttest.Run(t, func(t *testing.T, one, two transport.Handler) *transporttest.Cluster {
-		n := memnet.New()
+		n := memnet.NewNetwork()
 		a, b := n.Join(1, one), n.Join(2, two)
 		t.Cleanup(a.Close)
 		return &transporttest.Cluster{
@@ -29,7 +29,7 @@ func TestConformance(t *testing.T) {
 
 // Partition and Hold affect one direction of one link. Release keeps the order of held frames.
 func TestPartitionAndHold(t *testing.T) {
-	n := memnet.New()
+	n := memnet.NewNetwork()
 	one, two := transporttest.NewRecorder(), transporttest.NewRecorder()
 	a, b := n.Join(1, one), n.Join(2, two)
 	n.Hold(1, 2)

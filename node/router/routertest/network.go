@@ -63,7 +63,7 @@ type network struct {
 
 func newNetwork() *network {
 	return &network{
-		mem:          memnet.New(),
+		mem:          memnet.NewNetwork(),
 		wake:         make(chan struct{}, 1),
 		requests:     make(map[rangepb.RequestKind]int),
 		calls:        make(map[string]int),

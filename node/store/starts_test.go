@@ -9,21 +9,22 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// openLineage starts a node on its store. It returns the number of the start, and a function that asks a witness to
+// openLineage starts a node on its store. It returns the number of the start, and a function that asks a StartLog to
 // admit it.
-func openLineage(t *testing.T, eng engine.Engine) (incarnation uint64, check func(w *Witness) error) {
+func openLineage(t *testing.T, eng engine.Engine) (incarnation uint64, check func(w *StartLog) error) {
 	t.Helper()
 	_, l, err := OpenIdentity(eng)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return l.Count, func(w *Witness) error { return w.Admit(3, l) }
+	return l.Count, func(w *StartLog) error { return w.Admit(3, l) }
 }
 
-// The witness crashes right after it has admitted a start. It still recognizes a copy that was made before that start.
-func TestWitnessRecognizesCopyAfterCrash(t *testing.T) {
+// The node of the StartLog crashes right after it has admitted a start. It still recognizes a copy that was made before
+// that start.
+func TestStartLogRecognizesCopyAfterCrash(t *testing.T) {
 	own, other := engine.NewMem(), engine.NewMem()
-	w, err := OpenWitness(own)
+	w, err := OpenStartLog(own)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,13 +36,13 @@ func TestWitnessRecognizesCopyAfterCrash(t *testing.T) {
 	if err := admit(w); err != nil {
 		t.Fatal(err)
 	}
-	if w, err = OpenWitness(own.Crash(0)); err != nil {
+	if w, err = OpenStartLog(own.Crash(0)); err != nil {
 		t.Fatal(err)
 	}
 	if got := w.Newest(3); got.GetCount() != count {
 		t.Errorf("after the crash: got start %v, want %d", got, count)
 	}
-	var missing *lineage.Missing
+	var missing *lineage.MissingStart
 	if _, admit := openLineage(t, copied); !errors.As(admit(w), &missing) || missing.Start.Count != count {
 		t.Errorf("copy with as many starts: got %v, want start %d missing", missing, count)
 	}

@@ -14,10 +14,10 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// Witness records the latest process start of every node that connects to this node. If a node later runs on an old
-// copy of its store, its lineage lacks that start, and the Witness rejects it (meta/lineage). It is safe for concurrent
-// use.
-type Witness struct {
+// StartLog records the latest process start of every node that connects to this node. If a node later runs on an old
+// copy of its store, its lineage lacks that start, and the StartLog rejects it (meta/lineage). It is safe for
+// concurrent use.
+type StartLog struct {
 	eng engine.Engine
 
 	admitting sync.Mutex // held while a start is written; locked before mu
@@ -26,9 +26,9 @@ type Witness struct {
 	seen map[base.NodeID]*metapb.Start // mirrors the disk; about 30 bytes for each node that ever connected
 }
 
-// OpenWitness loads the recorded starts.
-func OpenWitness(eng engine.Engine) (*Witness, error) {
-	w := &Witness{eng: eng, seen: make(map[base.NodeID]*metapb.Start)}
+// OpenStartLog loads the recorded starts.
+func OpenStartLog(eng engine.Engine) (*StartLog, error) {
+	w := &StartLog{eng: eng, seen: make(map[base.NodeID]*metapb.Start)}
 	span := keys.StoreSeenSpan()
 	it, err := eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
@@ -56,23 +56,23 @@ func OpenWitness(eng engine.Engine) (*Witness, error) {
 }
 
 // Newest returns the latest admitted start of a node, or nil. It must not be modified.
-func (w *Witness) Newest(id base.NodeID) *metapb.Start {
+func (w *StartLog) Newest(id base.NodeID) *metapb.Start {
 	w.mu.RLock()
 	defer w.mu.RUnlock()
 	return w.seen[id]
 }
 
-// Admit durably records the latest start of a node's store. It returns *lineage.Missing if an earlier start of the node
-// happened on another copy of the store.
-func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
-	start := lineage.Newest(l)
+// Admit durably records the latest start of a node's store. It returns *lineage.MissingStart if an earlier start of the
+// node happened on another copy of the store.
+func (w *StartLog) Admit(id base.NodeID, l *metapb.Lineage) error {
+	start := lineage.NewestStart(l)
 	if proto.Equal(w.Newest(id), start) {
 		return nil
 	}
 	w.admitting.Lock()
 	defer w.admitting.Unlock()
 	seen := w.Newest(id)
-	if err := lineage.Check(l, seen); err != nil || proto.Equal(seen, start) {
+	if err := lineage.CheckStarts(l, seen); err != nil || proto.Equal(seen, start) {
 		return err
 	}
 	b := w.eng.NewBatch()

@@ -8,16 +8,16 @@ import (
 	"github.com/cairndb/cairn/node/recorder"
 )
 
-// archive keeps the frames (the changes of the console's view) in a file, so that the history survives a restart. A
+// historyFile keeps the frames (the changes of the console's view) in a file, so that the history survives a restart. A
 // reader has to start at a whole frame (one with all entries), so such a frame is written from time to time.
-type archive struct {
+type historyFile struct {
 	file      *recorder.Recorder
 	lastWhole time.Time // when the last whole frame was written
 }
 
 // restore adds the frames of earlier runs to a history, followed by an empty view for the time when the node did not
 // run.
-func (a *archive) restore(h *history, now time.Time) {
+func (a *historyFile) restore(h *history, now time.Time) {
 	var last int64
 	for r := range a.file.Read(now.Add(-historySpan-wholeInterval).UnixMicro(), math.MaxInt64) {
 		var f frame
@@ -33,10 +33,12 @@ func (a *archive) restore(h *history, now time.Time) {
 }
 
 // wholeDue reports whether the frame at this time has to be whole.
-func (a *archive) wholeDue(now time.Time) bool { return markIfDue(&a.lastWhole, now, wholeInterval) }
+func (a *historyFile) wholeDue(now time.Time) bool {
+	return markIfDue(&a.lastWhole, now, wholeInterval)
+}
 
 // append encodes and stores a frame.
-func (a *archive) append(f frame) encodedFrame {
+func (a *historyFile) append(f frame) encodedFrame {
 	e := encodedFrame{f.Time, encode(f)}
 	a.file.Append(f.Time*1000, e.json)
 	return e

@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/transport/transporttest"
 )
 
-// oneStart is a witness that admits only the start with its id.
+// oneStart is a StartChecker that admits only the start with its id.
 type oneStart struct {
 	id     uint64
 	judged chan uint64 // own starts, as recorded by peers
@@ -55,10 +55,10 @@ func TestStaleCopyLearnsMissingStart(t *testing.T) {
 	received := transporttest.NewRecorder()
 	stale, current := oneStart{77, make(chan uint64, 100)}, oneStart{77, make(chan uint64, 100)}
 	a := startWith(t, book, transport.GRPCConfig{
-		Node: 1, Incarnation: 5, Witness: stale, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{66}},
+		Node: 1, Incarnation: 5, Starts: stale, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{66}},
 	}, transporttest.NewRecorder())
 	b := startWith(t, book, transport.GRPCConfig{
-		Node: 2, Incarnation: 5, Witness: current, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{77}},
+		Node: 2, Incarnation: 5, Starts: current, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{77}},
 	}, received)
 	for _, send := range []struct {
 		from *member
@@ -87,10 +87,10 @@ func TestRecordsOfStaleCopyAreIgnored(t *testing.T) {
 	book := &addresses{byNode: make(map[base.NodeID]string)}
 	clone, original := oneStart{88, make(chan uint64, 100)}, oneStart{77, make(chan uint64, 100)}
 	a := startWith(t, book, transport.GRPCConfig{
-		Node: 1, Incarnation: 5, Witness: clone, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{66}},
+		Node: 1, Incarnation: 5, Starts: clone, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{66}},
 	}, transporttest.NewRecorder())
 	startWith(t, book, transport.GRPCConfig{
-		Node: 2, Incarnation: 5, Witness: original, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{77}},
+		Node: 2, Incarnation: 5, Starts: original, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{77}},
 	}, transporttest.NewRecorder())
 	if err := a.transport.Send(2, transport.Raft, []byte("vote")); err != nil {
 		t.Fatal(err)
