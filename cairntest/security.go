@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/pki"
 )
@@ -43,10 +43,10 @@ func (c *Cluster) TLS(user string) *tls.Config {
 	c.failOnError("create a key for", i, err)
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
 	c.failOnError("create a key for", i, err)
-	issuer := trustpb.NewTrustClient(c.Admin(i))
-	var resp *trustpb.IssueCertificateResponse
+	issuer := clusterpb.NewTrustClient(c.Admin(i))
+	var resp *clusterpb.IssueCertificateResponse
 	c.failOnError("issue a certificate on", i, await(ctx, func(ctx context.Context) (err error) {
-		resp, err = issuer.IssueCertificate(ctx, &trustpb.IssueCertificateRequest{
+		resp, err = issuer.IssueCertificate(ctx, &clusterpb.IssueCertificateRequest{
 			User:      cmp.Or(user, "unused"),
 			PublicKey: public,
 		})

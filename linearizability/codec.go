@@ -9,14 +9,12 @@ import (
 	"io"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/followpb"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // A history file consists of a header and one record per event, in the order of events. So it can be written during a
@@ -67,9 +65,9 @@ func kindNumber(req proto.Message) (uint64, error) {
 		return 6, nil
 	case *clusterpb.ListRangesRequest:
 		return 7, nil
-	case *askpb.AskRequest:
+	case *historypb.AskRequest:
 		return 8, nil
-	case *followpb.FollowRequest:
+	case *historypb.WatchRequest:
 		return 9, nil
 	case *pb.LeaseGrantRequest:
 		return 10, nil
@@ -106,9 +104,9 @@ func newMessages(kind uint64) (req, resp proto.Message, err error) {
 	case 7:
 		return &clusterpb.ListRangesRequest{}, &clusterpb.ListRangesResponse{}, nil
 	case 8:
-		return &askpb.AskRequest{}, &askpb.AskResponse{}, nil
+		return &historypb.AskRequest{}, &historypb.AskResponse{}, nil
 	case 9:
-		return &followpb.FollowRequest{}, &followpb.FollowResponse{}, nil
+		return &historypb.WatchRequest{}, &historypb.WatchResponse{}, nil
 	case 10:
 		return &pb.LeaseGrantRequest{}, &pb.LeaseGrantResponse{}, nil
 	case 11:

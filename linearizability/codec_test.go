@@ -12,7 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/askpb"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // drawHistory writes a random history to a file and returns both.
@@ -47,7 +47,7 @@ func drawHistory(t *rapid.T) (*History, []byte) {
 			r.Key, r.Value = drawBytes(t), drawBytes(t)
 		case *pb.RangeRequest:
 			r.Key, r.Serializable = drawBytes(t), rapid.Bool().Draw(t, "serializable")
-		case *askpb.AskRequest:
+		case *historypb.AskRequest:
 			r.Key, r.Generation = drawBytes(t), rapid.Uint64().Draw(t, "generation")
 		}
 		op := h.Invoke(rapid.IntRange(0, 1<<40).Draw(t, "client"), rapid.Uint64().Draw(t, "keyspace"), req)
@@ -71,7 +71,7 @@ func drawReturn(t *rapid.T, h *History, op *Op) {
 		if r, ok := resp.(*pb.PutResponse); ok {
 			r.Header = &pb.ResponseHeader{Revision: rapid.Int64().Draw(t, "revision")}
 		}
-		if r, ok := resp.(*askpb.AskResponse); ok {
+		if r, ok := resp.(*historypb.AskResponse); ok {
 			r.NodeId = rapid.Uint64().Draw(t, "node")
 		}
 		h.Return(op, OK, resp, "")

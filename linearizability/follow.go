@@ -8,10 +8,10 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/cairndb/cairn/api/followpb"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
-// A history records a watch as one operation: a followpb.FollowRequest, and a response with everything that the watch
+// A history records a watch as one operation: a historypb.WatchRequest, and a response with everything that the watch
 // received. A run receives millions of events, so they are encoded compactly: revisions as differences, keys as indexes
 // into a table. An event takes about twenty bytes, most of them for its value.
 
@@ -54,13 +54,13 @@ type KeyVersion struct {
 	Value                            string
 }
 
-// WatchRecorder records what one watch receives. A driver creates one for each FollowRequest, reports every response in
+// WatchRecorder records what one watch receives. A driver creates one for each WatchRequest, reports every response in
 // order, and finally calls Response. It is not safe for concurrent use.
 type WatchRecorder struct {
 	startRevision int64
 	log           []byte
 	keys          map[string]uint64
-	resp          followpb.FollowResponse
+	resp          historypb.WatchResponse
 	lastTime      time.Duration
 	rev           int64 // the previous revision: the next one is encoded as a difference
 	partial       int64 // revision of which only a fragment was received; 0 if none
@@ -127,13 +127,13 @@ func (f *WatchRecorder) Next() int64 { return f.resp.Next }
 
 // IsDone reports whether the watch has reached an end condition of the request other than the time limit. A watch never
 // ends in the middle of a revision.
-func (f *WatchRecorder) IsDone(req *followpb.FollowRequest) bool {
+func (f *WatchRecorder) IsDone(req *historypb.WatchRequest) bool {
 	return f.partial == 0 && (req.UntilEvents > 0 && f.resp.Events >= req.UntilEvents ||
 		req.UntilRevision > 0 && f.resp.Next > req.UntilRevision)
 }
 
 // Response returns the response of the operation. The recorder must not be used afterwards.
-func (f *WatchRecorder) Response() *followpb.FollowResponse {
+func (f *WatchRecorder) Response() *historypb.WatchResponse {
 	f.resp.Keys = make([][]byte, len(f.keys))
 	for key, i := range f.keys {
 		f.resp.Keys[i] = []byte(key)
@@ -208,7 +208,7 @@ func (f *WatchRecorder) writeVersion(kv *mvccpb.KeyValue, rev int64, lease bool)
 }
 
 // DecodeWatchLog decodes the log of a response.
-func DecodeWatchLog(resp *followpb.FollowResponse) ([]WatchMessage, error) {
+func DecodeWatchLog(resp *historypb.WatchResponse) ([]WatchMessage, error) {
 	r := &watchLogReader{log: resp.Log}
 	for _, k := range resp.Keys {
 		r.keys = append(r.keys, string(k))

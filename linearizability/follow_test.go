@@ -10,7 +10,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/cairndb/cairn/api/followpb"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 func drawVersion(t *rapid.T, key string) *mvccpb.KeyValue {
@@ -76,7 +76,7 @@ func TestWatchRecorderRoundTrip(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		resp := &followpb.FollowResponse{}
+		resp := &historypb.WatchResponse{}
 		if err := proto.Unmarshal(raw, resp); err != nil {
 			t.Fatal(err)
 		}
@@ -119,15 +119,15 @@ func TestWatchRecorderNextAndReached(t *testing.T) {
 		t.Errorf("Next of a watch created at 7 = %d, want 8", f.Next())
 	}
 	f.Events(0, 9, event(9), true)
-	if until := (&followpb.FollowRequest{UntilEvents: 1}); f.Next() != 9 || f.IsDone(until) {
+	if until := (&historypb.WatchRequest{UntilEvents: 1}); f.Next() != 9 || f.IsDone(until) {
 		t.Errorf("after a fragment of 9: Next = %d, Reached = %t, want 9, false", f.Next(), f.IsDone(until))
 	}
 	f.Events(0, 9, event(9), false)
-	if until := (&followpb.FollowRequest{UntilRevision: 9}); f.Next() != 10 || !f.IsDone(until) {
+	if until := (&historypb.WatchRequest{UntilRevision: 9}); f.Next() != 10 || !f.IsDone(until) {
 		t.Errorf("after 9: Next = %d, Reached = %t, want 10, true", f.Next(), f.IsDone(until))
 	}
 	f.Progress(0, 20)
-	if f.Next() != 21 || f.Received() != 2 || f.IsDone(&followpb.FollowRequest{UntilRevision: 21}) {
+	if f.Next() != 21 || f.Received() != 2 || f.IsDone(&historypb.WatchRequest{UntilRevision: 21}) {
 		t.Errorf("after progress at 20: Next = %d, Received = %d, want 21, 2", f.Next(), f.Received())
 	}
 }
@@ -144,7 +144,7 @@ func FuzzFollowMessages(f *testing.F) {
 	}, false)
 	f.Add(w.Response().Log)
 	f.Fuzz(func(t *testing.T, log []byte) {
-		msgs, err := DecodeWatchLog(&followpb.FollowResponse{Keys: [][]byte{[]byte("a")}, Log: log})
+		msgs, err := DecodeWatchLog(&historypb.WatchResponse{Keys: [][]byte{[]byte("a")}, Log: log})
 		if (err != nil) != (msgs == nil) && len(log) > 0 {
 			t.Fatalf("got %d messages and error %v, want one of them", len(msgs), err)
 		}

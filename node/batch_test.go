@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -17,10 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/accesspb"
-	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/batch"
 )
 
@@ -105,7 +103,7 @@ func TestOpenStreamOfBatchesGrantsNothing(t *testing.T) {
 	t.Parallel()
 	c := newSecureNode(t, Config{})
 	admin := c.admin(0)
-	users := accesspb.NewUsersClient(admin)
+	users := clusterpb.NewUsersClient(admin)
 	c.grant(admin, "app", "readwrite", "")
 	cfg, record := c.certificate(admin, "app", 0)
 	revoked, put := c.openBatches(c.dial(0, credentials.NewTLS(cfg)))
@@ -117,16 +115,16 @@ func TestOpenStreamOfBatchesGrantsNothing(t *testing.T) {
 	})
 
 	// Only requests count against the limit.
-	limits := &accesspb.Limits{Streams: proto.Uint64(1)}
-	retry(c, users.SetLimits, &accesspb.SetLimitsRequest{User: "app", Limits: limits})
+	limits := &clusterpb.Limits{Streams: proto.Uint64(1)}
+	retry(c, users.SetLimits, &clusterpb.SetLimitsRequest{User: "app", Limits: limits})
 	check(t, c.settled(put))
-	c.ensure(errorOf(t.Context(), c, users.RevokeRole, &accesspb.RevokeRoleRequest{User: "app", Role: "readwrite"}))
+	c.ensure(errorOf(t.Context(), c, users.RevokeRole, &clusterpb.RevokeRoleRequest{User: "app", Role: "readwrite"}))
 	wantError(t, c.settled(put), "permission denied")
 	c.grant(admin, "app", "readwrite", "")
 	check(t, c.settled(put))
 
-	err := errorOf(t.Context(), c, trustpb.NewTrustClient(admin).RevokeCertificates, &trustpb.RevokeCertificatesRequest{
-		Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: record.Serial},
+	err := errorOf(t.Context(), c, clusterpb.NewTrustClient(admin).RevokeCertificates, &clusterpb.RevokeCertificatesRequest{
+		Which: &clusterpb.RevokeCertificatesRequest_Serial{Serial: record.Serial},
 	})
 	if status.Code(err) != codes.NotFound { // an earlier attempt has worked
 		check(t, err)

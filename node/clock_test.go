@@ -6,12 +6,10 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/metadata"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -49,7 +47,7 @@ func TestWrongClockIsNotStored(t *testing.T) {
 	_, err := keyspaces.Create(t.Context(), &clusterpb.CreateKeyspaceRequest{Name: "sharded"})
 	check(t, err)
 	created := c.nodes[0].disk.Identity().ClusterCreatedUnixMicros
-	first := retry(c, trustpb.NewTrustClient(c.admin(1)).CreateToken, &trustpb.CreateTokenRequest{})
+	first := retry(c, clusterpb.NewTrustClient(c.admin(1)).CreateToken, &clusterpb.CreateTokenRequest{})
 
 	use := func(fault string) {
 		admin := c.admin(0)
@@ -63,7 +61,7 @@ func TestWrongClockIsNotStored(t *testing.T) {
 		})
 		_, certificate := c.certificate(admin, "app", time.Hour)
 		wantPresent(t, fault+": issue of a certificate", certificate.ExpiresUnixMicros-time.Hour.Microseconds())
-		token := retry(c, trustpb.NewTrustClient(admin).CreateToken, &trustpb.CreateTokenRequest{})
+		token := retry(c, clusterpb.NewTrustClient(admin).CreateToken, &clusterpb.CreateTokenRequest{})
 		wantPresent(t, fault+": issue of a token", token.Record.ExpiresUnixMicros-authn.TokenLifetime.Microseconds())
 	}
 	c.nodes[0].faults.wall.set(-year, 0, false)

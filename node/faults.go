@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup/support"
@@ -26,7 +26,7 @@ import (
 // Clock steps affect the wall clock. Runtime timers are accurate: they wake a loop on time, which then reads the faulty
 // clock.
 type faults struct {
-	faultpb.UnimplementedFaultsServer
+	nodepb.UnimplementedFaultsServer
 	logger *slog.Logger
 	disk   *engine.DiskFaults          // nil: all requests are refused
 	clock  func() base.Instant         // the store's clock
@@ -44,8 +44,8 @@ func newFaults(cfg *Config) *faults {
 	return f
 }
 
-// SetFaults implements faultpb.FaultsServer.
-func (f *faults) SetFaults(_ context.Context, req *faultpb.SetFaultsRequest) (*faultpb.SetFaultsResponse, error) {
+// SetFaults implements nodepb.FaultsServer.
+func (f *faults) SetFaults(_ context.Context, req *nodepb.SetFaultsRequest) (*nodepb.SetFaultsResponse, error) {
 	if f.disk == nil {
 		return nil, status.Error(codes.FailedPrecondition, "faults are for tests: start the node with --unsafe-testing")
 	}
@@ -65,16 +65,16 @@ func (f *faults) SetFaults(_ context.Context, req *faultpb.SetFaultsRequest) (*f
 	})
 	f.skew.set(0, c.GetDriftMillionths(), false /* frozen */)
 	f.wall.set(time.Duration(c.GetStepNanos()), c.GetDriftMillionths(), c.GetFrozen())
-	return &faultpb.SetFaultsResponse{ClockNanos: int64(f.skew.now())}, nil
+	return &nodepb.SetFaultsResponse{ClockNanos: int64(f.skew.now())}, nil
 }
 
 // maxNewRanges limits the ranges of one call of CreateRanges.
 const maxNewRanges = 1000
 
-// CreateRanges implements faultpb.FaultsServer.
+// CreateRanges implements nodepb.FaultsServer.
 func (f *faults) CreateRanges(
-	_ context.Context, req *faultpb.CreateRangesRequest,
-) (*faultpb.CreateRangesResponse, error) {
+	_ context.Context, req *nodepb.CreateRangesRequest,
+) (*nodepb.CreateRangesResponse, error) {
 	if f.disk == nil {
 		return nil, status.Error(codes.FailedPrecondition,
 			"ranges without a keyspace are for tests: start the node with --unsafe-testing")
@@ -108,7 +108,7 @@ func (f *faults) CreateRanges(
 	if err := st.CreateReplicas(ds...); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
-	return &faultpb.CreateRangesResponse{}, nil
+	return &nodepb.CreateRangesResponse{}, nil
 }
 
 // unixMicros returns the wall clock time, including injected faults.

@@ -3,11 +3,9 @@ package node
 import (
 	"path/filepath"
 
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/segments"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/authn"
@@ -260,8 +258,8 @@ func (n *Node) startMember(m *member) error {
 	nodepb.RegisterLeasesServer(m.transport, m.leases)
 	nodepb.RegisterReplicasServer(m.transport, m.maintenance)
 	nodepb.RegisterShardsServer(m.transport, m.shards)
-	trustpb.RegisterSignerServer(m.transport, m.authority)
-	accesspb.RegisterEnforcementServer(m.transport, m.users)
+	clusterpb.RegisterSignerServer(m.transport, m.authority)
+	clusterpb.RegisterEnforcementServer(m.transport, m.users)
 	n.guard.RecordEvents(m.events.Record)
 	n.faults.store.Store(m.store)
 	if err := m.store.Start(m.transport); err != nil {
@@ -278,7 +276,7 @@ func (n *Node) startMember(m *member) error {
 	}
 	// Serve other nodes only after the store has started. Until then the store would report its replicas as absent.
 	m.transport.Serve(n.server.LateRegistrar())
-	trustpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users})
+	clusterpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users})
 	n.server.Provide(server.Parts{
 		Router:      m.router,
 		Leases:      m.leases,

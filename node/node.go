@@ -14,16 +14,12 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/transportpb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/logqueue"
 	"github.com/cairndb/cairn/internal/memory"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/engine"
@@ -216,12 +212,12 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	n.registry.OnChange(n.server.UpdateHealth)
-	n.server.Reserve(&transportpb.Transport_ServiceDesc, &nodepb.Membership_ServiceDesc,
+	n.server.Reserve(&nodepb.Transport_ServiceDesc, &nodepb.Membership_ServiceDesc,
 		&nodepb.Ranges_ServiceDesc, &nodepb.Scheduler_ServiceDesc,
 		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc,
-		&nodepb.Shards_ServiceDesc, &accesspb.Enforcement_ServiceDesc,
-		&trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
-	faultpb.RegisterFaultsServer(n.server, n.faults)
+		&nodepb.Shards_ServiceDesc, &clusterpb.Enforcement_ServiceDesc,
+		&clusterpb.Trust_ServiceDesc, &clusterpb.Signer_ServiceDesc)
+	nodepb.RegisterFaultsServer(n.server, n.faults)
 	n.http, err = n.server.EnableHTTP(n.checkLiveness, server.MetricsHandler(n.readMetrics, n.cfg.Logger))
 	if err != nil {
 		n.server.Stop()

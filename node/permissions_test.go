@@ -19,6 +19,8 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -29,13 +31,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/kv/engine"
@@ -188,9 +185,9 @@ func (c *testCluster) checkDeclarations() map[string][]string {
 }
 
 func permissionNames(set auth.Permissions) (names []string) {
-	for _, p := range slices.Sorted(maps.Keys(accesspb.Permission_name)) {
+	for _, p := range slices.Sorted(maps.Keys(clusterpb.Permission_name)) {
 		if set&(1<<p) != 0 {
-			names = append(names, strings.TrimPrefix(accesspb.Permission_name[p], "PERMISSION_"))
+			names = append(names, strings.TrimPrefix(clusterpb.Permission_name[p], "PERMISSION_"))
 		}
 	}
 	return names
@@ -358,7 +355,7 @@ func (c *testCluster) joiner(admin *grpc.ClientConn) credentials.TransportCreden
 	registry, err := membership.OpenRegistry(engine.NewMem(), log)
 	check(c.t, err)
 	options := authn.Options{
-		Token: retry(c, trustpb.NewTrustClient(admin).CreateToken, &trustpb.CreateTokenRequest{}).Token,
+		Token: retry(c, clusterpb.NewTrustClient(admin).CreateToken, &clusterpb.CreateTokenRequest{}).Token,
 	}
 	options.EnsureDefaults()
 	creds, err := authn.Open(authn.Config{

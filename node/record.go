@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/store"
@@ -34,7 +34,7 @@ func (o *eventObserver) OnReplicaChanged(c raftgroup.StateChange) {
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	e := eventpb.Event{Kind: eventpb.Kind_KIND_ELECTION, RangeId: uint64(c.Range)}
+	e := clusterpb.Event{Kind: clusterpb.Kind_KIND_ELECTION, RangeId: uint64(c.Range)}
 	switch term, led := o.leading[c.Range]; {
 	case c.Role == raftgroup.Leader && c.Term != term:
 		o.leading[c.Range], e.Message = c.Term, fmt.Sprintf("became the leader in term %d", c.Term)
@@ -65,8 +65,8 @@ func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {
 	defer o.mu.Unlock()
 	if o.down[node] != down {
 		o.down[node] = down
-		o.events.Record(&eventpb.Event{
-			Kind:       eventpb.Kind_KIND_HEALTH,
+		o.events.Record(&clusterpb.Event{
+			Kind:       clusterpb.Kind_KIND_HEALTH,
 			PeerNodeId: uint64(node),
 			Message:    node.String() + " " + what,
 		})
@@ -80,7 +80,7 @@ func (n *Node) recordServing(l *events.Log) func(bool) {
 		if ok {
 			message = fmt.Sprintf("serves clients (version %s, incarnation %d)", n.cfg.Version, n.disk.Incarnation())
 		}
-		l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, Message: message})
+		l.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_HEALTH, Message: message})
 		n.setServing(ok)
 	}
 }

@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -68,7 +68,7 @@ func TestKeyspaceIsCreatedWithAllReplicasWhileOneNodeFails(t *testing.T) {
 	}
 	faults := c.nodes[2].faults
 	stall := func(on bool) {
-		_, err := faults.SetFaults(t.Context(), &faultpb.SetFaultsRequest{Disk: &faultpb.Disk{StallSyncs: on}})
+		_, err := faults.SetFaults(t.Context(), &nodepb.SetFaultsRequest{Disk: &nodepb.Disk{StallSyncs: on}})
 		check(t, err)
 	}
 

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/transport"
 )
 

@@ -17,7 +17,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/auth"
@@ -197,17 +196,17 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 	return m.Members.Join(ctx, req)
 }
 
-// trustService implements trustpb.TrustServer. An emergency rotation also revokes all login tokens, because the keys
+// trustService implements clusterpb.TrustServer. An emergency rotation also revokes all login tokens, because the keys
 // that sign them are on the same disks as the CA's key, and may have been stolen with it.
 type trustService struct {
 	*authn.Authority
 	users *auth.Store
 }
 
-// RotateAuthority implements trustpb.TrustServer.
+// RotateAuthority implements clusterpb.TrustServer.
 func (s trustService) RotateAuthority(
-	ctx context.Context, req *trustpb.RotateAuthorityRequest,
-) (*trustpb.RotateAuthorityResponse, error) {
+	ctx context.Context, req *clusterpb.RotateAuthorityRequest,
+) (*clusterpb.RotateAuthorityResponse, error) {
 	resp, err := s.Authority.RotateAuthority(ctx, req)
 	if !req.Now {
 		return resp, err

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
@@ -24,10 +25,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -87,7 +85,7 @@ func (c *testCluster) admin(i int) *grpc.ClientConn {
 // user issues a certificate to a user who may read and write.
 func (c *testCluster) user(
 	admin *grpc.ClientConn, name string, ttl time.Duration,
-) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
+) (credentials.TransportCredentials, *clusterpb.CertificateRecord) {
 	c.t.Helper()
 	c.grant(admin, name, "readwrite", "")
 	cfg, record := c.certificate(admin, name, ttl)
@@ -97,13 +95,13 @@ func (c *testCluster) user(
 // certificate issues a certificate. A ttl of 0 is the default.
 func (c *testCluster) certificate(
 	admin *grpc.ClientConn, name string, ttl time.Duration,
-) (*tls.Config, *trustpb.CertificateRecord) {
+) (*tls.Config, *clusterpb.CertificateRecord) {
 	c.t.Helper()
 	key, err := pki.NewKey()
 	check(c.t, err)
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
 	check(c.t, err)
-	resp := retry(c, trustpb.NewTrustClient(admin).IssueCertificate, &trustpb.IssueCertificateRequest{
+	resp := retry(c, clusterpb.NewTrustClient(admin).IssueCertificate, &clusterpb.IssueCertificateRequest{
 		User:      name,
 		PublicKey: public,
 		TtlMicros: ttl.Microseconds(),
@@ -193,7 +191,7 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	c.startAll()
 	c.awaitVoters()
 	admin := c.admin(0)
-	ca := trustpb.NewTrustClient(admin)
+	ca := clusterpb.NewTrustClient(admin)
 	app, _ := c.user(admin, "app", 0)
 	seen, stop := c.load(app)
 	awaitCertificates := func(what string, ok func(*x509.Certificate) bool) {
@@ -223,14 +221,14 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	other, record := c.certificate(admin, "app", 0)
 	revoked := c.dial(2, credentials.NewTLS(other))
 	c.awaitPut(revoked)
-	retry(c, ca.RotateAuthority, &trustpb.RotateAuthorityRequest{})
+	retry(c, ca.RotateAuthority, &clusterpb.RotateAuthorityRequest{})
 	awaitCertificates("certificates of the new CA", func(got *x509.Certificate) bool {
 		return !strings.HasSuffix(got.Issuer.CommonName, "CA 1")
 	})
 	c.awaitPut(revoked)
 	c.eventually("a revocation", func() error {
-		_, err := ca.RevokeCertificates(t.Context(), &trustpb.RevokeCertificatesRequest{
-			Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: record.Serial},
+		_, err := ca.RevokeCertificates(t.Context(), &clusterpb.RevokeCertificatesRequest{
+			Which: &clusterpb.RevokeCertificatesRequest_Serial{Serial: record.Serial},
 		})
 		if status.Code(err) == codes.NotFound { // an earlier attempt has worked
 			return nil
@@ -242,13 +240,13 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 
 	// A node that misses an emergency rotation, and whose certificate expires meanwhile, returns.
 	c.eventually("a holder of the CA's key on each node", func() error {
-		if holders := retry(c, ca.GetAuthority, &trustpb.GetAuthorityRequest{}).KeyHolders; len(holders) != 3 {
+		if holders := retry(c, ca.GetAuthority, &clusterpb.GetAuthorityRequest{}).KeyHolders; len(holders) != 3 {
 			return fmt.Errorf("holders are %v", holders)
 		}
 		return nil
 	})
 	c.stop(2)
-	retry(c, ca.RotateAuthority, &trustpb.RotateAuthorityRequest{Now: true})
+	retry(c, ca.RotateAuthority, &clusterpb.RotateAuthorityRequest{Now: true})
 	fresh, _ := c.certificate(admin, "app", 0)
 	c.awaitRefusal(c.dial(0, app))
 	c.start(2)
@@ -315,21 +313,21 @@ func TestJoinByToken(t *testing.T) {
 			t.Errorf("%s: got %v, %v; want mode %o", name, info, err, want)
 		}
 	}
-	ca := trustpb.NewTrustClient(c.admin(0))
+	ca := clusterpb.NewTrustClient(c.admin(0))
 	first, err := os.ReadFile(filepath.Join(c.cfgs[0].StoreDir, authn.TokenFile))
 	check(t, err)
 	c.awaitReady(c.add(withToken(string(first))))
 	c.awaitRefusal(c.dial(1, insecure.NewCredentials()))
 
-	once := retry(c, ca.CreateToken, &trustpb.CreateTokenRequest{Uses: 1})
+	once := retry(c, ca.CreateToken, &clusterpb.CreateTokenRequest{Uses: 1})
 	c.awaitReady(c.add(withToken(once.Token)))
 	c.awaitVoters()
 	c.wantFatal(c.add(withToken(once.Token)), "has no uses left")
 	c.wantWaiting(c.add(withToken(pki.Token{ID: once.Record.Id, Secret: pki.NewToken().Secret}.Text())),
 		"the join token is wrong")
-	expired := retry(c, ca.CreateToken, &trustpb.CreateTokenRequest{TtlMicros: 1})
+	expired := retry(c, ca.CreateToken, &clusterpb.CreateTokenRequest{TtlMicros: 1})
 	c.wantWaiting(c.add(withToken(expired.Token)), "the join token is wrong")
-	for _, listed := range retry(c, ca.ListTokens, &trustpb.ListTokensRequest{}).Tokens {
+	for _, listed := range retry(c, ca.ListTokens, &clusterpb.ListTokensRequest{}).Tokens {
 		if len(listed.Secret) > 0 || listed.Id == expired.Record.Id {
 			t.Errorf("ListTokens returned %v", listed)
 		}
@@ -339,7 +337,7 @@ func TestJoinByToken(t *testing.T) {
 	stolen := c.dial(0, c.nodes[2].Credentials())
 	retry(c, clusterpb.NewClusterClient(stolen).Identity, &clusterpb.IdentityRequest{})
 	c.stop(2)
-	open := retry(c, ca.CreateToken, &trustpb.CreateTokenRequest{Uses: 5})
+	open := retry(c, ca.CreateToken, &clusterpb.CreateTokenRequest{Uses: 5})
 	c.awaitReady(c.add(func(cfg *Config) {
 		cfg.Security.Token, cfg.Listen, cfg.ReplaceLost = open.Token, c.cfgs[2].Listen, true
 	}))
@@ -369,7 +367,7 @@ func TestSecureRunningCluster(t *testing.T) {
 		})
 	}
 	_, stopPlain := c.load(insecure.NewCredentials())
-	retry(c, trustpb.NewTrustClient(plain).InitAuthority, &trustpb.InitAuthorityRequest{})
+	retry(c, clusterpb.NewTrustClient(plain).InitAuthority, &clusterpb.InitAuthorityRequest{})
 	app, _ := c.user(plain, "app", 0)
 	_, stopTLS := c.load(app)
 	wantSecurity(plain, clusterpb.Security_SECURITY_INSECURE)

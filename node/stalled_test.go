@@ -11,10 +11,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/faultpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -45,7 +45,7 @@ func TestReadsAvoidReplicaWithStalledDisk(t *testing.T) {
 	})
 
 	stall := func(on bool) {
-		_, err := leader.faults.SetFaults(t.Context(), &faultpb.SetFaultsRequest{Disk: &faultpb.Disk{StallSyncs: on}})
+		_, err := leader.faults.SetFaults(t.Context(), &nodepb.SetFaultsRequest{Disk: &nodepb.Disk{StallSyncs: on}})
 		check(t, err)
 	}
 	stall(true)

@@ -11,6 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/authpb"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -20,17 +24,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"go.etcd.io/etcd/api/v3/authpb"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/lockpb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
@@ -90,7 +86,7 @@ func (c *testCluster) ensure(err error) {
 
 func (c *testCluster) grant(admin *grpc.ClientConn, user, role, keyspace string) {
 	c.t.Helper()
-	retry(c, accesspb.NewUsersClient(admin).GrantRole, &accesspb.GrantRoleRequest{
+	retry(c, clusterpb.NewUsersClient(admin).GrantRole, &clusterpb.GrantRoleRequest{
 		User:     user,
 		Role:     role,
 		Keyspace: keyspace,
@@ -389,13 +385,13 @@ func TestResponseToStolenCredentials(t *testing.T) {
 	}
 	before := loggedIn()
 	check(t, errorOf(before, c, kv.Range, get))
-	retry(c, trustpb.NewTrustClient(admin).RotateAuthority, &trustpb.RotateAuthorityRequest{Now: true})
+	retry(c, clusterpb.NewTrustClient(admin).RotateAuthority, &clusterpb.RotateAuthorityRequest{Now: true})
 	wantError(t, errorOf(before, c, kv.Range, get), "invalid auth token")
 	check(t, errorOf(loggedIn(), c, kv.Range, get))
 
 	wantError(t, errorOf(ctx, c, a.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "root", Role: "root"}),
 		"invalid auth management")
-	check(t, errorOf(ctx, c, accesspb.NewUsersClient(admin).RemoveUser, &accesspb.RemoveUserRequest{User: "root"}))
+	check(t, errorOf(ctx, c, clusterpb.NewUsersClient(admin).RemoveUser, &clusterpb.RemoveUserRequest{User: "root"}))
 	wantError(t, errorOf(ctx, c, a.UserGet, &pb.AuthUserGetRequest{Name: "root"}), "user name not found")
 }
 
@@ -520,12 +516,12 @@ func TestLimitsAndAudit(t *testing.T) {
 	c.grant(admin, "alice", "admin", "")
 	alice := c.dialAs(0, admin, "alice")
 	c.addPassword(ctx, alice, "app", "root")
-	limit := func(l *accesspb.Limits) {
-		retry(c, accesspb.NewUsersClient(alice).SetLimits, &accesspb.SetLimitsRequest{User: "app", Limits: l})
+	limit := func(l *clusterpb.Limits) {
+		retry(c, clusterpb.NewUsersClient(alice).SetLimits, &clusterpb.SetLimitsRequest{User: "app", Limits: l})
 	}
 	app := c.etcd(clientv3.Config{TLS: c.tls(admin, "", 0), Username: "app", Password: passwordOf("app")})
 
-	limit(&accesspb.Limits{Watches: proto.Uint64(4)})
+	limit(&clusterpb.Limits{Watches: proto.Uint64(4)})
 	first, cancel := context.WithCancel(ctx)
 	defer cancel()
 	long := strings.Repeat("k", 512) // counts as three watches
@@ -539,12 +535,12 @@ func TestLimitsAndAudit(t *testing.T) {
 		return resp.Err()
 	})
 
-	limit(&accesspb.Limits{BytesPerSecond: proto.Uint64(1)})
+	limit(&clusterpb.Limits{BytesPerSecond: proto.Uint64(1)})
 	// This write uses up the budget of three hours, whether or not it is repeated.
 	_ = c.do(app, clientv3.OpPut("k", strings.Repeat("secret value", 1000)))
 	wantError(t, c.do(app, clientv3.OpGet("k")), "too many requests")
 	c.awaitPut(alice)
-	limit(&accesspb.Limits{BytesPerSecond: proto.Uint64(0)})
+	limit(&clusterpb.Limits{BytesPerSecond: proto.Uint64(0)})
 	check(t, c.do(app, clientv3.OpGet("k")))
 
 	anonymous := pb.NewAuthClient(c.dial(0, credentials.NewTLS(c.tls(admin, "", 0))))
@@ -553,7 +549,7 @@ func TestLimitsAndAudit(t *testing.T) {
 		Password: "secret guess",
 	}), "authentication failed")
 	var trail strings.Builder
-	audit := &eventpb.Filter{Kinds: []eventpb.Kind{eventpb.Kind_KIND_CALLED, eventpb.Kind_KIND_DENIED}}
+	audit := &clusterpb.Filter{Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_CALLED, clusterpb.Kind_KIND_DENIED}}
 	events, _ := c.nodes[0].member.Load().events.Read(audit, 0)
 	for _, e := range events {
 		host, _, _ := strings.Cut(e.CallerAddress, ":")

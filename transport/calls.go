@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 )
 
 // Nodes call each other with unary gRPC. All of these calls are idempotent. A header identifies both nodes, like the
@@ -69,7 +69,7 @@ func (s *Services) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.
 	return nil, status.Error(codes.Unimplemented, "calls between nodes are unary")
 }
 
-// helloHeader holds a transportpb.Hello.
+// helloHeader holds a nodepb.Hello.
 const helloHeader = "cairn-hello-bin"
 
 // RegisterService implements grpc.ServiceRegistrar. It adds a service that other nodes call through Conn.
@@ -79,7 +79,7 @@ func (t *GRPC) RegisterService(desc *grpc.ServiceDesc, impl any) {
 
 // Serve registers the receiving side of the transport, and the services that were added to it, at a server.
 func (t *GRPC) Serve(r grpc.ServiceRegistrar) {
-	transportpb.RegisterTransportServer(r, t)
+	nodepb.RegisterTransportServer(r, t)
 	for _, s := range t.calls.services {
 		desc := *s.desc
 		desc.Methods = nil
@@ -98,7 +98,7 @@ func (t *GRPC) withPeerCheck(m grpc.MethodDesc) grpc.MethodDesc {
 		Handler: func(
 			impl any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor,
 		) (any, error) {
-			h := &transportpb.Hello{}
+			h := &nodepb.Hello{}
 			for _, raw := range metadata.ValueFromIncomingContext(ctx, helloHeader) {
 				if err := proto.Unmarshal([]byte(raw), h); err != nil {
 					return nil, status.Error(codes.InvalidArgument, err.Error())

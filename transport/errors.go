@@ -9,13 +9,13 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // EncodeError converts an error for another node, where DecodeError restores it.
-func EncodeError(err error) *rangepb.Error {
-	e := &rangepb.Error{Message: err.Error()}
+func EncodeError(err error) *kvpb.Error {
+	e := &kvpb.Error{Message: err.Error()}
 	var (
 		notLeader *base.NotLeader
 		moved     *base.RangeMoved
@@ -26,25 +26,25 @@ func EncodeError(err error) *rangepb.Error {
 	)
 	switch {
 	case errors.As(err, &ambiguous):
-		e.Code = rangepb.ErrorCode_ERROR_CODE_AMBIGUOUS
+		e.Code = kvpb.ErrorCode_ERROR_CODE_AMBIGUOUS
 		e.Message = ambiguous.Cause.Error()
 	case errors.As(err, &notLeader):
-		e.Code, e.RangeId = rangepb.ErrorCode_ERROR_CODE_NOT_LEADER, uint64(notLeader.Range)
+		e.Code, e.RangeId = kvpb.ErrorCode_ERROR_CODE_NOT_LEADER, uint64(notLeader.Range)
 		e.LeaderNode, e.LeaderReplica = uint64(notLeader.HintNode), uint64(notLeader.HintReplica)
 	case errors.As(err, &moved):
-		e.Code, e.RangeId = rangepb.ErrorCode_ERROR_CODE_RANGE_MOVED, uint64(moved.Range)
+		e.Code, e.RangeId = kvpb.ErrorCode_ERROR_CODE_RANGE_MOVED, uint64(moved.Range)
 		e.Descriptors, e.Absent = moved.Descriptors, moved.Absent
 	case errors.As(err, &stale):
-		e.Code, e.RangeId = rangepb.ErrorCode_ERROR_CODE_STALE_GENERATION, uint64(stale.Range)
+		e.Code, e.RangeId = kvpb.ErrorCode_ERROR_CODE_STALE_GENERATION, uint64(stale.Range)
 		if stale.Current != nil {
 			e.Descriptors = append(e.Descriptors, stale.Current)
 		}
 	case errors.As(err, &throttled):
-		e.Code, e.Message = rangepb.ErrorCode_ERROR_CODE_THROTTLED, throttled.What
+		e.Code, e.Message = kvpb.ErrorCode_ERROR_CODE_THROTTLED, throttled.What
 		e.RetryAfterMicros = uint64(throttled.RetryAfter.Microseconds())
 	case errors.Is(err, base.ErrStopped):
 		// The request had no effect, and another replica may become leader.
-		e.Code = rangepb.ErrorCode_ERROR_CODE_NOT_LEADER
+		e.Code = kvpb.ErrorCode_ERROR_CODE_NOT_LEADER
 	case errors.As(err, &corrupt):
 		setRefusal(e, status.Convert(rpctypes.ErrGRPCCorrupt))
 	case errors.Is(err, context.DeadlineExceeded):
@@ -56,34 +56,34 @@ func EncodeError(err error) *rangepb.Error {
 }
 
 // setRefusal encodes a final error, which the client receives with the same status.
-func setRefusal(e *rangepb.Error, st *status.Status) {
-	e.Code = rangepb.ErrorCode_ERROR_CODE_REFUSED
+func setRefusal(e *kvpb.Error, st *status.Status) {
+	e.Code = kvpb.ErrorCode_ERROR_CODE_REFUSED
 	e.GrpcCode, e.Message = uint32(st.Code()), st.Message()
 }
 
 // DecodeError returns the error that EncodeError converted.
-func DecodeError(e *rangepb.Error) error {
+func DecodeError(e *kvpb.Error) error {
 	id := base.RangeID(e.RangeId)
 	switch e.Code {
-	case rangepb.ErrorCode_ERROR_CODE_NOT_LEADER:
+	case kvpb.ErrorCode_ERROR_CODE_NOT_LEADER:
 		return &base.NotLeader{
 			Range:       id,
 			HintNode:    base.NodeID(e.LeaderNode),
 			HintReplica: base.ReplicaID(e.LeaderReplica),
 		}
-	case rangepb.ErrorCode_ERROR_CODE_RANGE_MOVED:
+	case kvpb.ErrorCode_ERROR_CODE_RANGE_MOVED:
 		return &base.RangeMoved{Range: id, Descriptors: e.Descriptors, Absent: e.Absent}
-	case rangepb.ErrorCode_ERROR_CODE_STALE_GENERATION:
+	case kvpb.ErrorCode_ERROR_CODE_STALE_GENERATION:
 		s := &base.StaleGeneration{Range: id}
 		if len(e.Descriptors) > 0 {
 			s.Current = e.Descriptors[0]
 		}
 		return s
-	case rangepb.ErrorCode_ERROR_CODE_AMBIGUOUS:
+	case kvpb.ErrorCode_ERROR_CODE_AMBIGUOUS:
 		return &base.Ambiguous{Cause: ambiguousCause(e.Message)}
-	case rangepb.ErrorCode_ERROR_CODE_THROTTLED:
+	case kvpb.ErrorCode_ERROR_CODE_THROTTLED:
 		return &base.Throttled{What: e.Message, RetryAfter: time.Duration(e.RetryAfterMicros) * time.Microsecond}
-	case rangepb.ErrorCode_ERROR_CODE_REFUSED:
+	case kvpb.ErrorCode_ERROR_CODE_REFUSED:
 		if code := codes.Code(e.GrpcCode); code != codes.OK {
 			return status.Error(code, e.Message)
 		}
@@ -105,7 +105,7 @@ func ambiguousCause(message string) error {
 // toStatus converts an error for a unary call. fromStatus restores it at the caller.
 func toStatus(err error) error {
 	e := EncodeError(err)
-	if e.Code == rangepb.ErrorCode_ERROR_CODE_REFUSED {
+	if e.Code == kvpb.ErrorCode_ERROR_CODE_REFUSED {
 		return status.Error(codes.Code(e.GrpcCode), e.Message)
 	}
 	st, detailErr := status.New(codes.Unavailable, err.Error()).WithDetails(e)
@@ -125,9 +125,9 @@ func fromStatus(err error) error {
 // hasTypedError reports whether a status holds an error of EncodeError.
 func hasTypedError(err error) bool { return detail(err) != nil }
 
-func detail(err error) *rangepb.Error {
+func detail(err error) *kvpb.Error {
 	for _, d := range status.Convert(err).Details() {
-		if e, ok := d.(*rangepb.Error); ok {
+		if e, ok := d.(*kvpb.Error); ok {
 			return e
 		}
 	}

@@ -14,15 +14,15 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // roundTrip encodes and decodes an error, as on a stream and in a unary call.
 func roundTrip(t *testing.T, err error) error {
 	t.Helper()
 	raw, mErr := proto.Marshal(EncodeError(err))
-	e := &rangepb.Error{}
+	e := &kvpb.Error{}
 	if mErr = errors.Join(mErr, proto.Unmarshal(raw, e)); mErr != nil {
 		t.Fatal(mErr)
 	}
@@ -105,13 +105,13 @@ func TestFinalErrorsKeepTheirStatus(t *testing.T) {
 
 // An error that cannot be decoded must not become a success or a definite failure.
 func TestUnknownErrorsAreAmbiguous(t *testing.T) {
-	if err := DecodeError(&rangepb.Error{Code: 99, Message: "new"}); !errors.As(err, new(*base.Ambiguous)) {
+	if err := DecodeError(&kvpb.Error{Code: 99, Message: "new"}); !errors.As(err, new(*base.Ambiguous)) {
 		t.Errorf("unknown code: got %v, want Ambiguous", err)
 	}
-	if err := DecodeError(&rangepb.Error{}); !errors.As(err, new(*base.Ambiguous)) {
+	if err := DecodeError(&kvpb.Error{}); !errors.As(err, new(*base.Ambiguous)) {
 		t.Errorf("no code: got %v, want Ambiguous", err)
 	}
-	if err := DecodeError(&rangepb.Error{Code: rangepb.ErrorCode_ERROR_CODE_REFUSED}); err == nil {
+	if err := DecodeError(&kvpb.Error{Code: kvpb.ErrorCode_ERROR_CODE_REFUSED}); err == nil {
 		t.Error("refusal with gRPC code OK: got no error")
 	}
 }

@@ -10,15 +10,15 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 )
 
 // GRPC is the transport over gRPC. For each peer and class, there is one stream in each direction. Each stream has its
 // own connection, so flow control of one class does not delay the others. Unary calls between nodes go through Conn
 // (calls.go).
 type GRPC struct {
-	transportpb.UnimplementedTransportServer
+	nodepb.UnimplementedTransportServer
 	cfg     GRPCConfig
 	handler Handler
 	calls   Services
@@ -91,8 +91,8 @@ func (t *GRPC) peer(id base.NodeID) (*peer, error) {
 const minProtocol, protocol = 2, 2
 
 // hello returns the first message of a stream to a node.
-func (t *GRPC) hello(to base.NodeID, class uint32) *transportpb.Hello {
-	h := &transportpb.Hello{
+func (t *GRPC) hello(to base.NodeID, class uint32) *nodepb.Hello {
+	h := &nodepb.Hello{
 		ClusterId: t.cfg.ClusterID, FromNode: uint64(t.cfg.Node), FromIncarnation: uint64(t.cfg.Incarnation),
 		FromAddress: t.cfg.Address, ToNode: uint64(to), Class: class, Lineage: t.cfg.Lineage,
 		MinProtocol: minProtocol, Protocol: protocol,
@@ -117,11 +117,11 @@ func (t *GRPC) OpenStream(ctx context.Context, to base.NodeID, kind StreamKind) 
 	if kind == Requests { // a client may read a whole range at once
 		opts = append(opts, grpc.MaxCallRecvMsgSize(maxResponseBytes))
 	}
-	s, err := transportpb.NewTransportClient(conn).Stream(ctx, opts...)
+	s, err := nodepb.NewTransportClient(conn).Stream(ctx, opts...)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnreachable, to, err)
 	}
-	if err := s.Send(&transportpb.StreamMessage{Hello: t.hello(to, uint32(kind))}); err != nil {
+	if err := s.Send(&nodepb.StreamMessage{Hello: t.hello(to, uint32(kind))}); err != nil {
 		_, err = s.Recv() // the status contains the reason
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnreachable, to, err)
 	}
@@ -154,8 +154,8 @@ func (t *GRPC) Close() {
 	t.wg.Wait()
 }
 
-// Frames implements transportpb.TransportServer. It receives the frames of one sender and class, in order.
-func (t *GRPC) Frames(s grpc.ClientStreamingServer[transportpb.Frame, transportpb.FramesDone]) error {
+// Frames implements nodepb.TransportServer. It receives the frames of one sender and class, in order.
+func (t *GRPC) Frames(s grpc.ClientStreamingServer[nodepb.Frame, nodepb.FramesDone]) error {
 	first, err := s.Recv()
 	if err != nil {
 		return err
@@ -183,7 +183,7 @@ func (t *GRPC) Frames(s grpc.ClientStreamingServer[transportpb.Frame, transportp
 
 // receive passes frames to the handler until the stream ends.
 func (t *GRPC) receive(
-	s grpc.ClientStreamingServer[transportpb.Frame, transportpb.FramesDone],
+	s grpc.ClientStreamingServer[nodepb.Frame, nodepb.FramesDone],
 	from base.NodeID,
 	class Class,
 	payload []byte,
@@ -206,8 +206,8 @@ func (t *GRPC) receive(
 	}
 }
 
-// Stream implements transportpb.TransportServer. It serves a stream with flow control.
-func (t *GRPC) Stream(s grpc.BidiStreamingServer[transportpb.StreamMessage, transportpb.StreamMessage]) error {
+// Stream implements nodepb.TransportServer. It serves a stream with flow control.
+func (t *GRPC) Stream(s grpc.BidiStreamingServer[nodepb.StreamMessage, nodepb.StreamMessage]) error {
 	first, err := s.Recv()
 	if err != nil {
 		return err
@@ -222,7 +222,7 @@ func (t *GRPC) Stream(s grpc.BidiStreamingServer[transportpb.StreamMessage, tran
 
 // acceptStream checks and registers an incoming stream. A stream from a newer incarnation of the sender ends the
 // streams of its older incarnation. New streams from an older incarnation are rejected.
-func (t *GRPC) acceptStream(ctx context.Context, h *transportpb.Hello) (context.Context, base.NodeID, func(), error) {
+func (t *GRPC) acceptStream(ctx context.Context, h *nodepb.Hello) (context.Context, base.NodeID, func(), error) {
 	from, inc := base.NodeID(h.GetFromNode()), base.Incarnation(h.GetFromIncarnation())
 	if err := t.admit(from, inc, h); err != nil {
 		return nil, 0, nil, err
@@ -281,7 +281,7 @@ func (t *GRPC) register(
 // admit checks that a stream is meant for this node, and that neither end runs on a stale copy of its store (see
 // StartChecker). If the sender's store is stale, the error carries the proof: the sender's latest start, as this node
 // has recorded it.
-func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hello) error {
+func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *nodepb.Hello) error {
 	switch {
 	case h == nil || from == 0 || inc == 0:
 		return status.Error(codes.InvalidArgument, "invalid hello: node id or incarnation is missing")
@@ -318,11 +318,11 @@ func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hell
 }
 
 type clientStream struct {
-	stream grpc.BidiStreamingClient[transportpb.StreamMessage, transportpb.StreamMessage]
+	stream grpc.BidiStreamingClient[nodepb.StreamMessage, nodepb.StreamMessage]
 }
 
 func (b clientStream) Send(m []byte) error {
-	return b.stream.Send(&transportpb.StreamMessage{Payload: m})
+	return b.stream.Send(&nodepb.StreamMessage{Payload: m})
 }
 
 func (b clientStream) Recv() ([]byte, error) {
@@ -333,11 +333,11 @@ func (b clientStream) Recv() ([]byte, error) {
 func (b clientStream) CloseSend() error { return b.stream.CloseSend() }
 
 type serverStream struct {
-	stream grpc.BidiStreamingServer[transportpb.StreamMessage, transportpb.StreamMessage]
+	stream grpc.BidiStreamingServer[nodepb.StreamMessage, nodepb.StreamMessage]
 }
 
 func (b serverStream) Send(m []byte) error {
-	return b.stream.Send(&transportpb.StreamMessage{Payload: m})
+	return b.stream.Send(&nodepb.StreamMessage{Payload: m})
 }
 
 func (b serverStream) Recv() ([]byte, error) {

@@ -18,10 +18,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/transport"
 	"github.com/cairndb/cairn/transport/transporttest"
 )
@@ -187,8 +186,8 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
-	good := func() *transportpb.Hello {
-		return &transportpb.Hello{
+	good := func() *nodepb.Hello {
+		return &nodepb.Hello{
 			ClusterId:       7,
 			FromNode:        1,
 			FromIncarnation: 5,
@@ -198,63 +197,63 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 			Protocol:        3,
 		}
 	}
-	newest, err := transportpb.NewTransportClient(conn).Frames(ctx)
+	newest, err := nodepb.NewTransportClient(conn).Frames(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := newest.Send(&transportpb.Frame{Hello: good(), Payload: []byte("x")}); err != nil {
+	if err := newest.Send(&nodepb.Frame{Hello: good(), Payload: []byte("x")}); err != nil {
 		t.Fatal(err)
 	}
 	until(t, "wait for the frame of the newest start", func() bool { return h.Frames(transport.Raft) == 1 })
 	for _, c := range []struct {
 		name   string
-		change func(*transportpb.Hello)
+		change func(*nodepb.Hello)
 		code   codes.Code
 		word   string
 	}{
-		{"another cluster", func(h *transportpb.Hello) { h.ClusterId = 8 }, codes.FailedPrecondition, "cluster"},
-		{"another node", func(h *transportpb.Hello) { h.ToNode = 3 }, codes.FailedPrecondition, "n2"},
-		{"missing node id", func(h *transportpb.Hello) { h.FromNode = 0 }, codes.InvalidArgument, "hello"},
-		{"older version", func(h *transportpb.Hello) { h.MinProtocol, h.Protocol = 0, 0 },
+		{"another cluster", func(h *nodepb.Hello) { h.ClusterId = 8 }, codes.FailedPrecondition, "cluster"},
+		{"another node", func(h *nodepb.Hello) { h.ToNode = 3 }, codes.FailedPrecondition, "n2"},
+		{"missing node id", func(h *nodepb.Hello) { h.FromNode = 0 }, codes.InvalidArgument, "hello"},
+		{"older version", func(h *nodepb.Hello) { h.MinProtocol, h.Protocol = 0, 0 },
 			codes.FailedPrecondition, "stop all nodes"},
-		{"newer version", func(h *transportpb.Hello) { h.MinProtocol = 3 }, codes.FailedPrecondition, "stop all nodes"},
-		{"unknown class", func(h *transportpb.Hello) { h.Class = 77 }, codes.InvalidArgument, "class"},
-		{"older start", func(h *transportpb.Hello) { h.FromIncarnation = 4 },
+		{"newer version", func(h *nodepb.Hello) { h.MinProtocol = 3 }, codes.FailedPrecondition, "stop all nodes"},
+		{"unknown class", func(h *nodepb.Hello) { h.Class = 77 }, codes.InvalidArgument, "class"},
+		{"older start", func(h *nodepb.Hello) { h.FromIncarnation = 4 },
 			codes.FailedPrecondition, "replaced by incarnation"},
 	} {
-		s, err := transportpb.NewTransportClient(conn).Frames(ctx)
+		s, err := nodepb.NewTransportClient(conn).Frames(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
 		hello := good()
 		c.change(hello)
-		_ = s.Send(&transportpb.Frame{Hello: hello}) // RecvMsg returns the error
-		err = s.RecvMsg(&transportpb.FramesDone{})
+		_ = s.Send(&nodepb.Frame{Hello: hello}) // RecvMsg returns the error
+		err = s.RecvMsg(&nodepb.FramesDone{})
 		if status.Code(err) != c.code || !strings.Contains(err.Error(), c.word) {
 			t.Errorf("%s: got %v, want code %v with %q", c.name, err, c.code, c.word)
 		}
 	}
 	// A newer start ends the streams of older ones, even if they are idle.
-	newer, err := transportpb.NewTransportClient(conn).Frames(ctx)
+	newer, err := nodepb.NewTransportClient(conn).Frames(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
 	hello := good()
 	hello.FromIncarnation = 6
-	if err := newer.Send(&transportpb.Frame{Hello: hello}); err != nil {
+	if err := newer.Send(&nodepb.Frame{Hello: hello}); err != nil {
 		t.Fatal(err)
 	}
-	if err := newest.RecvMsg(&transportpb.FramesDone{}); status.Code(err) != codes.Aborted {
+	if err := newest.RecvMsg(&nodepb.FramesDone{}); status.Code(err) != codes.Aborted {
 		t.Errorf("stream of the older start: got %v, want code Aborted", err)
 	}
 }
 
 // refuser ends every stream after its hello, while the sender continues to send.
 type refuser struct {
-	transportpb.UnimplementedTransportServer
+	nodepb.UnimplementedTransportServer
 }
 
-func (refuser) Frames(s grpc.ClientStreamingServer[transportpb.Frame, transportpb.FramesDone]) error {
+func (refuser) Frames(s grpc.ClientStreamingServer[nodepb.Frame, nodepb.FramesDone]) error {
 	if _, err := s.Recv(); err != nil {
 		return err
 	}
@@ -276,7 +275,7 @@ func TestPeerDownReasonIsFromReceiver(t *testing.T) {
 		t.Fatal(err)
 	}
 	server := grpc.NewServer()
-	transportpb.RegisterTransportServer(server, refuser{})
+	nodepb.RegisterTransportServer(server, refuser{})
 	served := make(chan struct{})
 	go func() {
 		defer close(served)

@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/dial"
+	"github.com/cairndb/cairn/internal/nodepb"
 )
 
 var errNoAddress = errors.New("unknown address")
@@ -202,31 +202,31 @@ func (p *peer) connectAndSend(q *queue) error {
 	ctx, cancel := context.WithCancel(p.transport.ctx)
 	defer cancel()
 	// Disable gRPC's retry buffer, which would keep sent frames until a response arrives.
-	s, err := transportpb.NewTransportClient(conn).Frames(ctx, grpc.MaxRetryRPCBufferSize(0))
+	s, err := nodepb.NewTransportClient(conn).Frames(ctx, grpc.MaxRetryRPCBufferSize(0))
 	if err != nil {
 		return err
 	}
 	// The receiver responds only when it ends the stream, so any response means that later frames would be lost.
 	ended := make(chan error, 1)
 	p.transport.wg.Go(func() {
-		err := s.RecvMsg(&transportpb.FramesDone{})
+		err := s.RecvMsg(&nodepb.FramesDone{})
 		if err == nil {
 			err = fmt.Errorf("%s ended the stream", p.id)
 		}
 		ended <- err
 	})
-	send := func(frame *transportpb.Frame) error {
+	send := func(frame *nodepb.Frame) error {
 		err := s.Send(frame)
 		if errors.Is(err, io.EOF) {
 			err = <-ended // Send only reports that the stream has ended; Recv returns the reason
 		}
 		return err
 	}
-	if err := send(&transportpb.Frame{Hello: p.transport.hello(p.id, uint32(q.class))}); err != nil {
+	if err := send(&nodepb.Frame{Hello: p.transport.hello(p.id, uint32(q.class))}); err != nil {
 		return err
 	}
 	p.markUp()
-	var frame transportpb.Frame
+	var frame nodepb.Frame
 	idle := time.NewTicker(idleAfter)
 	defer idle.Stop()
 	for {

@@ -9,7 +9,6 @@
 package clusterpb
 
 import (
-	_ "github.com/cairndb/cairn/api/accesspb"
 	metapb "github.com/cairndb/cairn/api/metapb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -5111,7 +5110,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -5933,6 +5932,7 @@ func file_api_clusterpb_cluster_proto_init() {
 	if File_api_clusterpb_cluster_proto != nil {
 		return
 	}
+	file_api_clusterpb_permission_proto_init()
 	file_api_clusterpb_config_proto_init()
 	file_api_clusterpb_diagnose_proto_init()
 	file_api_clusterpb_shard_proto_init()

@@ -9,7 +9,6 @@
 package clusterpb
 
 import (
-	eventpb "github.com/cairndb/cairn/api/eventpb"
 	metapb "github.com/cairndb/cairn/api/metapb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -2391,7 +2390,7 @@ func (x *LoadQuery) GetLimit() uint32 {
 
 type ListEventsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Filter        *eventpb.Filter        `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
+	Filter        *Filter                `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
 	After         map[uint64]uint64      `protobuf:"bytes,2,rep,name=after,proto3" json:"after,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // `next` of the previous response, to get only newer events
 	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`                                                                            // return the latest events, at most this many; 0 or above 5,000: 5,000
 	unknownFields protoimpl.UnknownFields
@@ -2428,7 +2427,7 @@ func (*ListEventsRequest) Descriptor() ([]byte, []int) {
 	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
 }
 
-func (x *ListEventsRequest) GetFilter() *eventpb.Filter {
+func (x *ListEventsRequest) GetFilter() *Filter {
 	if x != nil {
 		return x.Filter
 	}
@@ -2451,7 +2450,7 @@ func (x *ListEventsRequest) GetLimit() uint32 {
 
 type ListEventsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Events        []*eventpb.Event       `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`                                                                         // oldest first
+	Events        []*Event               `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`                                                                         // oldest first
 	Next          map[uint64]uint64      `protobuf:"bytes,2,rep,name=next,proto3" json:"next,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // latest sequence number, by node
 	Omitted       uint64                 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`                                                                      // older events that exceeded the limit
 	Unreachable   []uint64               `protobuf:"varint,4,rep,packed,name=unreachable,proto3" json:"unreachable,omitempty"`                                                       // nodes whose events are missing
@@ -2489,7 +2488,7 @@ func (*ListEventsResponse) Descriptor() ([]byte, []int) {
 	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{32}
 }
 
-func (x *ListEventsResponse) GetEvents() []*eventpb.Event {
+func (x *ListEventsResponse) GetEvents() []*Event {
 	if x != nil {
 		return x.Events
 	}
@@ -2521,7 +2520,7 @@ var File_api_clusterpb_shard_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/clusterpb/shard.proto\x12\x10cairn.cluster.v1\x1a\x17api/eventpb/event.proto\x1a\x15api/metapb/meta.proto\"U\n" +
+	"\x19api/clusterpb/shard.proto\x12\x10cairn.cluster.v1\x1a\x19api/clusterpb/event.proto\x1a\x15api/metapb/meta.proto\"U\n" +
 	"\x11ListShardsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\rR\x05first\x12\x14\n" +
@@ -2833,8 +2832,8 @@ var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*metapb.ShardBackup)(nil),       // 48: cairn.meta.v1.ShardBackup
 	(*metapb.ShardCut)(nil),          // 49: cairn.meta.v1.ShardCut
 	(*metapb.Operation)(nil),         // 50: cairn.meta.v1.Operation
-	(*eventpb.Filter)(nil),           // 51: cairn.event.v1.Filter
-	(*eventpb.Event)(nil),            // 52: cairn.event.v1.Event
+	(*Filter)(nil),                   // 51: cairn.event.v1.Filter
+	(*Event)(nil),                    // 52: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
@@ -2888,6 +2887,7 @@ func file_api_clusterpb_shard_proto_init() {
 	if File_api_clusterpb_shard_proto != nil {
 		return
 	}
+	file_api_clusterpb_event_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

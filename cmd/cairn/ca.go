@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/node/pki"
 )
 
@@ -44,7 +44,7 @@ type nodeCertificateView struct {
 	Problem   string `json:"problem,omitempty"`
 }
 
-func toCAView(resp *trustpb.GetAuthorityResponse) (v caView) {
+func toCAView(resp *clusterpb.GetAuthorityResponse) (v caView) {
 	for i, a := range resp.Authorities {
 		av := authorityView{Number: a.Number, Certificate: string(pki.EncodeCertificates(a.Certificate))}
 		if i < len(resp.Authorities)-1 {
@@ -77,8 +77,8 @@ func newCAStatus(e env) *cobra.Command {
 		Example: `  cairn ca status`,
 		Args:    cobra.NoArgs,
 	}
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.GetAuthority(ctx, &trustpb.GetAuthorityRequest{})
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.GetAuthority(ctx, &clusterpb.GetAuthorityRequest{})
 		if err != nil {
 			return err
 		}
@@ -115,8 +115,8 @@ else to verify the nodes.`,
 		Example: `  cairn ca export > ca.crt`,
 		Args:    cobra.NoArgs,
 	}
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.GetAuthority(ctx, &trustpb.GetAuthorityRequest{})
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.GetAuthority(ctx, &clusterpb.GetAuthorityRequest{})
 		if err != nil {
 			return err
 		}
@@ -147,8 +147,8 @@ issue certificates and tokens: check cairn cert ls and cairn token ls afterwards
 		Example: `  cairn ca init --host db1:7400`,
 		Args:    cobra.NoArgs,
 	}
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.InitAuthority(ctx, &trustpb.InitAuthorityRequest{})
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.InitAuthority(ctx, &clusterpb.InitAuthorityRequest{})
 		if err != nil {
 			return err
 		}
@@ -176,8 +176,8 @@ invalid too.`,
 		Args: cobra.NoArgs,
 	}
 	now := c.Flags().Bool("now", false, "distrust the previous CAs at once; every client needs new files")
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.RotateAuthority(ctx, &trustpb.RotateAuthorityRequest{Now: *now})
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.RotateAuthority(ctx, &clusterpb.RotateAuthorityRequest{Now: *now})
 		if err != nil {
 			return err
 		}
@@ -194,8 +194,8 @@ invalid too.`,
 
 // previousTrustedUntil returns the time until which the second newest CA is trusted. If that time is unknown, it
 // returns a phrase that tells the user where to look it up.
-func previousTrustedUntil(ctx context.Context, cl trustpb.TrustClient) string {
-	resp, err := cl.GetAuthority(ctx, &trustpb.GetAuthorityRequest{})
+func previousTrustedUntil(ctx context.Context, cl clusterpb.TrustClient) string {
+	resp, err := cl.GetAuthority(ctx, &clusterpb.GetAuthorityRequest{})
 	if err != nil || len(resp.Authorities) < 2 {
 		return "the date in cairn ca status"
 	}
@@ -203,7 +203,7 @@ func previousTrustedUntil(ctx context.Context, cl trustpb.TrustClient) string {
 }
 
 // nodesBehind returns the nodes that have not confirmed a change, and a line about each.
-func (p printer) nodesBehind(nodes []*trustpb.NodeCertificate) (ids []uint64, note string) {
+func (p printer) nodesBehind(nodes []*clusterpb.NodeCertificate) (ids []uint64, note string) {
 	ids = []uint64{}
 	for _, n := range nodes {
 		if n.Error != "" {

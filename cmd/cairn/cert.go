@@ -15,8 +15,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
-	"github.com/cairndb/cairn/api/accesspb"
-	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/authn"
@@ -50,14 +49,14 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 	}
 	dir := addOutDirFlag(c)
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
-	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.User })
+	c.ValidArgsFunction = completeCertificates(e, func(c *clusterpb.CertificateRecord) string { return c.User })
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
 		if err != nil {
 			return err
 		}
-		hasRole := func(u *accesspb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
-		if noUserMatches(ctx, accesspb.NewUsersClient(conn), hasRole) {
+		hasRole := func(u *clusterpb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
+		if noUserMatches(ctx, clusterpb.NewUsersClient(conn), hasRole) {
 			fmt.Fprintf(e.err,
 				"warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n",
 				args[0])
@@ -65,7 +64,7 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 		if *dir == toStdout {
 			return nil
 		}
-		return out.certificates([]*trustpb.CertificateRecord{record})
+		return out.certificates([]*clusterpb.CertificateRecord{record})
 	}
 	runWithConn(c, e, changeTimeout, action)
 	return c
@@ -85,7 +84,7 @@ func addOutDirFlag(c *cobra.Command) *string {
 // ttl of 0 selects the default lifetime.
 func issueCertificate(
 	ctx context.Context, conn *grpc.ClientConn, user, dir string, stdout io.Writer, ttl time.Duration,
-) (*trustpb.CertificateRecord, error) {
+) (*clusterpb.CertificateRecord, error) {
 	key, err := pki.NewKey()
 	if err != nil {
 		return nil, err
@@ -107,7 +106,7 @@ func issueCertificate(
 			return nil, err
 		}
 	}
-	resp, err := trustpb.NewTrustClient(conn).IssueCertificate(ctx, &trustpb.IssueCertificateRequest{
+	resp, err := clusterpb.NewTrustClient(conn).IssueCertificate(ctx, &clusterpb.IssueCertificateRequest{
 		User:      user,
 		PublicKey: public,
 		TtlMicros: ttl.Microseconds(),
@@ -174,8 +173,8 @@ func newCertLs(e env) *cobra.Command {
   cairn cert ls -o json | jq 'sort_by(.expires)[0]'`,
 		Args: cobra.NoArgs,
 	}
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.ListCertificates(ctx, &trustpb.ListCertificatesRequest{})
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.ListCertificates(ctx, &clusterpb.ListCertificatesRequest{})
 		if err != nil {
 			return err
 		}
@@ -194,14 +193,14 @@ user.`,
 		Example: `  cairn cert revoke 3c9e0d4f5b1a27e86d0c4b7a91f2e3d5c6b7a890`,
 		Args:    cobra.ExactArgs(1),
 	}
-	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string {
+	c.ValidArgsFunction = completeCertificates(e, func(c *clusterpb.CertificateRecord) string {
 		return c.Serial + "\t" + c.User
 	})
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error {
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, args []string, out printer) error {
 		// Also accept OpenSSL's format, which has colons, capitals and leading zeros.
 		serial := strings.TrimLeft(strings.ToLower(strings.ReplaceAll(args[0], ":", "")), "0")
-		resp, err := cl.RevokeCertificates(ctx, &trustpb.RevokeCertificatesRequest{
-			Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: serial},
+		resp, err := cl.RevokeCertificates(ctx, &clusterpb.RevokeCertificatesRequest{
+			Which: &clusterpb.RevokeCertificatesRequest_Serial{Serial: serial},
 		})
 		if err != nil {
 			return err
@@ -213,9 +212,9 @@ user.`,
 	return c
 }
 
-func completeCertificates(e env, value func(*trustpb.CertificateRecord) string) cobra.CompletionFunc {
+func completeCertificates(e env, value func(*clusterpb.CertificateRecord) string) cobra.CompletionFunc {
 	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (values []string, err error) {
-		resp, err := trustpb.NewTrustClient(conn).ListCertificates(ctx, &trustpb.ListCertificatesRequest{})
+		resp, err := clusterpb.NewTrustClient(conn).ListCertificates(ctx, &clusterpb.ListCertificatesRequest{})
 		for _, c := range resp.GetCertificates() {
 			values = append(values, value(c))
 		}
@@ -231,7 +230,7 @@ type certificateView struct {
 	Expires   string `json:"expires"`
 }
 
-func (p printer) certificates(records []*trustpb.CertificateRecord) error {
+func (p printer) certificates(records []*clusterpb.CertificateRecord) error {
 	views, rows := []certificateView{}, [][]string{{"USER", "SERIAL", "CA", "EXPIRES"}}
 	for _, r := range records {
 		v := certificateView{r.User, r.Serial, r.Authority, formatExpiry(r.ExpiresUnixMicros)}

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -70,8 +69,8 @@ func (d *demoDatabase) setSplitPolicy(ctx context.Context) error {
 
 // printSplits prints each split and merge until ctx ends.
 func (d *demoDatabase) printSplits(ctx context.Context, out io.Writer) error {
-	req := &clusterpb.ListEventsRequest{Filter: &eventpb.Filter{
-		Kinds: []eventpb.Kind{eventpb.Kind_KIND_SHARD_SPLIT, eventpb.Kind_KIND_SHARD_MERGED},
+	req := &clusterpb.ListEventsRequest{Filter: &clusterpb.Filter{
+		Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_SHARD_SPLIT, clusterpb.Kind_KIND_SHARD_MERGED},
 	}}
 	return retryDemo(ctx, d.addresses[0], func(cl clusterpb.ClusterClient) error {
 		p := printer{writer: out, nodes: fetchDirectory(ctx, cl)}

@@ -12,7 +12,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 )
 
 // eventFlags are the flags that select events.
@@ -89,18 +88,18 @@ func (f *eventFlags) register(c *cobra.Command) {
 
 // eventKinds returns the names of the kinds.
 func eventKinds() (names []string) {
-	for _, k := range slices.Sorted(maps.Keys(eventpb.Kind_name))[1:] {
-		names = append(names, kindString(eventpb.Kind(k)))
+	for _, k := range slices.Sorted(maps.Keys(clusterpb.Kind_name))[1:] {
+		names = append(names, kindString(clusterpb.Kind(k)))
 	}
 	return names
 }
 
-func kindString(k eventpb.Kind) string {
+func kindString(k clusterpb.Kind) string {
 	return strings.ReplaceAll(enumString("KIND_", k.String()), "_", "-")
 }
 
-func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*eventpb.Filter, error) {
-	out := &eventpb.Filter{Group: f.group}
+func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*clusterpb.Filter, error) {
+	out := &clusterpb.Filter{Group: f.group}
 	var shardErr, nodeErr, rangeErr, kindErr error
 	if f.rangeID != "" {
 		out.RangeId, rangeErr = parseID(f.rangeID, "r", "range")
@@ -113,8 +112,8 @@ func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*eventpb.Filte
 		out.NodeId, nodeErr = names.parse(f.node)
 	}
 	for _, name := range f.kinds {
-		k := eventpb.Kind_value["KIND_"+strings.ToUpper(strings.ReplaceAll(name, "-", "_"))]
-		if out.Kinds = append(out.Kinds, eventpb.Kind(k)); k == 0 {
+		k := clusterpb.Kind_value["KIND_"+strings.ToUpper(strings.ReplaceAll(name, "-", "_"))]
+		if out.Kinds = append(out.Kinds, clusterpb.Kind(k)); k == 0 {
 			kindErr = fmt.Errorf("--kind: unknown kind %q (valid: %s)", name, strings.Join(eventKinds(), ", "))
 		}
 	}
@@ -162,7 +161,7 @@ func eventTime(unixMicros int64) string {
 	return time.UnixMicro(unixMicros).UTC().Format("2006-01-02T15:04:05.000Z")
 }
 
-func (p printer) eventView(e *eventpb.Event) eventView {
+func (p printer) eventView(e *clusterpb.Event) eventView {
 	message := e.Message
 	if e.Shard != nil { // after a split or merge, the directory has another shard for the event's range
 		message = rangeIDs.ReplaceAllStringFunc(message, func(id string) string {
@@ -189,7 +188,7 @@ func (p printer) eventView(e *eventpb.Event) eventView {
 	}
 }
 
-func (p printer) events(events []*eventpb.Event) error {
+func (p printer) events(events []*clusterpb.Event) error {
 	var rows [][]string
 	for _, e := range events {
 		v := p.eventView(e)
@@ -205,7 +204,7 @@ func (p printer) events(events []*eventpb.Event) error {
 		} else if v.Range != 0 {
 			subject = fmt.Sprintf("r%d", v.Range)
 		}
-		if v.Peer != 0 && e.Kind == eventpb.Kind_KIND_LEADER_CHANGED {
+		if v.Peer != 0 && e.Kind == clusterpb.Kind_KIND_LEADER_CHANGED {
 			cause, _, _ := strings.Cut(detail, ": ") // the message has the form "CAUSE: EVIDENCE"
 			detail = cause + " from " + p.nodes.name(v.Peer) + detail[len(cause):]
 		}

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
@@ -211,11 +210,11 @@ func (f *shardNode) ListShards(
 func (f *shardNode) ListEvents(
 	_ context.Context, req *clusterpb.ListEventsRequest,
 ) (*clusterpb.ListEventsResponse, error) {
-	resp := &clusterpb.ListEventsResponse{Events: []*eventpb.Event{
+	resp := &clusterpb.ListEventsResponse{Events: []*clusterpb.Event{
 		{
 			NodeId:     2,
 			UnixMicros: 18e14,
-			Kind:       eventpb.Kind_KIND_LEADER_CHANGED,
+			Kind:       clusterpb.Kind_KIND_LEADER_CHANGED,
 			Group:      req.Filter.Group,
 			Shard:      new(uint32),
 			Epoch:      7,

@@ -19,8 +19,8 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/recovery"
@@ -128,7 +128,7 @@ lost nodes are down, and that they stay down.`,
 // nodes that it knows.
 type surveyor struct {
 	lost    []uint64
-	surveys []*recoverypb.Survey
+	surveys []*clusterpb.Survey
 	failed  map[uint64]error // why a node could not be surveyed
 	relayed bool             // the node at --host forwards the requests to the other nodes
 }
@@ -146,10 +146,10 @@ func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) e
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	stream, err := recoverypb.NewRecoveryClient(conn).Survey(ctx, &recoverypb.SurveyRequest{Address: address})
-	result := &recoverypb.Survey{}
+	stream, err := clusterpb.NewRecoveryClient(conn).Survey(ctx, &clusterpb.SurveyRequest{Address: address})
+	result := &clusterpb.Survey{}
 	for err == nil {
-		var resp *recoverypb.SurveyResponse
+		var resp *clusterpb.SurveyResponse
 		if resp, err = stream.Recv(); err == nil {
 			proto.Merge(result, resp.Part)
 		}
@@ -173,7 +173,7 @@ func (s *surveyor) names() *nodeDirectory {
 }
 
 func (s *surveyor) hasSurveyed(node uint64) bool {
-	return slices.ContainsFunc(s.surveys, func(x *recoverypb.Survey) bool { return x.NodeId == node })
+	return slices.ContainsFunc(s.surveys, func(x *clusterpb.Survey) bool { return x.NodeId == node })
 }
 
 // surveyKnown surveys every node that a survey mentions, until it finds no new nodes.
@@ -228,7 +228,7 @@ func (s *surveyor) surveyOther(ctx context.Context, host *hostFlag, address stri
 	return err
 }
 
-func (s *surveyor) plan() (*recoverypb.Plan, error) {
+func (s *surveyor) plan() (*clusterpb.Plan, error) {
 	lost := make([]base.NodeID, len(s.lost))
 	for i, id := range s.lost {
 		lost[i] = base.NodeID(id)
@@ -272,7 +272,7 @@ type stepView struct {
 	Loss       string         `json:"loss,omitempty"`
 }
 
-func (p printer) plan(plan *recoverypb.Plan) error {
+func (p printer) plan(plan *clusterpb.Plan) error {
 	views := []stepView{}
 	rows := [][]string{{"RANGE", "KEYSPACE", "START", "END", "RECOVER ON", "SURVIVORS", "INDEX", "LAST WRITE"}}
 	var candidates [][]string
@@ -314,7 +314,7 @@ func (p printer) plan(plan *recoverypb.Plan) error {
 }
 
 // planNodes returns the nodes whose stores a plan changes.
-func planNodes(plan *recoverypb.Plan) (nodes []uint64) {
+func planNodes(plan *clusterpb.Plan) (nodes []uint64) {
 	for _, s := range plan.Steps {
 		if !slices.Contains(nodes, s.NodeId) {
 			nodes = append(nodes, s.NodeId)
@@ -324,7 +324,7 @@ func planNodes(plan *recoverypb.Plan) (nodes []uint64) {
 	return nodes
 }
 
-func writePlan(notices io.Writer, path string, plan *recoverypb.Plan, names *nodeDirectory) error {
+func writePlan(notices io.Writer, path string, plan *clusterpb.Plan, names *nodeDirectory) error {
 	raw, err := protojson.MarshalOptions{Multiline: true}.Marshal(plan)
 	if err != nil {
 		return err
@@ -342,7 +342,7 @@ func writePlan(notices io.Writer, path string, plan *recoverypb.Plan, names *nod
 	fmt.Fprintf(&b, "  1. stop the node\n  2. cairn recover apply %s --store DIR\n  3. start the node\n", path)
 	b.WriteString(
 		"If none refuses the plan, do the same on any other survivor, so that it refuses the lost nodes too.\n")
-	emptiesIndex := func(s *recoverypb.Step) bool {
+	emptiesIndex := func(s *clusterpb.Step) bool {
 		return s.Source == nil && s.Descriptor_.KeyspaceId == uint64(base.KeyspaceMeta)
 	}
 	if slices.ContainsFunc(plan.Steps, emptiesIndex) {
@@ -380,7 +380,7 @@ If the command is interrupted, run it again.`,
 		if err != nil {
 			return err
 		}
-		plan := &recoverypb.Plan{}
+		plan := &clusterpb.Plan{}
 		if err := protojson.Unmarshal(raw, plan); err != nil {
 			return fmt.Errorf("%s is not a recovery plan: %w", args[0], err)
 		}

@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -17,7 +17,7 @@ type survivorView struct {
 	Position string `json:"position"` // EPOCH:OFFSET, unknown or incomplete; empty for a witness
 }
 
-func toSurvivorViews(s *recoverypb.Step) (views []survivorView) {
+func toSurvivorViews(s *clusterpb.Step) (views []survivorView) {
 	for _, c := range s.Candidates {
 		v := survivorView{Node: c.NodeId, Kind: "copy", InSync: c.InSync}
 		if c.Kind != desc.Copy {
@@ -42,7 +42,7 @@ func positionString(p *metapb.ShardPosition) string {
 }
 
 // describeLoss describes the writes that a shard loses. It never says "none", which no survivor can know.
-func describeLoss(s *recoverypb.Step) string {
+func describeLoss(s *clusterpb.Step) string {
 	switch held := s.Source.GetCopy(); {
 	case s.Descriptor_.Shard.Dataless:
 		return "the shard has no data"

@@ -19,7 +19,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/cairndb/cairn/allocator"
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/node/events"
@@ -48,11 +48,11 @@ type passView struct {
 // replay reads those records of a bundle that fall into a period of time.
 type replay struct {
 	bundle fs.FS
-	filter *eventpb.Filter // its SinceUnixMicros is the start of the period
-	until  int64           // the end of the period, in Unix microseconds
+	filter *clusterpb.Filter // its SinceUnixMicros is the start of the period
+	until  int64             // the end of the period, in Unix microseconds
 	out    printer
 
-	events []*eventpb.Event
+	events []*clusterpb.Event
 	view   replayView
 }
 
@@ -75,10 +75,10 @@ apply only to events. No cluster is needed.`,
 	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "cover the `DURATION` that precedes --until")
 	until := c.Flags().String("until", "",
 		"end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
-	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *eventpb.Event) string {
+	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *clusterpb.Event) string {
 		return nodes.name(e.NodeId)
 	}))
-	completeFlag(c, "range", bundleCompleter(func(_ *nodeDirectory, e *eventpb.Event) string {
+	completeFlag(c, "range", bundleCompleter(func(_ *nodeDirectory, e *clusterpb.Event) string {
 		return fmt.Sprintf("r%d", e.RangeId)
 	}))
 	output := addOutputFlag(c)
@@ -119,12 +119,12 @@ apply only to events. No cluster is needed.`,
 
 // bundleCompleter returns a completion that opens the bundle given on the command line, and offers the result of name
 // for each of its events.
-func bundleCompleter(name func(*nodeDirectory, *eventpb.Event) string) cobra.CompletionFunc {
+func bundleCompleter(name func(*nodeDirectory, *clusterpb.Event) string) cobra.CompletionFunc {
 	return func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		names := map[string]bool{}
 		if bundle, m, err := openBundle(strings.Join(args, " ")); err == nil {
 			defer func() { _ = bundle.Close() }()
-			r, nodes := replay{bundle: bundle, filter: &eventpb.Filter{}, until: math.MaxInt64}, m.directory()
+			r, nodes := replay{bundle: bundle, filter: &clusterpb.Filter{}, until: math.MaxInt64}, m.directory()
 			for _, n := range m.Nodes {
 				_ = r.readEvents(path.Join(n.dir(), eventsFile)) // complete what is readable
 			}
@@ -182,7 +182,7 @@ func (r *replay) read(n manifestNode) {
 func (r *replay) readEvents(file string) error {
 	text, err := fs.ReadFile(r.bundle, file)
 	for line := range bytes.Lines(text) {
-		e := new(eventpb.Event)
+		e := new(clusterpb.Event)
 		if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(line, e); err != nil {
 			return err
 		}
@@ -229,7 +229,7 @@ func (r *replay) describe(decisions []allocator.Decision) []string {
 }
 
 func (r *replay) print() error {
-	slices.SortStableFunc(r.events, func(a, b *eventpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
+	slices.SortStableFunc(r.events, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
 	slices.SortStableFunc(r.view.Passes, func(a, b passView) int { return cmp.Compare(a.Time, b.Time) })
 	var text bytes.Buffer
 	table := printer{writer: &text, nodes: r.out.nodes}

@@ -11,7 +11,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -150,14 +149,14 @@ partitioned group, it prints the split or merge that created the shard, and whet
 		if err != nil {
 			return err
 		}
-		filter := &eventpb.Filter{
+		filter := &clusterpb.Filter{
 			Group:           group,
 			Shard:           &n,
 			SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros(),
 		}
-		for k := range eventpb.Kind_name {
+		for k := range clusterpb.Kind_name {
 			// Omit the routine events of moves and backups, which would displace all other events.
-			if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT && kind != eventpb.Kind_KIND_BACKUP {
+			if kind := clusterpb.Kind(k); kind != clusterpb.Kind_KIND_PLACEMENT && kind != clusterpb.Kind_KIND_BACKUP {
 				filter.Kinds = append(filter.Kinds, kind)
 			}
 		}

@@ -12,13 +12,11 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/maintenance"
 )
@@ -192,7 +190,7 @@ func (h *hostFlag) localSnapshot(ctx context.Context, w io.Writer) error {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	stream, err := recoverypb.NewRecoveryClient(conn).Snapshot(ctx, &recoverypb.SnapshotRequest{})
+	stream, err := clusterpb.NewRecoveryClient(conn).Snapshot(ctx, &clusterpb.SnapshotRequest{})
 	return h.receive(w, stream, err, func() ([]byte, error) {
 		resp, err := stream.Recv()
 		return resp.GetChunk(), err

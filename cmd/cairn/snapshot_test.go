@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 )
 
@@ -42,20 +42,20 @@ func partialSnapshot(t *testing.T) string {
 	path := filepath.Join(t.TempDir(), "n1.snap")
 	m, n := []byte("m"), []byte("n")
 	err := writeSnapshot(path, func(f *os.File) error {
-		w, err := archive.NewWriter(f, &archivepb.Beginning{OnlyNode: 1})
+		w, err := archive.NewWriter(f, &kvpb.Beginning{OnlyNode: 1})
 		if err != nil {
 			return err
 		}
-		for _, k := range []*archivepb.Keyspace{
+		for _, k := range []*kvpb.Keyspace{
 			{
 				Name:       "default",
 				Single:     true,
 				KeyspaceId: uint64(base.KeyspaceDefault),
 				Revision:   1,
-				Replicas:   []*archivepb.ReplicaCopy{{End: m}, {Start: m}},
+				Replicas:   []*kvpb.ReplicaCopy{{End: m}, {Start: m}},
 			},
-			{Name: "gap", KeyspaceId: 107, Revision: 1 << 60, Replicas: []*archivepb.ReplicaCopy{{End: m}, {Start: n}}},
-			{Name: "tail", KeyspaceId: 108, Revision: 1, Replicas: []*archivepb.ReplicaCopy{{End: m}}},
+			{Name: "gap", KeyspaceId: 107, Revision: 1 << 60, Replicas: []*kvpb.ReplicaCopy{{End: m}, {Start: n}}},
+			{Name: "tail", KeyspaceId: 108, Revision: 1, Replicas: []*kvpb.ReplicaCopy{{End: m}}},
 			{Name: "none", KeyspaceId: 109, Revision: 1},
 		} {
 			err = errors.Join(err, w.Keyspace(k), w.EndKeyspace(-1))

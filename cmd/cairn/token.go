@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
-	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
@@ -34,10 +34,10 @@ when it expires, when it is revoked, and by default when any node is removed.`,
 
 // runWithTrust is like runWithClient, for the service Trust.
 func runWithTrust(
-	c *cobra.Command, e env, f func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error,
+	c *cobra.Command, e env, f func(ctx context.Context, cl clusterpb.TrustClient, args []string, out printer) error,
 ) {
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		return f(ctx, trustpb.NewTrustClient(conn), args, out)
+		return f(ctx, clusterpb.NewTrustClient(conn), args, out)
 	}
 	runWithConn(c, e, changeTimeout, action)
 }
@@ -63,8 +63,8 @@ nodes counted by --bootstrap-expect or listed in --join, and expires one hour af
 	c.MarkFlagsMutuallyExclusive("bootstrap", "survive-removals")
 	c.MarkFlagsMutuallyExclusive("bootstrap", "ttl")
 	c.MarkFlagsMutuallyExclusive("bootstrap", "uses")
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.CreateToken(ctx, &trustpb.CreateTokenRequest{
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.CreateToken(ctx, &clusterpb.CreateTokenRequest{
 			TtlMicros:        ttl.Microseconds(),
 			Uses:             *uses,
 			SurvivesRemovals: *survives,
@@ -102,8 +102,8 @@ func newTokenLs(e env) *cobra.Command {
 		Example: `  cairn token ls`,
 		Args:    cobra.NoArgs,
 	}
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.ListTokens(ctx, &trustpb.ListTokensRequest{})
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.ListTokens(ctx, &clusterpb.ListTokensRequest{})
 		if err != nil {
 			return err
 		}
@@ -127,18 +127,18 @@ func newTokenRevoke(e env) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 	}
 	c.ValidArgsFunction = connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (ids []string, err error) {
-		resp, err := trustpb.NewTrustClient(conn).ListTokens(ctx, &trustpb.ListTokensRequest{})
+		resp, err := clusterpb.NewTrustClient(conn).ListTokens(ctx, &clusterpb.ListTokensRequest{})
 		for _, t := range resp.GetTokens() {
 			ids = append(ids, t.Id+"\texpires "+formatExpiry(t.ExpiresUnixMicros))
 		}
 		return ids, err
 	})
-	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error {
+	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, args []string, out printer) error {
 		id := args[0]
 		if t, err := pki.ParseToken(id); err == nil {
 			id = t.ID
 		}
-		if _, err := cl.RevokeToken(ctx, &trustpb.RevokeTokenRequest{Id: id}); err != nil {
+		if _, err := cl.RevokeToken(ctx, &clusterpb.RevokeTokenRequest{Id: id}); err != nil {
 			return err
 		}
 		return out.value(map[string]string{"revoked": id}, "revoked token %s\n", id)
@@ -155,7 +155,7 @@ type tokenView struct {
 	Expires string `json:"expires"`
 }
 
-func toTokenView(t *trustpb.TokenRecord) tokenView {
+func toTokenView(t *clusterpb.TokenRecord) tokenView {
 	return tokenView{ID: t.Id, Uses: t.Uses, Used: len(t.UsedBy), Expires: formatExpiry(t.ExpiresUnixMicros)}
 }
 

@@ -13,9 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/authn"
@@ -82,8 +80,8 @@ from your own CA, use cairn user grant.`,
 		if err := pki.CheckUser(args[0]); err != nil {
 			return &usageError{[]error{err}}
 		}
-		grant := &accesspb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}
-		if _, err := accesspb.NewUsersClient(conn).GrantRole(ctx, grant); err != nil {
+		grant := &clusterpb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}
+		if _, err := clusterpb.NewUsersClient(conn).GrantRole(ctx, grant); err != nil {
 			return err
 		}
 		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
@@ -110,9 +108,9 @@ user's previous one.`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}
 	role, keyspace := addRoleFlags(c, e)
-	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
-		isNew := noUserMatches(ctx, cl, func(u *accesspb.UserInfo) bool { return u.Name == user })
-		_, err := cl.GrantRole(ctx, &accesspb.GrantRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
+	runWithUsers(c, e, func(ctx context.Context, cl clusterpb.UsersClient, user string) error {
+		isNew := noUserMatches(ctx, cl, func(u *clusterpb.UserInfo) bool { return u.Name == user })
+		_, err := cl.GrantRole(ctx, &clusterpb.GrantRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
 		if err == nil && isNew {
 			fmt.Fprintf(e.err, "created user %s; if it needs a certificate, run cairn cert create %[1]s --out DIR\n",
 				user)
@@ -124,8 +122,8 @@ user's previous one.`,
 
 // noUserMatches reports whether no user matches. If the users cannot be listed, it returns false, because callers use
 // the result only to print a hint.
-func noUserMatches(ctx context.Context, cl accesspb.UsersClient, match func(*accesspb.UserInfo) bool) bool {
-	resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
+func noUserMatches(ctx context.Context, cl clusterpb.UsersClient, match func(*clusterpb.UserInfo) bool) bool {
+	resp, err := cl.ListUsers(ctx, &clusterpb.ListUsersRequest{})
 	return err == nil && !slices.ContainsFunc(resp.Users, match)
 }
 
@@ -139,8 +137,8 @@ again.`,
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}
 	role, keyspace := addRoleFlags(c, e)
-	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
-		_, err := cl.RevokeRole(ctx, &accesspb.RevokeRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
+	runWithUsers(c, e, func(ctx context.Context, cl clusterpb.UsersClient, user string) error {
+		_, err := cl.RevokeRole(ctx, &clusterpb.RevokeRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
 		return err
 	})
 	return c
@@ -172,14 +170,14 @@ and nothing else is limited.`, auth.DefaultStreams, auth.DefaultWatches),
 		}
 		return nil
 	}
-	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
-		limits := &accesspb.Limits{
+	runWithUsers(c, e, func(ctx context.Context, cl clusterpb.UsersClient, user string) error {
+		limits := &clusterpb.Limits{
 			RequestsPerSecond: given("requests"),
 			BytesPerSecond:    given("bytes"),
 			Streams:           given("streams"),
 			Watches:           given("watches"),
 		}
-		_, err := cl.SetLimits(ctx, &accesspb.SetLimitsRequest{User: user, Keyspace: *keyspace, Limits: limits})
+		_, err := cl.SetLimits(ctx, &clusterpb.SetLimitsRequest{User: user, Keyspace: *keyspace, Limits: limits})
 		return err
 	})
 	return c
@@ -188,20 +186,20 @@ and nothing else is limited.`, auth.DefaultStreams, auth.DefaultWatches),
 // runWithUsers makes a command call change, and then print the user's roles and limits. The user is the command's
 // argument, or "" if there is none.
 func runWithUsers(
-	c *cobra.Command, e env, change func(ctx context.Context, cl accesspb.UsersClient, user string) error,
+	c *cobra.Command, e env, change func(ctx context.Context, cl clusterpb.UsersClient, user string) error,
 ) {
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		cl, user := accesspb.NewUsersClient(conn), strings.Join(args, "")
+		cl, user := clusterpb.NewUsersClient(conn), strings.Join(args, "")
 		if err := change(ctx, cl, user); err != nil {
 			return err
 		}
-		resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
+		resp, err := cl.ListUsers(ctx, &clusterpb.ListUsersRequest{})
 		if status.Code(err) == codes.PermissionDenied {
 			return out.value([]userView{}, "done: you are no longer an admin\n")
 		} else if err != nil {
 			return err
 		}
-		return out.users(slices.DeleteFunc(resp.Users, func(u *accesspb.UserInfo) bool { return u.Name != user }))
+		return out.users(slices.DeleteFunc(resp.Users, func(u *clusterpb.UserInfo) bool { return u.Name != user }))
 	}
 	runWithConn(c, e, changeTimeout, action)
 }
@@ -216,12 +214,12 @@ is interrupted, run it again.`,
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
-		revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
+		all := &clusterpb.RevokeCertificatesRequest{Which: &clusterpb.RevokeCertificatesRequest_User{User: args[0]}}
+		revoked, err := clusterpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
 		if err != nil {
 			return err
 		}
-		removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
+		removed, err := clusterpb.NewUsersClient(conn).RemoveUser(ctx, &clusterpb.RemoveUserRequest{User: args[0]})
 		if err != nil {
 			return err
 		}
@@ -250,7 +248,7 @@ func newUserLs(e env) *cobra.Command {
 		Args: cobra.NoArgs,
 	}
 	runWithConn(c, e, statusTimeout, func(ctx context.Context, conn *grpc.ClientConn, _ []string, out printer) error {
-		resp, err := accesspb.NewUsersClient(conn).ListUsers(ctx, &accesspb.ListUsersRequest{})
+		resp, err := clusterpb.NewUsersClient(conn).ListUsers(ctx, &clusterpb.ListUsersRequest{})
 		if err != nil {
 			return err
 		}
@@ -261,7 +259,7 @@ func newUserLs(e env) *cobra.Command {
 
 func completeUsers(e env) cobra.CompletionFunc {
 	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (names []string, err error) {
-		resp, err := accesspb.NewUsersClient(conn).ListUsers(ctx, &accesspb.ListUsersRequest{})
+		resp, err := clusterpb.NewUsersClient(conn).ListUsers(ctx, &clusterpb.ListUsersRequest{})
 		for _, u := range resp.GetUsers() {
 			if u.Name != "" && !slices.Contains(names, u.Name) {
 				names = append(names, u.Name)
@@ -281,7 +279,7 @@ type userView struct {
 	Limits   map[string]uint64 `json:"limits"` // the keys are the flag names of cairn user limit
 }
 
-func (p printer) users(users []*accesspb.UserInfo) error {
+func (p printer) users(users []*clusterpb.UserInfo) error {
 	views, rows := []userView{}, [][]string{{"USER", "KEYSPACE", "ROLES", "PASSWORD", "LIMITS"}}
 	for _, u := range users {
 		l := u.Limits

@@ -18,7 +18,6 @@ import (
 
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/freeport"
@@ -228,11 +227,11 @@ func (c *cluster) awaitWhy(text string) {
 }
 
 // awaitEvent waits until any node has stored an event whose message contains a text.
-func (c *cluster) awaitEvent(kind eventpb.Kind, text string) {
+func (c *cluster) awaitEvent(kind clusterpb.Kind, text string) {
 	c.t.Helper()
 	c.await(fmt.Sprintf("there is an event %s with %q", kind, text), func() bool {
 		resp, _ := c.admin().ListEvents(c.ctx, &clusterpb.ListEventsRequest{})
-		return slices.ContainsFunc(resp.GetEvents(), func(e *eventpb.Event) bool {
+		return slices.ContainsFunc(resp.GetEvents(), func(e *clusterpb.Event) bool {
 			return e.Kind == kind && strings.Contains(e.Message, text)
 		})
 	})

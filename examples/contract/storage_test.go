@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/shard"
@@ -88,7 +87,7 @@ func TestFailedLeaderGivesUpItsEpoch(t *testing.T) {
 		f.report = func(s *shard.Status) { s.Failure = "server crashed" }
 	}).latest
 	led.Notify()
-	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "server crashed")
+	d.awaitEvent(clusterpb.Kind_KIND_REFUSED, "server crashed")
 	d.await("another copy leads", func() bool { return d.shard().ShardLeader.NodeId != leader.id })
 	if led.Leads != nil && led.Leads() {
 		t.Error("the failed copy may still serve")
@@ -114,7 +113,7 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 		Keyspace: group, Policy: &metapb.PolicyRecord{Generation: 1, Placement: &metapb.PlacementPolicy{Replicas: 4}},
 	})
 	d.check(err)
-	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "tablespace is missing")
+	d.awaitEvent(clusterpb.Kind_KIND_REFUSED, "tablespace is missing")
 	// Check the explanation at once, because a new scheduler would not know of the refusal.
 	d.awaitWhy("refused the copy: tablespace is missing")
 	d.awaitSpares(refuser.Load())
@@ -154,7 +153,7 @@ func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
 		f.with(func(f *faults) { f.report = nil })
 	}
 	d.awaitSpares(followers[1])
-	d.awaitEvent(eventpb.Kind_KIND_COPY_DELETED, "")
+	d.awaitEvent(clusterpb.Kind_KIND_COPY_DELETED, "")
 }
 
 func TestPausedShardKeepsItsLeader(t *testing.T) {
@@ -196,8 +195,8 @@ func TestLostMajorityWaitsForOperator(t *testing.T) {
 	_, err := d.admin().ChangeShard(d.ctx, accept)
 	d.check(err)
 	d.expect("first")
-	d.awaitEvent(eventpb.Kind_KIND_POSSIBLE_LOSS, "an operator accepted")
-	d.awaitEvent(eventpb.Kind_KIND_COPY_LOST, "")
+	d.awaitEvent(clusterpb.Kind_KIND_POSSIBLE_LOSS, "an operator accepted")
+	d.awaitEvent(clusterpb.Kind_KIND_COPY_LOST, "")
 	d.awaitReplicated()
 }
 
@@ -208,7 +207,7 @@ func TestAsyncFailoverReportsPossibleLoss(t *testing.T) {
 		t.Error("the storage does not know that its group is async")
 	}
 	d.kill(leader)
-	d.awaitEvent(eventpb.Kind_KIND_POSSIBLE_LOSS, "asynchronous replication")
+	d.awaitEvent(clusterpb.Kind_KIND_POSSIBLE_LOSS, "asynchronous replication")
 }
 
 func TestOnlyClaimedDataIsDeleted(t *testing.T) {
@@ -224,8 +223,8 @@ func TestOnlyClaimedDataIsDeleted(t *testing.T) {
 	d.awaitSpares(n)
 	d.kill(n)
 	d.start(n)
-	d.awaitEvent(eventpb.Kind_KIND_COPY_UNKNOWN, "")
-	d.awaitEvent(eventpb.Kind_KIND_COPY_DELETED, "")
+	d.awaitEvent(clusterpb.Kind_KIND_COPY_UNKNOWN, "")
+	d.awaitEvent(clusterpb.Kind_KIND_COPY_DELETED, "")
 	if left, err := d.storages[n].Status(d.ctx); err != nil || len(left) != 1 || left[0].ID != unknown {
 		t.Errorf("got copies %+v and error %v, want only shard %d", left, err, unknown)
 	}

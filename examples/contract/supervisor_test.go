@@ -6,7 +6,6 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/shard"
 )
@@ -46,7 +45,7 @@ func TestOnlyForcedTransferBecomesFailover(t *testing.T) {
 	ctx, cancel := context.WithCancel(d.ctx)
 	defer cancel()
 	go d.admin().TransferRange(ctx, &clusterpb.TransferRangeRequest{RangeId: id, ToNode: follower.id})
-	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "cannot hand over")
+	d.awaitEvent(clusterpb.Kind_KIND_REFUSED, "cannot hand over")
 	cancel()
 	d.expect("first")
 	if got := d.shard().ShardLeader.NodeId; got != leader.id {

@@ -9,9 +9,8 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 )
 
@@ -26,19 +25,19 @@ func (s *script) add(format string, args ...any) error {
 // visitor appends everything in a file to the script.
 func (s *script) visitor() *Visitor {
 	return &Visitor{
-		Beginning: func(b *archivepb.Beginning) error { return s.add("cluster %d", b.ClusterId) },
-		Keyspace:  func(k *archivepb.Keyspace) error { return s.add("keyspace %s at %d", k.Name, k.Revision) },
+		Beginning: func(b *kvpb.Beginning) error { return s.add("cluster %d", b.ClusterId) },
+		Keyspace:  func(k *kvpb.Keyspace) error { return s.add("keyspace %s at %d", k.Name, k.Revision) },
 		Version: func(v *Version, rec *eval.Record) error {
 			return s.add("%q %d %d %q %t", v.Key, v.Revision, rec.Create, rec.Value, rec.Tombstone)
 		},
-		Leases: func(l *archivepb.Leases) error {
+		Leases: func(l *kvpb.Leases) error {
 			for _, rec := range l.Leases {
 				_ = s.add("lease %x of %d s", uint64(rec.Id), rec.Ttl) // add never fails
 			}
 			return nil
 		},
-		KeyspaceEnd: func(e *archivepb.KeyspaceEnd) error { return s.add("compacted %d", e.Compacted) },
-		Ending:      func(e *archivepb.Ending) error { return s.add("%d keyspaces", e.Keyspaces) },
+		KeyspaceEnd: func(e *kvpb.KeyspaceEnd) error { return s.add("compacted %d", e.Compacted) },
+		Ending:      func(e *kvpb.Ending) error { return s.add("%d keyspaces", e.Keyspaces) },
 	}
 }
 
@@ -54,9 +53,9 @@ func version(key string, rev int64, value string) *Version {
 // sample writes a small file with all kinds of blocks.
 func sample(t testing.TB) []byte {
 	var buf bytes.Buffer
-	w, err := NewWriter(&buf, &archivepb.Beginning{ClusterId: 7, Writer: "test"})
+	w, err := NewWriter(&buf, &kvpb.Beginning{ClusterId: 7, Writer: "test"})
 	must(t, err)
-	must(t, w.Keyspace(&archivepb.Keyspace{Name: "default", Single: true, Revision: 9}))
+	must(t, w.Keyspace(&kvpb.Keyspace{Name: "default", Single: true, Revision: 9}))
 	must(t, w.Leases([]*kvpb.LeaseRecord{{Id: 3, Ttl: 10, GrantedRevision: 1}, {Id: -1, Ttl: 60, GrantedRevision: 2}}))
 	var e Encoder
 	for _, v := range []*Version{
@@ -69,7 +68,7 @@ func sample(t testing.TB) []byte {
 	e.Add(version("ba", 8, strings.Repeat("long", 50)))
 	must(t, w.Versions(e.Payload(), 1))
 	must(t, w.EndKeyspace(3))
-	must(t, w.Keyspace(&archivepb.Keyspace{Name: "empty", Revision: 1, KeyspaceId: 100}))
+	must(t, w.Keyspace(&kvpb.Keyspace{Name: "empty", Revision: 1, KeyspaceId: 100}))
 	must(t, w.EndKeyspace(-1))
 	must(t, w.Close())
 	return buf.Bytes()
@@ -260,7 +259,7 @@ func FuzzBlocks(f *testing.F) {
 	f.Add([]byte{1, 0, 2, 6, 0x0a, 0x01, 'd', 0x18, 0x09, 0, byte(Versions), byte(len(payload))}, payload)
 	f.Fuzz(func(t *testing.T, b, rest []byte) {
 		var file bytes.Buffer
-		w, err := NewWriter(&file, &archivepb.Beginning{})
+		w, err := NewWriter(&file, &kvpb.Beginning{})
 		must(t, err)
 		b = append(b, rest...)
 		for len(b) >= 2 {

@@ -11,19 +11,19 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/archivepb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 )
 
 // Visitor receives the contents of a file, in order. Nil functions are skipped. An error aborts the reading. Arguments
 // are only valid during the call.
 type Visitor struct {
-	Beginning   func(*archivepb.Beginning) error
-	Keyspace    func(*archivepb.Keyspace) error
+	Beginning   func(*kvpb.Beginning) error
+	Keyspace    func(*kvpb.Keyspace) error
 	Version     func(*Version, *eval.Record) error
-	Leases      func(*archivepb.Leases) error
-	KeyspaceEnd func(*archivepb.KeyspaceEnd) error
-	Ending      func(*archivepb.Ending) error
+	Leases      func(*kvpb.Leases) error
+	KeyspaceEnd func(*kvpb.KeyspaceEnd) error
+	Ending      func(*kvpb.Ending) error
 }
 
 // Summary describes a file that was read completely.
@@ -57,10 +57,10 @@ type reader struct {
 	buf     []byte
 
 	lastKind  Kind
-	keyspace  *archivepb.Keyspace
+	keyspace  *kvpb.Keyspace
 	names     map[string]bool
-	current   archivepb.KeyspaceEnd // totals of the current keyspace
-	total     archivepb.Ending
+	current   kvpb.KeyspaceEnd // totals of the current keyspace
+	total     kvpb.Ending
 	order     orderChecker
 	lastLease uint64 // ID of the previous lease; IDs must ascend
 }
@@ -147,17 +147,17 @@ func mayFollow(k, last Kind) bool {
 func (f *reader) dispatch(at int64, k Kind, payload []byte) error {
 	switch k {
 	case Beginning:
-		return decodeBlock(at, payload, &archivepb.Beginning{}, nil, f.visitor.Beginning)
+		return decodeBlock(at, payload, &kvpb.Beginning{}, nil, f.visitor.Beginning)
 	case Keyspace:
-		return decodeBlock(at, payload, &archivepb.Keyspace{}, f.beginKeyspace, f.visitor.Keyspace)
+		return decodeBlock(at, payload, &kvpb.Keyspace{}, f.beginKeyspace, f.visitor.Keyspace)
 	case Versions:
 		return f.visitVersions(at, payload)
 	case Leases:
-		return decodeBlock(at, payload, &archivepb.Leases{}, f.checkLeases, f.visitor.Leases)
+		return decodeBlock(at, payload, &kvpb.Leases{}, f.checkLeases, f.visitor.Leases)
 	case KeyspaceEnd:
-		return decodeBlock(at, payload, &archivepb.KeyspaceEnd{}, f.endKeyspace, f.visitor.KeyspaceEnd)
+		return decodeBlock(at, payload, &kvpb.KeyspaceEnd{}, f.endKeyspace, f.visitor.KeyspaceEnd)
 	}
-	return decodeBlock(at, payload, &archivepb.Ending{}, func(e *archivepb.Ending) string {
+	return decodeBlock(at, payload, &kvpb.Ending{}, func(e *kvpb.Ending) string {
 		if e.Keyspaces != f.total.Keyspaces || e.Versions != f.total.Versions || e.Leases != f.total.Leases {
 			return "wrong number of keyspaces, versions or leases"
 		}
@@ -183,7 +183,7 @@ func decodeBlock[M proto.Message](at int64, payload []byte, m M, check func(M) s
 }
 
 // beginKeyspace, endKeyspace and checkLeases are checks for decodeBlock. Each describes the problem, or returns "".
-func (f *reader) beginKeyspace(k *archivepb.Keyspace) string {
+func (f *reader) beginKeyspace(k *kvpb.Keyspace) string {
 	if f.names == nil {
 		f.names = make(map[string]bool)
 	}
@@ -191,11 +191,11 @@ func (f *reader) beginKeyspace(k *archivepb.Keyspace) string {
 		return fmt.Sprintf("invalid keyspace %q at revision %d", k.Name, k.Revision)
 	}
 	f.names[k.Name] = true
-	f.keyspace, f.current, f.order, f.lastLease = k, archivepb.KeyspaceEnd{}, orderChecker{}, 0
+	f.keyspace, f.current, f.order, f.lastLease = k, kvpb.KeyspaceEnd{}, orderChecker{}, 0
 	return ""
 }
 
-func (f *reader) endKeyspace(e *archivepb.KeyspaceEnd) string {
+func (f *reader) endKeyspace(e *kvpb.KeyspaceEnd) string {
 	switch {
 	case e.Versions != f.current.Versions || e.Leases != f.current.Leases:
 		return fmt.Sprintf("keyspace %s: wrong number of versions or leases", f.keyspace.Name)
@@ -208,7 +208,7 @@ func (f *reader) endKeyspace(e *archivepb.KeyspaceEnd) string {
 	return ""
 }
 
-func (f *reader) checkLeases(l *archivepb.Leases) string {
+func (f *reader) checkLeases(l *kvpb.Leases) string {
 	for _, rec := range l.Leases {
 		if uint64(rec.GetId()) <= f.lastLease || rec.GetTtl() < 1 {
 			return fmt.Sprintf("invalid or misplaced lease %x with a TTL of %d s", rec.GetId(), rec.GetTtl())

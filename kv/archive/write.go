@@ -10,9 +10,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Writer writes a file to a stream. The caller must write the blocks in the order of the format, and must stop after an
@@ -22,12 +21,12 @@ type Writer struct {
 	sum    hash.Hash
 	offset int64
 
-	current *archivepb.KeyspaceEnd // totals of the current keyspace
-	total   archivepb.Ending
+	current *kvpb.KeyspaceEnd // totals of the current keyspace
+	total   kvpb.Ending
 }
 
 // NewWriter starts a file.
-func NewWriter(w io.Writer, b *archivepb.Beginning) (*Writer, error) {
+func NewWriter(w io.Writer, b *kvpb.Beginning) (*Writer, error) {
 	f := &Writer{output: w, sum: sha256.New()}
 	if err := f.write([]byte(magic)); err != nil {
 		return nil, err
@@ -36,8 +35,8 @@ func NewWriter(w io.Writer, b *archivepb.Beginning) (*Writer, error) {
 }
 
 // Keyspace starts a keyspace.
-func (f *Writer) Keyspace(k *archivepb.Keyspace) error {
-	f.current = &archivepb.KeyspaceEnd{}
+func (f *Writer) Keyspace(k *kvpb.Keyspace) error {
+	f.current = &kvpb.KeyspaceEnd{}
 	return f.writeMessage(Keyspace, k)
 }
 
@@ -49,7 +48,7 @@ func (f *Writer) Versions(payload []byte, count uint64) error {
 
 func (f *Writer) Leases(leases []*kvpb.LeaseRecord) error {
 	f.current.Leases += uint64(len(leases))
-	return f.writeMessage(Leases, &archivepb.Leases{Leases: leases})
+	return f.writeMessage(Leases, &kvpb.Leases{Leases: leases})
 }
 
 // EndKeyspace ends the current keyspace.

@@ -9,9 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/eval"
 )
@@ -27,8 +26,8 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 		leases     = make(map[int64]bool)
 	)
 	_, err := archive.Read(r, &archive.Visitor{
-		Beginning: func(b *archivepb.Beginning) error { node = b.OnlyNode; return nil },
-		Keyspace: func(k *archivepb.Keyspace) error {
+		Beginning: func(b *kvpb.Beginning) error { node = b.OnlyNode; return nil },
+		Keyspace: func(k *kvpb.Keyspace) error {
 			if names, inKeyspace = append(names, k.Name), k.Name == keyspace; inKeyspace {
 				if node != 0 && len(k.Replicas) == 0 {
 					return fmt.Errorf("the snapshot was read only from n%d, which had no replica of the keyspace %s",
@@ -38,7 +37,7 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 			}
 			return nil
 		},
-		Leases: func(block *archivepb.Leases) error {
+		Leases: func(block *kvpb.Leases) error {
 			for _, l := range block.Leases {
 				if inKeyspace && !l.Ending {
 					d.leases, leases[l.Id] = append(d.leases, &kvpb.LeaseRecord{Id: l.Id, Ttl: l.Ttl}), true
@@ -61,7 +60,7 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 			d.versions = append(d.versions, cloned)
 			return nil
 		},
-		KeyspaceEnd: func(e *archivepb.KeyspaceEnd) error {
+		KeyspaceEnd: func(e *kvpb.KeyspaceEnd) error {
 			if inKeyspace {
 				d.compacted = base.Revision(e.Compacted)
 			}
@@ -79,7 +78,7 @@ func (d *Data) WriteCairn(w io.Writer, writer string, now time.Time) error {
 	// The revisions of a sharded keyspace are the microseconds since the cluster was created. Backdate the creation, so
 	// that the imported revisions are not ahead of the clock if the keyspace is sharded later.
 	created := now.UnixMicro() - int64(d.Revision)
-	f, err := archive.NewWriter(w, &archivepb.Beginning{
+	f, err := archive.NewWriter(w, &kvpb.Beginning{
 		Writer:                   writer,
 		ClusterCreatedUnixMicros: created,
 		TakenUnixMicros:          now.UnixMicro(),
@@ -87,7 +86,7 @@ func (d *Data) WriteCairn(w io.Writer, writer string, now time.Time) error {
 	if err != nil {
 		return err
 	}
-	space := &archivepb.Keyspace{
+	space := &kvpb.Keyspace{
 		Name:       base.KeyspaceDefault.String(),
 		KeyspaceId: uint64(base.KeyspaceDefault),
 		Single:     true,

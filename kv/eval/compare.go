@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Touch returns a comparison that is always true and reads nothing. Its only effect is that the transaction counts as

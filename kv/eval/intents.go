@@ -7,7 +7,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // This file decides which transactions may have intents in a range at the same time (RFC 33).

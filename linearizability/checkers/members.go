@@ -6,11 +6,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // Members checks node records and the responses of nodes:
@@ -37,7 +37,7 @@ func Members() linearizability.Checker {
 					if !resp.Remembered { // a response from the node's cache may be outdated
 						m.addNodes(op, resp)
 					}
-				case *askpb.AskResponse:
+				case *historypb.AskResponse:
 					m.addAnswer(op, resp)
 				}
 			}
@@ -173,7 +173,7 @@ func (m *members) checkSuccessor(
 }
 
 // addAnswer adds the response of a process.
-func (m *members) addAnswer(op *linearizability.Op, resp *askpb.AskResponse) {
+func (m *members) addAnswer(op *linearizability.Op, resp *historypb.AskResponse) {
 	name := processName{resp.NodeId, resp.Incarnation}
 	if resp.Fenced {
 		m.fenced[name] = append(m.fenced[name], op)

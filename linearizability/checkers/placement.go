@@ -8,11 +8,11 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // Placement checks what the range index (the meta ranges) and the nodes report about ranges:
@@ -36,8 +36,8 @@ func Placement() linearizability.Checker {
 				switch resp := op.Response.(type) {
 				case *clusterpb.ListRangesResponse:
 					p.addRanges(op, resp)
-				case *askpb.AskResponse:
-					p.addAnswer(op, op.Request.(*askpb.AskRequest), resp)
+				case *historypb.AskResponse:
+					p.addAnswer(op, op.Request.(*historypb.AskRequest), resp)
 				}
 			}
 			return p.found
@@ -131,7 +131,7 @@ func samePlacement(a, b *metapb.RangeDescriptor) bool {
 		})
 }
 
-func (p *placementFacts) addAnswer(op *linearizability.Op, req *askpb.AskRequest, resp *askpb.AskResponse) {
+func (p *placementFacts) addAnswer(op *linearizability.Op, req *historypb.AskRequest, resp *historypb.AskResponse) {
 	if op.Final && !resp.Served {
 		p.add(fmt.Sprintf("at the end %s has a replica of %s in the index, but does not serve %q: %s",
 			base.NodeID(resp.NodeId), base.RangeID(req.RangeId), req.Key, resp.Refusal), op)

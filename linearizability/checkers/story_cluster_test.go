@@ -4,10 +4,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // Requests of workloads that observe the cluster, for TestStories:
@@ -32,7 +32,7 @@ func watchRequest(op *linearizability.Op, f []string) bool {
 	case "index":
 		op.Request = &clusterpb.ListRangesRequest{}
 	case "ask":
-		op.Request = &askpb.AskRequest{
+		op.Request = &historypb.AskRequest{
 			Key:          []byte(f[1]),
 			KeyspaceId:   watchedKeyspace,
 			Serializable: !slices.Contains(f, "fresh"),
@@ -61,9 +61,9 @@ func watchAnswer(op *linearizability.Op, f []string) bool {
 			resp.Ranges = append(resp.Ranges, &clusterpb.IndexedRange{Keyspace: "k", Descriptor_: storyRange(word)})
 		}
 		op.Response = resp
-	case *askpb.AskRequest:
+	case *historypb.AskRequest:
 		node, inc, _ := strings.Cut(f[1], ".")
-		resp := &askpb.AskResponse{
+		resp := &historypb.AskResponse{
 			NodeId:      uint64(number(node)),
 			Incarnation: uint64(number(inc)),
 			Served:      f[0] == "served",

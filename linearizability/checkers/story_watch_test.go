@@ -9,8 +9,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // Watches and leases, for TestStories:
@@ -32,7 +32,7 @@ func followRequest(op *linearizability.Op, f []string) bool {
 	if f[0] != "watch" {
 		return false
 	}
-	req := &followpb.FollowRequest{Key: []byte(f[1])}
+	req := &historypb.WatchRequest{Key: []byte(f[1])}
 	for i, word := range f[2:] {
 		name, value, _ := strings.Cut(word, "=")
 		switch name {
@@ -62,7 +62,7 @@ func followRequest(op *linearizability.Op, f []string) bool {
 }
 
 func followAnswer(op *linearizability.Op, words []string) bool {
-	req, ok := op.Request.(*followpb.FollowRequest)
+	req, ok := op.Request.(*historypb.WatchRequest)
 	if !ok {
 		return false
 	}

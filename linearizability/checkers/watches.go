@@ -12,8 +12,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // Watches compares every watch of a history with the writes. It checks these guarantees:
@@ -82,8 +82,8 @@ type seenVersion struct {
 // watchLog is a watch and the messages that it received.
 type watchLog struct {
 	op   *linearizability.Op
-	req  *followpb.FollowRequest
-	resp *followpb.FollowResponse
+	req  *historypb.WatchRequest
+	resp *historypb.WatchResponse
 	msgs []linearizability.WatchMessage
 }
 
@@ -92,7 +92,7 @@ func (w *watches) gather(h *linearizability.History) {
 	seen := map[string][]seenVersion{}
 	for _, op := range h.Ops {
 		switch req := op.Request.(type) {
-		case *followpb.FollowRequest:
+		case *historypb.WatchRequest:
 			w.addWatch(op, req)
 		case *pb.CompactionRequest:
 			w.compactions = append(w.compactions, op)
@@ -117,8 +117,8 @@ func (w *watches) gather(h *linearizability.History) {
 	w.checkSources()
 }
 
-func (w *watches) addWatch(op *linearizability.Op, req *followpb.FollowRequest) {
-	resp, ok := op.Response.(*followpb.FollowResponse)
+func (w *watches) addWatch(op *linearizability.Op, req *historypb.WatchRequest) {
+	resp, ok := op.Response.(*historypb.WatchResponse)
 	if op.Outcome != linearizability.OK || !ok {
 		return
 	}
@@ -234,7 +234,7 @@ func (w *watches) addEvent(f *watchLog, e *linearizability.WatchEvent, into map[
 func (w *watches) checkSources() {
 	for _, key := range w.keys {
 		for _, v := range w.versions[key] {
-			if _, watched := v.op.Request.(*followpb.FollowRequest); !watched {
+			if _, watched := v.op.Request.(*historypb.WatchRequest); !watched {
 				continue
 			}
 			name := keyValue{key, v.value}

@@ -10,10 +10,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/askpb"
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // stageWorkload is a workload of a stage. Its methods are safe for concurrent use.
@@ -158,7 +157,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 		op, err := c.caller.do(ctx, req, false /* final */)
 		ended := time.Now()
 		c.pool.meter.record(ended, ended.Sub(start), op.Outcome)
-		if _, watch := req.(*followpb.FollowRequest); !watch && c.pool.calls != nil {
+		if _, watch := req.(*historypb.WatchRequest); !watch && c.pool.calls != nil {
 			c.pool.calls.record(ended, ended.Sub(start), op.Outcome)
 		}
 		c.workload.ended(op)
@@ -221,7 +220,7 @@ func (c *caller) dial(ctx context.Context, options ...grpc.DialOption) (*nodeCon
 func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
 	op := c.pool.recorder.invoke(c.id, c.keyspace.id, req, final)
 	resp, err := c.execute(ctx, req)
-	if answer, ok := resp.(*askpb.AskResponse); ok && final && !answer.Served {
+	if answer, ok := resp.(*historypb.AskResponse); ok && final && !answer.Served {
 		resp, err = nil, fmt.Errorf("%w: node %d: %s", errNotServed, answer.NodeId, answer.Refusal)
 	}
 	text := ""
@@ -233,7 +232,7 @@ func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linear
 }
 
 func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message, error) {
-	if f, ok := req.(*followpb.FollowRequest); ok {
+	if f, ok := req.(*historypb.WatchRequest); ok {
 		return asMessage(c.runWatch(ctx, f))
 	}
 	if g := c.keyspace.group; g != nil {
@@ -244,7 +243,7 @@ func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message,
 
 // streamBroke reports whether a response is that of a watch with a broken stream.
 func streamBroke(resp proto.Message) bool {
-	f, ok := resp.(*followpb.FollowResponse)
+	f, ok := resp.(*historypb.WatchResponse)
 	return ok && f.Broken
 }
 

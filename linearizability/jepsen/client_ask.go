@@ -12,9 +12,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // errAnotherProcess means that the node was restarted during the request.
@@ -25,7 +25,7 @@ var errNotServed = errors.New("request refused")
 
 // askNode sends a read to the node that an AskRequest names, over a new connection, and reports whether the node served
 // the read. A refusal by the node is part of the response. Network errors are returned as errors.
-func (d dialer) askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskResponse, error) {
+func (d dialer) askNode(ctx context.Context, req *historypb.AskRequest) (*historypb.AskResponse, error) {
 	conn, err := d.dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
 	if err != nil {
 		return nil, err
@@ -36,7 +36,7 @@ func (d dialer) askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskR
 	if err != nil {
 		return nil, err
 	}
-	resp := &askpb.AskResponse{NodeId: before.NodeId, Incarnation: before.Incarnation}
+	resp := &historypb.AskResponse{NodeId: before.NodeId, Incarnation: before.Incarnation}
 	var trailer metadata.MD
 	asking := metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, req.Keyspace,
 		base.RouteHeader, fmt.Sprintf("%d.%d", req.RangeId, req.Generation))
@@ -83,7 +83,7 @@ func (c *nodeConn) callCluster(ctx context.Context, req proto.Message) (proto.Me
 		return asMessage(cluster.ListNodes(ctx, r))
 	case *clusterpb.ListRangesRequest:
 		return asMessage(cluster.ListRanges(ctx, r))
-	case *askpb.AskRequest:
+	case *historypb.AskRequest:
 		return asMessage(c.askNode(ctx, r))
 	}
 	return c.callLease(ctx, req)

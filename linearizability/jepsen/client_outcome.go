@@ -3,17 +3,15 @@ package jepsen
 import (
 	"strings"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -90,9 +88,9 @@ func isReadOnly(req proto.Message) bool {
 		return true
 	case *pb.TxnRequest:
 		return allReadOnly(r.Success) && allReadOnly(r.Failure)
-	case *clusterpb.ListNodesRequest, *clusterpb.ListRangesRequest, *askpb.AskRequest:
+	case *clusterpb.ListNodesRequest, *clusterpb.ListRangesRequest, *historypb.AskRequest:
 		return true
-	case *followpb.FollowRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
+	case *historypb.WatchRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
 		return true
 	}
 	return false

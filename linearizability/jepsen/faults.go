@@ -9,60 +9,60 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/membership"
 )
 
 // diskNemeses inject disk faults through the Faults service, which requires --unsafe-testing. A node must stop after a
 // disk error. The heal restarts it.
 func diskNemeses() []Nemesis {
-	row := func(name, about string, choose chooseNodes, d *faultpb.Disk) Nemesis {
+	row := func(name, about string, choose chooseNodes, d *nodepb.Disk) Nemesis {
 		return Nemesis{
 			Name:  name,
 			Class: diskClass,
 			About: about,
-			Begin: nodeFaults(choose, func(*base.Rand) (*faultpb.SetFaultsRequest, string) {
-				return &faultpb.SetFaultsRequest{Disk: d}, fmt.Sprint(d)
+			Begin: nodeFaults(choose, func(*base.Rand) (*nodepb.SetFaultsRequest, string) {
+				return &nodepb.SetFaultsRequest{Disk: d}, fmt.Sprint(d)
 			}),
 		}
 	}
 	return []Nemesis{
-		row("disk-stall", "a node's disk syncs hang", anyNode, &faultpb.Disk{StallSyncs: true}),
-		row("disk-stall-leader", "the leader's disk syncs hang", leader, &faultpb.Disk{StallSyncs: true}),
+		row("disk-stall", "a node's disk syncs hang", anyNode, &nodepb.Disk{StallSyncs: true}),
+		row("disk-stall-leader", "the leader's disk syncs hang", leader, &nodepb.Disk{StallSyncs: true}),
 		row("disk-slow", "each write and sync of a node takes 30 ms longer",
-			anyNode, &faultpb.Disk{SlowMicros: 30_000}),
+			anyNode, &nodepb.Disk{SlowMicros: 30_000}),
 		row("disk-slow-all", "each write and sync of every node takes 5 ms longer",
-			everyNode, &faultpb.Disk{SlowMicros: 5_000}),
-		row("disk-error-sync", "the syncs of the leader fail: it must stop", leader, &faultpb.Disk{FailSyncs: true}),
-		row("disk-error-write", "the leader's disk writes fail: it must stop", leader, &faultpb.Disk{FailWrites: true}),
-		row("disk-full", "a node's disk is full: it must stop", anyNode, &faultpb.Disk{Full: true}),
+			everyNode, &nodepb.Disk{SlowMicros: 5_000}),
+		row("disk-error-sync", "the syncs of the leader fail: it must stop", leader, &nodepb.Disk{FailSyncs: true}),
+		row("disk-error-write", "the leader's disk writes fail: it must stop", leader, &nodepb.Disk{FailWrites: true}),
+		row("disk-full", "a node's disk is full: it must stop", anyNode, &nodepb.Disk{Full: true}),
 	}
 }
 
 // clockNemeses change the clocks of nodes through the Faults service.
 func clockNemeses() []Nemesis {
-	row := func(name, about string, choose chooseNodes, draw func(r *base.Rand) *faultpb.Clock) Nemesis {
+	row := func(name, about string, choose chooseNodes, draw func(r *base.Rand) *nodepb.Clock) Nemesis {
 		return Nemesis{
 			Name:  name,
 			Class: clockClass,
 			About: about,
-			Begin: nodeFaults(choose, func(r *base.Rand) (*faultpb.SetFaultsRequest, string) {
+			Begin: nodeFaults(choose, func(r *base.Rand) (*nodepb.SetFaultsRequest, string) {
 				c := draw(r)
-				return &faultpb.SetFaultsRequest{Clock: c}, fmt.Sprint(c)
+				return &nodepb.SetFaultsRequest{Clock: c}, fmt.Sprint(c)
 			}),
 		}
 	}
-	step := func(least, most time.Duration) func(r *base.Rand) *faultpb.Clock {
-		return func(r *base.Rand) *faultpb.Clock {
+	step := func(least, most time.Duration) func(r *base.Rand) *nodepb.Clock {
+		return func(r *base.Rand) *nodepb.Clock {
 			d := int64(least) + r.Int63n(int64(most-least))
 			if r.Int63n(2) == 0 {
 				d = -d
 			}
-			return &faultpb.Clock{StepNanos: d}
+			return &nodepb.Clock{StepNanos: d}
 		}
 	}
-	drift := func(r *base.Rand) *faultpb.Clock { return &faultpb.Clock{DriftMillionths: r.Int63n(100_000) - 50_000} }
+	drift := func(r *base.Rand) *nodepb.Clock { return &nodepb.Clock{DriftMillionths: r.Int63n(100_000) - 50_000} }
 	hours := row("clock-step-hours", "a node's wall clock jumps by up to two days",
 		anyNode, step(time.Hour, 48*time.Hour))
 	hours.Needs = []Capability{Virtual} // the clock stays wrong, which would affect all later stages of a long run
@@ -75,15 +75,15 @@ func clockNemeses() []Nemesis {
 			anyNode, step(time.Minute, 10*time.Minute)),
 		hours,
 		row("clock-drift", "every clock runs up to 5 % fast or slow, the most that leases tolerate", everyNode, drift),
-		row("clock-freeze", "the leader's wall clock stops", leader, func(*base.Rand) *faultpb.Clock {
-			return &faultpb.Clock{Frozen: true}
+		row("clock-freeze", "the leader's wall clock stops", leader, func(*base.Rand) *nodepb.Clock {
+			return &nodepb.Clock{Frozen: true}
 		}),
 	}
 }
 
 // nodeFaults returns a nemesis that injects faults at the chosen nodes. The heal removes them, and restarts nodes that
 // have stopped.
-func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsRequest, string)) beginFunc {
+func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*nodepb.SetFaultsRequest, string)) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
@@ -92,7 +92,7 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsReq
 		req, what := draw(r)
 		heal := func(ctx context.Context) (err error) {
 			for _, i := range chosen {
-				if e := c.SetFaults(ctx, i, &faultpb.SetFaultsRequest{}); e != nil || endsNode(req.GetDisk()) {
+				if e := c.SetFaults(ctx, i, &nodepb.SetFaultsRequest{}); e != nil || endsNode(req.GetDisk()) {
 					// The node has stopped, is about to, or does not respond. A new process starts without faults.
 					err = errors.Join(err, c.Kill(i), c.Restart(ctx, i))
 				}
@@ -112,7 +112,7 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsReq
 }
 
 // SetFaults replaces the injected disk and clock faults of a node.
-func (c *Cluster) SetFaults(ctx context.Context, i int, req *faultpb.SetFaultsRequest) error {
+func (c *Cluster) SetFaults(ctx context.Context, i int, req *nodepb.SetFaultsRequest) error {
 	if req.Clock != nil {
 		c.clockFaults.Store(true)
 	}
@@ -124,11 +124,11 @@ func (c *Cluster) SetFaults(ctx context.Context, i int, req *faultpb.SetFaultsRe
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	_, err = faultpb.NewFaultsClient(conn).SetFaults(ctx, req)
+	_, err = nodepb.NewFaultsClient(conn).SetFaults(ctx, req)
 	return err
 }
 
 // endsNode reports whether the given disk faults force a node to exit.
-func endsNode(d *faultpb.Disk) bool {
+func endsNode(d *nodepb.Disk) bool {
 	return d.GetFailReads() || d.GetFailWrites() || d.GetFailSyncs() || d.GetFull()
 }

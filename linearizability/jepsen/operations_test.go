@@ -16,11 +16,11 @@ import (
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // fakeCluster implements the Cluster service with configured responses.
@@ -254,17 +254,17 @@ func TestAskNode(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		fake *fakeCluster
-		want *askpb.AskResponse // nil if an error is expected
+		want *historypb.AskResponse // nil if an error is expected
 	}{
-		{"served", &fakeCluster{starts: 5}, &askpb.AskResponse{NodeId: 3, Incarnation: 5, Served: true}},
+		{"served", &fakeCluster{starts: 5}, &historypb.AskResponse{NodeId: 3, Incarnation: 5, Served: true}},
 		{"fenced", &fakeCluster{starts: 5, read: fenced.Err()},
-			&askpb.AskResponse{NodeId: 3, Incarnation: 5, Fenced: true, Refusal: "n3 was removed"}},
+			&historypb.AskResponse{NodeId: 3, Incarnation: 5, Fenced: true, Refusal: "n3 was removed"}},
 		{"broken", &fakeCluster{starts: 5, read: status.Error(codes.Unavailable, "connection reset")}, nil},
 		{"another process", &fakeCluster{restarts: true}, nil},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cl := newFakeCluster(t, c.fake)
-			got, err := dialer{}.askNode(t.Context(), &askpb.AskRequest{
+			got, err := dialer{}.askNode(t.Context(), &historypb.AskRequest{
 				Address: cl.Nodes[1].ClientAddr, Keyspace: "k", Key: []byte("a"), RangeId: 9, Generation: 4,
 			})
 			if (err == nil) != (c.want != nil) || c.want.String() != got.String() && c.want != nil {

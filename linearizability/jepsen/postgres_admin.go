@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/shard"
 )
@@ -153,7 +152,7 @@ func (a *administrator) checkLeaders(ctx context.Context, fault string) {
 
 // checkNoFailover records a violation for each failover in the given intervals, which are relative to start.
 func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, quiet []interval) error {
-	filter := &eventpb.Filter{Group: groupName, Kinds: []eventpb.Kind{eventpb.Kind_KIND_LEADER_CHANGED}}
+	filter := &clusterpb.Filter{Group: groupName, Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_LEADER_CHANGED}}
 	var resp *clusterpb.ListEventsResponse
 	err := a.cluster.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
 		resp, err = cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter})

@@ -11,9 +11,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // check runs the checkers on the history of a stage. h.Ops[:carried] are operations carried over from earlier stages.
@@ -37,7 +37,7 @@ func (r *run) check(number int, works []*stageWorkload, h *linearizability.Histo
 // countWatchEvents returns the number of events of watches.
 func countWatchEvents(ops []*linearizability.Op) (n int64) {
 	for _, op := range ops {
-		if r, ok := op.Response.(*followpb.FollowResponse); ok {
+		if r, ok := op.Response.(*historypb.WatchResponse); ok {
 			n += r.Events
 		}
 	}

@@ -13,8 +13,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 	"github.com/cairndb/cairn/linearizability/models"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
@@ -72,7 +72,7 @@ func isOrdered(op *linearizability.Op) bool {
 		if r.Serializable {
 			return false
 		}
-	case *followpb.FollowRequest:
+	case *historypb.WatchRequest:
 		return false
 	}
 	return op.Outcome == linearizability.OK || op.Outcome == linearizability.Unknown && !isReadOnly(op.Request)

@@ -13,9 +13,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
@@ -132,7 +132,7 @@ func firstKey(req proto.Message) string {
 		return string(r.Key)
 	case *pb.DeleteRangeRequest:
 		return string(r.Key)
-	case *followpb.FollowRequest:
+	case *historypb.WatchRequest:
 		return string(r.Key)
 	case *pb.TxnRequest:
 		if len(r.Compare) > 0 {

@@ -13,9 +13,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // Watches use etcd's protocol directly, without a client library that resumes, sorts or filters. So the checkers see
@@ -68,7 +68,7 @@ func openStream(conn *nodeConn, ownedConn *nodeConn) (*watchStream, error) {
 
 // watch requests a watch. The client chooses the watch ID if chooseID is set, and otherwise the node does. etcd's
 // clients use both ways.
-func (s *watchStream) watch(req *followpb.FollowRequest, chooseID bool) (*activeWatch, error) {
+func (s *watchStream) watch(req *historypb.WatchRequest, chooseID bool) (*activeWatch, error) {
 	f := &activeWatch{responses: make(chan *pb.WatchResponse, readAhead), stopped: make(chan struct{})}
 	create := &pb.WatchCreateRequest{
 		Key:            req.Key,
@@ -248,8 +248,8 @@ func (x *streams) close() {
 	}
 }
 
-// runWatch executes a FollowRequest at the caller's node.
-func (c *caller) runWatch(ctx context.Context, req *followpb.FollowRequest) (*followpb.FollowResponse, error) {
+// runWatch executes a WatchRequest at the caller's node.
+func (c *caller) runWatch(ctx context.Context, req *historypb.WatchRequest) (*historypb.WatchResponse, error) {
 	var (
 		s   *watchStream
 		err error
@@ -280,7 +280,7 @@ func (pool *clientPool) recordWatch(
 	ctx context.Context,
 	s *watchStream,
 	f *activeWatch,
-	req *followpb.FollowRequest,
+	req *historypb.WatchRequest,
 	log *linearizability.WatchRecorder,
 ) error {
 	limit := time.NewTimer(pool.scaleTimeout(requestTimeout))

@@ -7,8 +7,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -48,7 +48,7 @@ func drawDamage(p *Plan, only Filter) {
 
 // damageEntry may change a bit in the first entry of a Raft frame that has a checksum. It reports whether it has.
 func (n *network) damageEntry(from, to int, frame []byte) bool {
-	var decoded rangepb.RaftFrame
+	var decoded kvpb.RaftFrame
 	if !chance(n.rand, n.links[from][to].damage) || proto.Unmarshal(frame, &decoded) != nil {
 		return false
 	}

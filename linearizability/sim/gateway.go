@@ -5,14 +5,12 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/meta/multirange"
@@ -271,7 +269,7 @@ func (g *gateway) try(c *call) {
 	here := g.process.node.id
 	c.route.Keyspace, c.route.Key = c.keyspace, c.key
 	to := c.route.Node(d, g.localReplica(id))
-	_, needsLeader := c.req.(*rangepb.QueryLeasesRequest)
+	_, needsLeader := c.req.(*kvpb.QueryLeasesRequest)
 	if !c.write && !needsLeader && c.multi.barrier == nil && g.process.store.View(id) != nil {
 		to = here
 	}

@@ -8,8 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -45,7 +45,7 @@ func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, do
 		g.readAtIndex(id, c, deadline, done)
 		return
 	}
-	if req, ok := c.req.(*rangepb.QueryLeasesRequest); ok {
+	if req, ok := c.req.(*kvpb.QueryLeasesRequest); ok {
 		done(g.answerLeaseQuery(id, req))
 		return
 	}

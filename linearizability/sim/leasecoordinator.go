@@ -1,14 +1,12 @@
 package sim
 
 import (
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/lease"
 )
@@ -123,13 +121,13 @@ func (s *leaseExecutor) count(cmd *kvpb.Command) {
 }
 
 // Query implements lease.Executor.
-func (s *leaseExecutor) Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
+func (s *leaseExecutor) Query(key []byte, q *kvpb.QueryLeasesRequest) (*kvpb.QueryLeasesResponse, error) {
 	q.KeyspaceId = uint64(s.keyspace)
 	m, err := s.do(&call{key: key, req: q})
 	if err != nil {
 		return nil, err
 	}
-	return m.(*rangepb.QueryLeasesResponse), nil
+	return m.(*kvpb.QueryLeasesResponse), nil
 }
 
 // Revision implements lease.Executor.

@@ -4,13 +4,11 @@ import (
 	"context"
 	"errors"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	corelessor "github.com/cairndb/cairn/meta/lessor"
 	"github.com/cairndb/cairn/node/lease"
@@ -99,14 +97,14 @@ func (g *gateway) propose(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, don
 
 // queryLeases sends a query to the leader of the range that contains key.
 func (g *gateway) queryLeases(
-	ks base.KeyspaceID, key []byte, q *rangepb.QueryLeasesRequest, done func(proto.Message, error),
+	ks base.KeyspaceID, key []byte, q *kvpb.QueryLeasesRequest, done func(proto.Message, error),
 ) {
 	q.KeyspaceId = uint64(ks)
 	g.begin(&call{keyspace: ks, key: key, req: q, deadline: g.now().Add(base.RequestTimeout), done: done})
 }
 
 // answerLeaseQuery answers a query for a range that this node leads.
-func (g *gateway) answerLeaseQuery(id base.RangeID, q *rangepb.QueryLeasesRequest) (proto.Message, error) {
+func (g *gateway) answerLeaseQuery(id base.RangeID, q *kvpb.QueryLeasesRequest) (proto.Message, error) {
 	if st, ok := g.process.store.State(id); !ok || st.LeaderNode != g.process.node.id {
 		return nil, &base.NotLeader{Range: id, HintNode: st.LeaderNode, HintReplica: st.Leader}
 	}
@@ -190,13 +188,13 @@ func (g *gateway) serveLeaseRequest(c *call) bool {
 // keepAlive executes a keep-alive for one lease. The router waits at the leader for the end of an expiring lease; here
 // the request is repeated until the client's deadline.
 func (g *gateway) keepAlive(c *call, id int64, done func(ttl int64, err error)) {
-	query := &rangepb.QueryLeasesRequest{KeepAlive: []int64{id}}
+	query := &kvpb.QueryLeasesRequest{KeepAlive: []int64{id}}
 	g.queryLeases(c.keyspace, eval.LeaseAnchor(id), query, func(m proto.Message, err error) {
 		if c.ended || err != nil {
 			done(0, err)
 			return
 		}
-		switch a := m.(*rangepb.QueryLeasesResponse); {
+		switch a := m.(*kvpb.QueryLeasesResponse); {
 		case len(a.Ending) > 0:
 			g.process.node.world.count("keep-alives of expiring leases")
 			g.process.later(10*g.process.node.world.plan.Network.Delay, func() {

@@ -8,8 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/txn"
@@ -89,7 +89,7 @@ func (g *gateway) execute(c *call, a multirange.ReadRequest) {
 	s.done = func(m proto.Message, err error) {
 		x := multirange.ReadResponse{Err: err}
 		switch m := m.(type) {
-		case *rangepb.BlockWritesResponse:
+		case *kvpb.BlockWritesResponse:
 			x.Grant = &multirange.BarrierGrant{
 				Node:       s.multi.lastNode,
 				Descriptor: m.Descriptor_,

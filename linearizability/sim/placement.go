@@ -9,8 +9,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/scheduler"
@@ -140,19 +140,19 @@ func (g *placement) step() {
 				return q.placement.reserve(a.Reserve), nil
 			}, func(m any, err error) {
 				ifCurrent(func() {
-					sched.OnReserved(a.Range, a.Node, a.Seq, as[*rangepb.ReserveResponse](m), err, p.store.Now())
+					sched.OnReserved(a.Range, a.Node, a.Seq, as[*kvpb.ReserveResponse](m), err, p.store.Now())
 				})
 			})
 		case a.Report != nil:
 			p.rpc(a.Node, scheduler.ReportInterval, func(q *process) (any, error) {
 				return q.placement.report(), nil
 			}, func(m any, err error) {
-				ifCurrent(func() { sched.OnReport(a.Node, as[*rangepb.ReportResponse](m), err, p.store.Now()) })
+				ifCurrent(func() { sched.OnReport(a.Node, as[*kvpb.ReportResponse](m), err, p.store.Now()) })
 			})
 		case a.Assign != nil:
 			g.assign(a, a.Node, 2 /* maxRedirects */, func(by base.NodeID, m any, err error) {
 				ifCurrent(func() {
-					sched.OnAssigned(a.Range, a.Seq, by, as[*rangepb.AssignResponse](m), err, p.store.Now())
+					sched.OnAssigned(a.Range, a.Seq, by, as[*kvpb.AssignResponse](m), err, p.store.Now())
 				})
 			})
 		}
@@ -181,7 +181,7 @@ func (g *placement) assign(a scheduler.Action, to base.NodeID, maxRedirects int,
 }
 
 // onAssign handles an assignment for a range.
-func (g *placement) onAssign(id base.RangeID, m *rangepb.Assignment) (any, error) {
+func (g *placement) onAssign(id base.RangeID, m *kvpb.Assignment) (any, error) {
 	p := g.process
 	st, ok := p.driver.Status(id)
 	if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
@@ -205,7 +205,7 @@ func (g *placement) onAssign(id base.RangeID, m *rangepb.Assignment) (any, error
 }
 
 // reserve handles a request to reserve room for a replica on this node.
-func (g *placement) reserve(m *rangepb.ReserveRequest) *rangepb.ReserveResponse {
+func (g *placement) reserve(m *kvpb.ReserveRequest) *kvpb.ReserveResponse {
 	room := scheduler.Capacity{Moves: scheduler.Policies(g.process.node.world.system.policy).MovesPerNode}
 	if own := g.process.node.world.system.record(g.process.node.id); own == nil || !g.process.membership.serves() {
 		room.RejectReason = "is not serving"
@@ -224,15 +224,15 @@ func (g *placement) reserve(m *rangepb.ReserveRequest) *rangepb.ReserveResponse 
 }
 
 // report returns the state of the ranges that this node leads.
-func (g *placement) report() *rangepb.ReportResponse {
+func (g *placement) report() *kvpb.ReportResponse {
 	p := g.process
-	out := &rangepb.ReportResponse{Version: 1, Incarnation: uint64(p.node.incarnation), All: true}
+	out := &kvpb.ReportResponse{Version: 1, Incarnation: uint64(p.node.incarnation), All: true}
 	for _, id := range p.store.Ranges() {
 		st, ok := p.driver.Status(id)
 		if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 			continue
 		}
-		r := &rangepb.RangeReport{Descriptor_: proto.CloneOf(st.Descriptor), Bytes: 1 << 20, RequestsPerSecond: 1}
+		r := &kvpb.RangeReport{Descriptor_: proto.CloneOf(st.Descriptor), Bytes: 1 << 20, RequestsPerSecond: 1}
 		for _, n := range change.LaggingNodes(st.Descriptor, p.ranges.observe(&st)) {
 			r.Behind = append(r.Behind, uint64(n))
 		}
@@ -271,7 +271,7 @@ func (m *rangeController) nextAssignedStep(st *raftgroup.Status) (change.Step, b
 	now, f := m.process.gateway.now(), m.process.placement.assignment(st.Range)
 	if a, ok := m.process.node.world.mergeGoals[st.Range]; ok &&
 		m.process.node.world.now < a.until && !f.Active(st.Descriptor, now) {
-		d := &rangepb.Assignment{
+		d := &kvpb.Assignment{
 			Scheduler:          uint64(m.process.node.id),
 			Seq:                1 << 62,
 			ExpectedGeneration: st.Descriptor.Generation,

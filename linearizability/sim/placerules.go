@@ -7,8 +7,8 @@ import (
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -178,7 +178,7 @@ type trackedAssignment struct {
 }
 
 // track records an assignment that a leader has accepted.
-func (g *placement) track(id base.RangeID, m *rangepb.Assignment) {
+func (g *placement) track(id base.RangeID, m *kvpb.Assignment) {
 	f := g.tracked[id]
 	if m.Withdraw {
 		if f != nil && f.scheduler == m.Scheduler && f.seq <= m.Seq {

@@ -6,12 +6,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/checkers"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // Workloads that observe the cluster and write nothing. Clients read the locations of ranges and the records of nodes,
@@ -59,13 +59,13 @@ func (k *clusterView) address(node uint64) string {
 }
 
 // askRequest returns a request to a node for the first key of a range.
-func (k *clusterView) askRequest(r *clusterpb.IndexedRange, node uint64, serializable bool) *askpb.AskRequest {
+func (k *clusterView) askRequest(r *clusterpb.IndexedRange, node uint64, serializable bool) *historypb.AskRequest {
 	d := r.Descriptor_
 	key := d.GetStart()
 	if len(key) == 0 {
 		key = []byte{0} // the empty key does not exist
 	}
-	return &askpb.AskRequest{
+	return &historypb.AskRequest{
 		Address:      k.address(node),
 		NodeId:       node,
 		Keyspace:     r.Keyspace,
@@ -81,11 +81,11 @@ func (k *clusterView) askRequest(r *clusterpb.IndexedRange, node uint64, seriali
 type placement struct {
 	noSetup
 	clusterView
-	redirects map[int]*askpb.AskRequest // by client: the redirect to follow next
+	redirects map[int]*historypb.AskRequest // by client: the redirect to follow next
 }
 
 func newPlacement(string, int) linearizability.Workload {
-	return &placement{redirects: map[int]*askpb.AskRequest{}}
+	return &placement{redirects: map[int]*historypb.AskRequest{}}
 }
 
 // Next implements linearizability.Workload.
@@ -116,11 +116,11 @@ func (w *placement) Next(client int, r *base.Rand) proto.Message {
 // Ended implements linearizability.Workload.
 func (w *placement) Ended(op *linearizability.Op) {
 	w.update(op)
-	resp, ok := op.Response.(*askpb.AskResponse)
+	resp, ok := op.Response.(*historypb.AskResponse)
 	if !ok || resp.Route.GetRange() == nil || resp.Route.LeaderNode == 0 || resp.Route.LeaderNode == resp.NodeId {
 		return
 	}
-	next := proto.CloneOf(op.Request.(*askpb.AskRequest))
+	next := proto.CloneOf(op.Request.(*historypb.AskRequest))
 	next.NodeId, next.Address = resp.Route.LeaderNode, w.address(resp.Route.LeaderNode)
 	for _, n := range resp.Route.Nodes {
 		if n.NodeId == next.NodeId {
@@ -175,7 +175,7 @@ func (w *liveness) Next(_ int, r *base.Rand) proto.Message {
 		}
 	}
 	n := candidates[r.Int63n(int64(len(candidates)))]
-	return &askpb.AskRequest{
+	return &historypb.AskRequest{
 		Address:      n.Address,
 		NodeId:       n.NodeId,
 		Keyspace:     base.KeyspaceDefault.String(),

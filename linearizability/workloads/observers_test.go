@@ -7,11 +7,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/askpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // clusterModel is a correct cluster in which nodes fail and return, and ranges move.
@@ -88,9 +88,9 @@ func (s *clusterModel) do(req proto.Message) proto.Message {
 	case *clusterpb.ListRangesRequest:
 		return &clusterpb.ListRangesResponse{Ranges: slices.Clone(s.ranges)}
 	}
-	ask := req.(*askpb.AskRequest)
+	ask := req.(*historypb.AskRequest)
 	i := slices.IndexFunc(s.nodes, func(n *metapb.NodeRecord) bool { return n.Address == ask.Address })
-	resp := &askpb.AskResponse{
+	resp := &historypb.AskResponse{
 		NodeId:      s.nodes[i].NodeId,
 		Incarnation: s.starts[i],
 		Fenced:      s.nodes[i].State != metapb.NodeState_NODE_STATE_ACTIVE,
@@ -160,7 +160,7 @@ func TestObserverCheckersAcceptCorrectHistories(t *testing.T) {
 				kinds := map[string]int{}
 				for _, op := range h.Ops {
 					kinds[fmt.Sprintf("%T", op.Request)]++
-					if resp, ok := op.Response.(*askpb.AskResponse); ok {
+					if resp, ok := op.Response.(*historypb.AskResponse); ok {
 						kinds[fmt.Sprint("fenced ", resp.Fenced)]++
 					}
 				}
@@ -185,7 +185,7 @@ func TestObserverCheckersFindFalsifiedResponses(t *testing.T) {
 			return ok
 		},
 		"placement: range of another key": func(op *linearizability.Op) bool {
-			resp, ok := op.Response.(*askpb.AskResponse)
+			resp, ok := op.Response.(*historypb.AskResponse)
 			if ok = ok && resp.Route != nil; ok {
 				resp.Route = proto.CloneOf(resp.Route)
 				resp.Route.Range.Start = []byte("zz")
@@ -202,7 +202,7 @@ func TestObserverCheckersFindFalsifiedResponses(t *testing.T) {
 			return ok
 		},
 		"liveness: unrecorded process serves": func(op *linearizability.Op) bool {
-			resp, ok := op.Response.(*askpb.AskResponse)
+			resp, ok := op.Response.(*historypb.AskResponse)
 			if ok {
 				resp.Served, resp.Fenced, resp.Incarnation = true, false, resp.Incarnation+1000
 			}

@@ -8,10 +8,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/checkers"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // watchWorkload tests watches. Clients with even numbers write, sometimes several keys in one revision, and sometimes
@@ -24,7 +24,7 @@ type watchWorkload struct {
 	newestRevision int64 // highest revision seen
 	compacted      int64 // highest revision of a compaction request
 	compactEvery   int64 // one write in compactEvery is a compaction
-	resume         map[int]*followpb.FollowRequest
+	resume         map[int]*historypb.WatchRequest
 	writes         int
 	manyRanges     bool // the keyspace has many ranges, whose revisions are independent
 	splitGroups    bool // the keys of a group may lie in several ranges
@@ -37,14 +37,14 @@ const (
 )
 
 func newWatch(prefix string, _ int) linearizability.Workload {
-	return &watchWorkload{prefix: prefix + "w/", compactEvery: 50, resume: map[int]*followpb.FollowRequest{}}
+	return &watchWorkload{prefix: prefix + "w/", compactEvery: 50, resume: map[int]*historypb.WatchRequest{}}
 }
 
 func newSpreadWatch(prefix string, _ int) linearizability.Workload {
 	return &watchWorkload{
 		prefix:       prefix + "w/",
 		compactEvery: 80,
-		resume:       map[int]*followpb.FollowRequest{},
+		resume:       map[int]*historypb.WatchRequest{},
 		manyRanges:   true,
 	}
 }
@@ -128,8 +128,8 @@ func (w *watchWorkload) watch(client int, r *base.Rand) proto.Message {
 }
 
 // randomWatch returns a new watch with a random span, start revision and options.
-func (w *watchWorkload) randomWatch(r *base.Rand) *followpb.FollowRequest {
-	req := &followpb.FollowRequest{
+func (w *watchWorkload) randomWatch(r *base.Rand) *historypb.WatchRequest {
+	req := &historypb.WatchRequest{
 		PrevKv:         r.Int63n(2) == 0,
 		ProgressNotify: r.Int63n(4) == 0,
 		Fragment:       r.Int63n(3) == 0,
@@ -172,7 +172,7 @@ func (w *watchWorkload) Ended(op *linearizability.Op) {
 	if op.Outcome != linearizability.OK {
 		return
 	}
-	resp, ok := op.Response.(*followpb.FollowResponse)
+	resp, ok := op.Response.(*historypb.WatchResponse)
 	if !ok {
 		// Ignore the revision of a compaction: with many ranges, it may come from any range.
 		if _, isCompaction := op.Response.(*pb.CompactionResponse); !isCompaction {
@@ -184,7 +184,7 @@ func (w *watchWorkload) Ended(op *linearizability.Op) {
 	if resp.Next == 0 && resp.Compacted == 0 {
 		return
 	}
-	again := proto.CloneOf(op.Request.(*followpb.FollowRequest))
+	again := proto.CloneOf(op.Request.(*historypb.WatchRequest))
 	again.StartRevision = max(resp.Next, resp.Compacted)
 	w.resume[op.Client] = again
 }
@@ -195,7 +195,7 @@ const finalWatchTimeout = 20 * time.Second
 // Final implements linearizability.Workload. It reads the keyspace, and watches all revisions since the last
 // compaction.
 func (w *watchWorkload) Final() []proto.Message {
-	last := &followpb.FollowRequest{
+	last := &historypb.WatchRequest{
 		Key:            []byte(w.prefix),
 		RangeEnd:       prefixEnd(w.prefix),
 		StartRevision:  max(1, w.compacted),

@@ -12,9 +12,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // The checkers accept a correct history with many events, compactions and lock operations.
@@ -48,9 +48,9 @@ func TestWatchAndLeaseCheckersAcceptCorrectHistories(t *testing.T) {
 }
 
 // falsifyWatch returns the response of a watch with one falsified message, or nil if the watch has no suitable message.
-func falsifyWatch(op *linearizability.Op, way string, r *base.Rand) *followpb.FollowResponse {
-	resp, ok := op.Response.(*followpb.FollowResponse)
-	req, isFollow := op.Request.(*followpb.FollowRequest)
+func falsifyWatch(op *linearizability.Op, way string, r *base.Rand) *historypb.WatchResponse {
+	resp, ok := op.Response.(*historypb.WatchResponse)
+	req, isFollow := op.Request.(*historypb.WatchRequest)
 	if !ok || !isFollow {
 		return nil
 	}
@@ -97,7 +97,7 @@ func kvOf(key string, v *linearizability.KeyVersion) *mvccpb.KeyValue {
 }
 
 // falsify falsifies the messages or the request of a watch in one way. It returns false if that is impossible.
-func falsify(req *followpb.FollowRequest, msgs *[]linearizability.WatchMessage, way string, r *base.Rand) bool {
+func falsify(req *historypb.WatchRequest, msgs *[]linearizability.WatchMessage, way string, r *base.Rand) bool {
 	var at []int // messages with events of at least two revisions, unfragmented
 	for i, m := range *msgs {
 		if n := len(m.Events); n > 1 && !m.Fragment && m.Events[0].Revision != m.Events[n-1].Revision &&
@@ -224,7 +224,7 @@ func TestWatchCheckerFindsFalsifiedMessages(t *testing.T) {
 			for seed := range uint64(12) {
 				w := kind.New("p/", 0)
 				h, r := playWatches(w, seed, 6, 900), base.NewRand(seed)
-				var resp *followpb.FollowResponse
+				var resp *historypb.WatchResponse
 				for range 400 {
 					op := h.Ops[r.Int63n(int64(len(h.Ops)))]
 					was := op.Request

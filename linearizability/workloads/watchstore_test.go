@@ -13,9 +13,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/historypb"
 )
 
 // watchStore is a correct implementation of a keyspace with watches and leases.
@@ -127,11 +127,11 @@ func (s *watchStore) endLease(id int64) {
 // activeWatch is a watch that has not ended.
 type activeWatch struct {
 	*linearizability.WatchRecorder
-	req  *followpb.FollowRequest
+	req  *historypb.WatchRequest
 	next int64
 }
 
-func (s *watchStore) watch(req *followpb.FollowRequest) *activeWatch {
+func (s *watchStore) watch(req *historypb.WatchRequest) *activeWatch {
 	f := &activeWatch{linearizability.NewWatchRecorder(req.StartRevision), req, req.StartRevision}
 	f.Created(s.now, s.rev)
 	if f.next == 0 {
@@ -217,7 +217,7 @@ func playWatches(w linearizability.Workload, seed uint64, clients, ops int) *lin
 			}
 			done[c], follows[c] = follows[c].Response(), nil
 		case done[c] == nil && refusals[c] == "":
-			if req, ok := op.Request.(*followpb.FollowRequest); ok {
+			if req, ok := op.Request.(*historypb.WatchRequest); ok {
 				follows[c] = s.watch(req)
 			} else {
 				done[c], refusals[c] = s.do(op.Request)
@@ -242,7 +242,7 @@ func playWatches(w linearizability.Workload, seed uint64, clients, ops int) *lin
 	for _, req := range w.Final() {
 		op := h.Invoke(clients, 4, req)
 		op.Final = true
-		if f, ok := req.(*followpb.FollowRequest); ok {
+		if f, ok := req.(*historypb.WatchRequest); ok {
 			x := s.watch(f)
 			s.advance(x, true)
 			h.Return(op, linearizability.OK, x.Response(), "")
@@ -259,7 +259,7 @@ func countOps(h *linearizability.History) map[string]int {
 	out := map[string]int{}
 	for _, op := range h.Ops {
 		out[fmt.Sprintf("%T %s", op.Request, op.Outcome)]++
-		if resp, ok := op.Response.(*followpb.FollowResponse); ok {
+		if resp, ok := op.Response.(*historypb.WatchResponse); ok {
 			out["events"] += int(resp.Events)
 			if resp.Compacted > 0 {
 				out["compacted"]++

@@ -1,7 +1,7 @@
 package apply
 
 import (
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Span lists of a lease or attachment are sorted and have neither empty nor adjacent spans. An empty End means the end

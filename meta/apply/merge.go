@@ -3,9 +3,9 @@ package apply
 import (
 	"fmt"
 
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/desc"
 )

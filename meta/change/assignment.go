@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -48,7 +48,7 @@ type withdrawal struct {
 
 // Assign accepts, renews or withdraws an assignment. d is the descriptor as applied here. Assign returns the reason why
 // it refuses the assignment, or "".
-func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, now base.Instant) (refused string) {
+func (a *Assignment) Assign(m *kvpb.Assignment, d *metapb.RangeDescriptor, now base.Instant) (refused string) {
 	a.expireIfInvalid(d, now)
 	if m.Withdraw {
 		a.withdraw(m, now)
@@ -88,7 +88,7 @@ func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, no
 }
 
 // withdraw ends the current assignment if it comes from m's scheduler and is not newer than m.
-func (a *Assignment) withdraw(m *rangepb.Assignment, now base.Instant) {
+func (a *Assignment) withdraw(m *kvpb.Assignment, now base.Instant) {
 	if a.scheduler == m.Scheduler && a.seq <= m.Seq {
 		a.active = false
 	}
@@ -137,9 +137,9 @@ func (a *Assignment) Ended(d *metapb.RangeDescriptor, now base.Instant) bool {
 
 // Response returns the response to m. refused is the result of Assign. The caller adds the progress of snapshots.
 func (a *Assignment) Response(
-	m *rangepb.Assignment, d *metapb.RangeDescriptor, refused string, now base.Instant,
-) *rangepb.AssignResponse {
-	resp := &rangepb.AssignResponse{Refused: refused, Descriptor_: d}
+	m *kvpb.Assignment, d *metapb.RangeDescriptor, refused string, now base.Instant,
+) *kvpb.AssignResponse {
+	resp := &kvpb.AssignResponse{Refused: refused, Descriptor_: d}
 	switch {
 	case refused != "":
 	case !m.Withdraw:

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"pgregory.net/rapid"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
@@ -55,7 +55,7 @@ func (s *assignmentStory) verb(t *testing.T, c *datadriven.TestData) string {
 		s.world.desc = d
 		s.world.elect()
 	case "assign", "withdraw":
-		m := &rangepb.Assignment{TimeoutMicros: 5_000_000}
+		m := &kvpb.Assignment{TimeoutMicros: 5_000_000}
 		if c.Cmd == "withdraw" {
 			m.Withdraw, m.TimeoutMicros = true, 0
 		}
@@ -111,7 +111,7 @@ func (s *assignmentStory) says() string {
 	if !s.assignment.Active(s.world.desc, s.now) {
 		return "no assignment\n"
 	}
-	a := s.assignment.Response(&rangepb.Assignment{}, s.world.desc, "", s.now)
+	a := s.assignment.Response(&kvpb.Assignment{}, s.world.desc, "", s.now)
 	return fmt.Sprintf("assignment: done=%v doing=%q waiting=%q\n", a.Done, a.Doing, a.Waiting)
 }
 
@@ -128,17 +128,17 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 		var (
 			f     change.Assignment
 			now   base.Instant
-			sent  []*rangepb.Assignment
-			from  *rangepb.Assignment // assignment whose goal the steps serve
-			clean uint64              // latest generation without other changes
+			sent  []*kvpb.Assignment
+			from  *kvpb.Assignment // assignment whose goal the steps serve
+			clean uint64           // latest generation without other changes
 			until base.Instant
-			gone  *rangepb.Assignment // last withdrawn assignment
-			over  base.Instant        // time until which earlier assignments may still arrive
+			gone  *kvpb.Assignment // last withdrawn assignment
+			over  base.Instant     // time until which earlier assignments may still arrive
 		)
 		for range rapid.IntRange(1, 40).Draw(t, "events") {
 			switch rapid.IntRange(0, 5).Draw(t, "event") {
 			case 0: // a scheduler decides, possibly for an outdated descriptor
-				m := &rangepb.Assignment{
+				m := &kvpb.Assignment{
 					Scheduler:     rapid.Uint64Range(1, 2).Draw(t, "scheduler"),
 					Seq:           uint64(len(sent) + 1),
 					TimeoutMicros: 5_000_000,

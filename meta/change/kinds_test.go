@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -37,8 +37,8 @@ func inSyncShard(replicas string, minCopies uint32) *metapb.RangeDescriptor {
 }
 
 // assignmentFor returns the assignment for a goal in the notation of inSyncShard. A dash is a node without a replica.
-func assignmentFor(goal string) *rangepb.Assignment {
-	m := &rangepb.Assignment{ExpectedGeneration: 1, TimeoutMicros: 1e6, Scheduler: 1}
+func assignmentFor(goal string) *kvpb.Assignment {
+	m := &kvpb.Assignment{ExpectedGeneration: 1, TimeoutMicros: 1e6, Scheduler: 1}
 	for i, letter := range goal {
 		switch n := uint64(i + 1); letter {
 		case 'c':
@@ -65,7 +65,7 @@ func (w *world) admitCopies() (changed bool) {
 }
 
 // follow carries out an assignment, and returns its steps. A step that waits for the in-sync set is "sync".
-func (w *world) follow(t *testing.T, m *rangepb.Assignment) (steps []string) {
+func (w *world) follow(t *testing.T, m *kvpb.Assignment) (steps []string) {
 	var a change.Assignment
 	a.Assign(m, w.desc, 0)
 	for range maxSteps {

@@ -7,9 +7,9 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // The shards of a partitioned group split and merge together with their ranges (docs/rfc/0028-splits.md). Such a cut

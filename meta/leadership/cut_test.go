@@ -3,8 +3,8 @@ package leadership_test
 import (
 	"testing"
 
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/leadership"

@@ -3,8 +3,8 @@ package lessor
 import (
 	"time"
 
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Checkpoints carry the remaining time of leases from one leader to the next. A range has a replicated lease clock,

@@ -5,8 +5,8 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -77,7 +77,7 @@ func canProvide(held, d *metapb.RangeDescriptor) bool {
 // deleted in favor of an empty shard.
 func (p *planner) sourceHost(d *metapb.RangeDescriptor) (node base.NodeID, err error) {
 	for _, s := range p.surveys {
-		i := slices.IndexFunc(s.Replicas, func(r *recoverypb.Replica) bool {
+		i := slices.IndexFunc(s.Replicas, func(r *clusterpb.Replica) bool {
 			own := desc.Replica(r.Descriptor_, base.ReplicaID(r.ReplicaId))
 			return desc.Overlap(r.Descriptor_, d) && own.GetKind() != desc.Witness
 		})

@@ -5,10 +5,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -50,11 +50,11 @@ func TestPlanRevivesNoShardThatHasSplit(t *testing.T) {
 		{"all survivors have missed the merge", "134", "", "15", "g/1@n1 g/3@n1 g/4@n1"},
 		{"no survivor has data", "", "", "135", "g/1@n1 g/5@n1"},
 	} {
-		surveys := []*recoverypb.Survey{survey(t, 1), survey(t, 2)}
+		surveys := []*clusterpb.Survey{survey(t, 1), survey(t, 2)}
 		for i, held := range []string{c.n1, c.n2} {
 			for _, id := range held {
 				d := shards[id-'0']
-				r := &recoverypb.Replica{Descriptor_: d, ReplicaId: uint64(i + 1), LastIndex: d.Generation}
+				r := &clusterpb.Replica{Descriptor_: d, ReplicaId: uint64(i + 1), LastIndex: d.Generation}
 				surveys[i].Replicas = append(surveys[i].Replicas, r)
 			}
 		}

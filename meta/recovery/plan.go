@@ -20,8 +20,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -42,8 +42,8 @@ func (e *Unsurveyed) Error() string {
 //
 // Where several replicas are equally good the lowest node ID wins, so that two plans from the same survivors never
 // continue a range on different nodes.
-func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, error) {
-	surveys = slices.SortedFunc(slices.Values(surveys), func(a, b *recoverypb.Survey) int {
+func Plan(surveys []*clusterpb.Survey, lost []base.NodeID) (*clusterpb.Plan, error) {
+	surveys = slices.SortedFunc(slices.Values(surveys), func(a, b *clusterpb.Survey) int {
 		return cmp.Compare(a.NodeId, b.NodeId)
 	})
 	p := &planner{
@@ -59,7 +59,7 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 		return nil, err
 	}
 	p.addSiblings()
-	plan := &recoverypb.Plan{ClusterId: surveys[0].ClusterId}
+	plan := &clusterpb.Plan{ClusterId: surveys[0].ClusterId}
 	for _, n := range lost {
 		plan.LostNodes = append(plan.LostNodes, uint64(n))
 	}
@@ -86,7 +86,7 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 }
 
 type planner struct {
-	surveys []*recoverypb.Survey
+	surveys []*clusterpb.Survey
 	lost    []base.NodeID
 	ranges  map[uint64]*candidate
 	planned map[replicaKey]*metapb.RangeDescriptor // the descriptors of replicas after the steps so far
@@ -97,8 +97,8 @@ type replicaKey struct{ node, rangeID uint64 }
 // candidate is what is known of one range.
 type candidate struct {
 	newest    *metapb.RangeDescriptor   // the highest generation in any replica or in the index
-	latest    *recoverypb.Replica       // the replica with the most up-to-date log; nil if none survived
-	best      *recoverypb.Replica       // the replica to continue with: latest, unless chooseCopy finds a better one
+	latest    *clusterpb.Replica        // the replica with the most up-to-date log; nil if none survived
+	best      *clusterpb.Replica        // the replica to continue with: latest, unless chooseCopy finds a better one
 	node      base.NodeID               // the node of best
 	held      []*metapb.RangeDescriptor // of all surviving replicas
 	observers uint64                    // among the survivors
@@ -143,7 +143,7 @@ func (p *planner) collect() error {
 				node, s.ClusterId, base.NodeID(p.surveys[0].NodeId), p.surveys[0].ClusterId)
 		case slices.Contains(p.lost, node):
 			return fmt.Errorf("%s was declared lost, but its store is there", node)
-		case slices.ContainsFunc(p.surveys[:i], func(o *recoverypb.Survey) bool { return o.NodeId == s.NodeId }):
+		case slices.ContainsFunc(p.surveys[:i], func(o *clusterpb.Survey) bool { return o.NodeId == s.NodeId }):
 			return fmt.Errorf("%s was surveyed twice", node)
 		}
 		for _, r := range s.Replicas {
@@ -197,7 +197,7 @@ const restoreInstead = "restore a snapshot, " +
 	"or save what the survivors hold (cairn snapshot save --local) and restore that"
 
 func (p *planner) surveyed(node base.NodeID) bool {
-	return slices.ContainsFunc(p.surveys, func(s *recoverypb.Survey) bool { return base.NodeID(s.NodeId) == node })
+	return slices.ContainsFunc(p.surveys, func(s *clusterpb.Survey) bool { return base.NodeID(s.NodeId) == node })
 }
 
 func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
@@ -211,20 +211,20 @@ func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
 	return c
 }
 
-func (c *candidate) addSurvivor(node base.NodeID, r *recoverypb.Replica) {
+func (c *candidate) addSurvivor(node base.NodeID, r *clusterpb.Replica) {
 	c.held = append(c.held, r.Descriptor_)
 	if desc.ReplicaOn(r.Descriptor_, node).GetKind() == desc.Observer {
 		c.observers++
 	}
 	if r.Descriptor_.Shard != nil {
-		c.copies = append(c.copies, survivor{&recoverypb.Candidate{NodeId: uint64(node), Copy: r.Copy}, r})
+		c.copies = append(c.copies, survivor{&clusterpb.Candidate{NodeId: uint64(node), Copy: r.Copy}, r})
 	}
 	if c.latest == nil || compareLogs(r, c.latest) > 0 {
 		c.latest, c.best, c.node = r, r, node
 	}
 }
 
-func compareLogs(a, b *recoverypb.Replica) int {
+func compareLogs(a, b *clusterpb.Replica) int {
 	return cmp.Or(cmp.Compare(a.LastTerm, b.LastTerm), cmp.Compare(a.LastIndex, b.LastIndex),
 		cmp.Compare(a.AppliedIndex, b.AppliedIndex))
 }
@@ -259,7 +259,7 @@ func (p *planner) keyspaceName(ks uint64) string {
 
 // dropping reports whether a survivor knows that the keyspace is being dropped, so that its ranges need not tile it.
 func (p *planner) dropping(ks uint64) bool {
-	return slices.ContainsFunc(p.surveys, func(s *recoverypb.Survey) bool {
+	return slices.ContainsFunc(p.surveys, func(s *clusterpb.Survey) bool {
 		return slices.ContainsFunc(s.Keyspaces, func(k *metapb.KeyspaceRecord) bool {
 			return k.KeyspaceId == ks && k.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING
 		})
@@ -267,7 +267,7 @@ func (p *planner) dropping(ks uint64) bool {
 }
 
 // planKeyspace plans the ranges of one keyspace.
-func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoverypb.Step, error) {
+func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*clusterpb.Step, error) {
 	if desc.Partitioned(ranges[0].newest) {
 		ranges = p.liveShards(ranges)
 	} else if ranges[0].newest.Shard == nil && len(p.lost) > 0 && !dropping {
@@ -301,7 +301,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 	// may have been merged into the newer one, and only seem to have a quorum.
 	slices.SortStableFunc(surviving, func(a, b *candidate) int { return cmp.Compare(b.generation(), a.generation()) })
 	var taken tiles
-	var steps []*recoverypb.Step
+	var steps []*clusterpb.Step
 	for _, c := range surviving {
 		if c.hasQuorum {
 			taken.add(c.newest)
@@ -319,7 +319,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 		if err != nil {
 			return nil, err
 		}
-		step := &recoverypb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors()}
+		step := &clusterpb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors()}
 		step.LastTerm, step.LastIndex = c.latest.LastTerm, c.latest.LastIndex
 		c.describeCopies(step)
 		if !bytes.Equal(end, old.End) {
@@ -333,14 +333,14 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 	if !dropping {
 		steps, err = p.fillGaps(taken, lost, steps)
 	}
-	slices.SortFunc(steps, func(a, b *recoverypb.Step) int {
+	slices.SortFunc(steps, func(a, b *clusterpb.Step) int {
 		return bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start)
 	})
 	return steps, err
 }
 
 // fillGaps adds an empty range for every gap, under the ID of the range that was lost there.
-func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.Step) ([]*recoverypb.Step, error) {
+func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*clusterpb.Step) ([]*clusterpb.Step, error) {
 	for {
 		start, end, ok := taken.firstGap()
 		if !ok {
@@ -368,7 +368,7 @@ func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.S
 			return nil, err
 		}
 		taken.add(next)
-		steps = append(steps, &recoverypb.Step{NodeId: uint64(node), Descriptor_: next})
+		steps = append(steps, &clusterpb.Step{NodeId: uint64(node), Descriptor_: next})
 	}
 }
 
@@ -380,10 +380,10 @@ func (p *planner) chooseHost(d *metapb.RangeDescriptor) (base.NodeID, error) {
 			return node, err
 		}
 	}
-	for _, s := range slices.SortedStableFunc(slices.Values(p.surveys), func(a, b *recoverypb.Survey) int {
+	for _, s := range slices.SortedStableFunc(slices.Values(p.surveys), func(a, b *clusterpb.Survey) int {
 		return compareBools(p.lacksStorage(a.NodeId, d), p.lacksStorage(b.NodeId, d))
 	}) {
-		overlaps := slices.ContainsFunc(s.Replicas, func(r *recoverypb.Replica) bool {
+		overlaps := slices.ContainsFunc(s.Replicas, func(r *clusterpb.Replica) bool {
 			held := r.Descriptor_
 			if next := p.planned[replicaKey{s.NodeId, held.RangeId}]; next != nil {
 				held = next

@@ -10,8 +10,8 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
@@ -27,23 +27,23 @@ func parse(t *testing.T, s string) *metapb.RangeDescriptor {
 }
 
 // systemReplicas returns a node's replicas of root and sys, which have a quorum. Without them, there is no plan.
-func systemReplicas(node uint64) (out []*recoverypb.Replica) {
+func systemReplicas(node uint64) (out []*clusterpb.Replica) {
 	for id, ks := range map[base.RangeID]base.KeyspaceID{
 		base.RangeRoot: base.KeyspaceRoot,
 		base.RangeSys:  base.KeyspaceSys,
 	} {
 		d := desctest.First(id, ks)
 		d.Replicas[0].NodeId = node
-		out = append(out, &recoverypb.Replica{Descriptor_: d})
+		out = append(out, &clusterpb.Replica{Descriptor_: d})
 	}
 	return out
 }
 
 // survey returns the survey of a store. Replicas have the form "term/index descriptor", index entries the form "index
 // descriptor".
-func survey(t *testing.T, node uint64, lines ...string) *recoverypb.Survey {
+func survey(t *testing.T, node uint64, lines ...string) *clusterpb.Survey {
 	t.Helper()
-	s := &recoverypb.Survey{ClusterId: 7, NodeId: node, Replicas: systemReplicas(node)}
+	s := &clusterpb.Survey{ClusterId: 7, NodeId: node, Replicas: systemReplicas(node)}
 	for _, line := range lines {
 		at, text, _ := strings.Cut(line, " ")
 		d := parse(t, text)
@@ -51,7 +51,7 @@ func survey(t *testing.T, node uint64, lines ...string) *recoverypb.Survey {
 			s.Indexed = append(s.Indexed, d)
 			continue
 		}
-		r := &recoverypb.Replica{Descriptor_: d, ReplicaId: desc.ReplicaOn(d, base.NodeID(node)).GetReplicaId()}
+		r := &clusterpb.Replica{Descriptor_: d, ReplicaId: desc.ReplicaOn(d, base.NodeID(node)).GetReplicaId()}
 		if _, err := fmt.Sscanf(at, "%d/%d", &r.LastTerm, &r.LastIndex); err != nil {
 			t.Fatal(err)
 		}
@@ -68,36 +68,36 @@ func TestPlan(t *testing.T) {
 	)
 	for _, c := range []struct {
 		name    string
-		surveys []*recoverypb.Survey
+		surveys []*clusterpb.Survey
 		lost    []base.NodeID
 		want    []string // node, last index of the source, and descriptor up to its generation
 	}{
-		{"range with a quorum", []*recoverypb.Survey{survey(t, 1, "5/20 "+whole), survey(t, 2, "5/20 "+whole)},
+		{"range with a quorum", []*clusterpb.Survey{survey(t, 1, "5/20 "+whole), survey(t, 2, "5/20 "+whole)},
 			[]base.NodeID{3}, nil},
-		{"one surviving replica", []*recoverypb.Survey{survey(t, 1, "5/20 "+whole)},
+		{"one surviving replica", []*clusterpb.Survey{survey(t, 1, "5/20 "+whole)},
 			[]base.NodeID{2, 3}, []string{"n1 20 r9 ks9 [-∞, +∞)"}},
 		{"highest term wins over the longest log",
-			[]*recoverypb.Survey{survey(t, 1, "5/30 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6"),
+			[]*clusterpb.Survey{survey(t, 1, "5/30 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6"),
 				survey(t, 2, "6/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6")},
 			[]base.NodeID{3, 4, 5}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
 		{"lowest node wins among equal replicas",
-			[]*recoverypb.Survey{survey(t, 4, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 next 5"),
+			[]*clusterpb.Survey{survey(t, 4, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 next 5"),
 				survey(t, 2, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 next 5")},
 			[]base.NodeID{1, 3}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
 		{"only a learner survives",
-			[]*recoverypb.Survey{survey(t, 2, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2(learner) next 3")},
+			[]*clusterpb.Survey{survey(t, 2, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2(learner) next 3")},
 			[]base.NodeID{1}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
 		{"only one survivor has applied the split, and the left part is lost",
-			[]*recoverypb.Survey{
+			[]*clusterpb.Survey{
 				survey(t, 1, "5/20 "+whole),
 				survey(t, 4, "5/11 r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 4@n4 next 5"),
 			}, []base.NodeID{2, 3},
 			[]string{"n1 20 r9 ks9 [-∞, m)", "n4 11 r10 ks9 [m, +∞)"}},
 		{"the index knows a split that no survivor has applied: the undivided range has the data",
-			[]*recoverypb.Survey{survey(t, 1, "5/20 "+whole, "index "+left, "index "+right)},
+			[]*clusterpb.Survey{survey(t, 1, "5/20 "+whole, "index "+left, "index "+right)},
 			[]base.NodeID{2, 3}, []string{"n1 20 r9 ks9 [-∞, +∞)"}},
 		{"merged on the survivor with the newer copy",
-			[]*recoverypb.Survey{
+			[]*clusterpb.Survey{
 				survey(t, 1, "5/20 r9 ks9 [-∞, m) gen 4: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6",
 					"5/12 r10 ks9 [m, +∞) gen 5: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6 frozen for r9 gen 4 at -∞"),
 				survey(t, 2, "5/21 r9 ks9 [-∞, +∞) gen 6: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6 subsuming r10"),
@@ -105,12 +105,12 @@ func TestPlan(t *testing.T) {
 			[]base.NodeID{3, 4, 5},
 			[]string{"n2 21 r9 ks9 [-∞, +∞)"}},
 		{"the right part was merged, but a node that was down since then still has it",
-			[]*recoverypb.Survey{survey(t, 1, "7/40 r9 ks9 [-∞, +∞) gen 9: 1@n1 2@n2 3@n3 next 4"),
+			[]*clusterpb.Survey{survey(t, 1, "7/40 r9 ks9 [-∞, +∞) gen 9: 1@n1 2@n2 3@n3 next 4"),
 				survey(t, 4, "5/12 r10 ks9 [m, +∞) gen 4: 1@n4 2@n5 3@n6 next 4"), survey(t, 5), survey(t, 6)},
 			[]base.NodeID{2, 3},
 			[]string{"n1 40 r9 ks9 [-∞, +∞)"}},
 		{"a range without surviving replicas",
-			[]*recoverypb.Survey{survey(t, 1, "5/20 "+left, "index r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 next 5")},
+			[]*clusterpb.Survey{survey(t, 1, "5/20 "+left, "index r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 next 5")},
 			[]base.NodeID{2, 3},
 			[]string{"n1 20 r9 ks9 [-∞, m)", "n1 0 r10 ks9 [m, +∞)"}},
 	} {
@@ -135,7 +135,7 @@ func TestPlan(t *testing.T) {
 func TestUnknownRangeRestartsEmpty(t *testing.T) {
 	const left = "5/20 r9 ks9 [-∞, m) gen 4: 1@n1 2@n2 3@n3 next 4"
 	const whole = "5/10 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4"
-	emptySpans := func(lost []base.NodeID, surveys ...*recoverypb.Survey) (spans string) {
+	emptySpans := func(lost []base.NodeID, surveys ...*clusterpb.Survey) (spans string) {
 		plan, err := Plan(surveys, lost)
 		if err != nil {
 			return err.Error()
@@ -161,7 +161,7 @@ func TestUnknownRangeRestartsEmpty(t *testing.T) {
 // If all three replicas survive, two of them could elect a leader beside a recovered third.
 func TestChangingRangeIsRecoveredOnlyWithBareMajority(t *testing.T) {
 	for survivors, want := range map[uint64]int{2: 1, 3: 0} {
-		var surveys []*recoverypb.Survey
+		var surveys []*clusterpb.Survey
 		for node := range survivors {
 			s := survey(t, node+1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4(learner) next 5")
 			s.Replicas[len(s.Replicas)-1].Changing = true
@@ -178,11 +178,11 @@ func TestPlanRequiresAllSurveys(t *testing.T) {
 	s := survey(t, 1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4")
 	s.Nodes = []*metapb.NodeRecord{{NodeId: 4}, {NodeId: 5, State: metapb.NodeState_NODE_STATE_LEFT}}
 	var missing *Unsurveyed
-	if _, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{2}); !errors.As(err, &missing) ||
+	if _, err := Plan([]*clusterpb.Survey{s}, []base.NodeID{2}); !errors.As(err, &missing) ||
 		!slices.Equal(missing.Nodes, []base.NodeID{3, 4}) {
 		t.Errorf("Plan with a missing survey: got error %v", err)
 	}
-	if _, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{1, 2, 3, 4}); err == nil {
+	if _, err := Plan([]*clusterpb.Survey{s}, []base.NodeID{1, 2, 3, 4}); err == nil {
 		t.Error("Plan accepted a surveyed node as lost")
 	}
 }
@@ -193,10 +193,10 @@ func TestPlanRequiresSystemRanges(t *testing.T) {
 	for _, missing := range []string{"root", "sys"} {
 		s := survey(t, 1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4",
 			"index r3 sys [-∞, +∞) gen 3: 1@n2 2@n3 3@n4 next 4")
-		s.Replicas = slices.DeleteFunc(s.Replicas, func(r *recoverypb.Replica) bool {
+		s.Replicas = slices.DeleteFunc(s.Replicas, func(r *clusterpb.Replica) bool {
 			return base.KeyspaceID(r.Descriptor_.KeyspaceId).String() == missing
 		})
-		if plan, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{2, 3, 4}); err == nil ||
+		if plan, err := Plan([]*clusterpb.Survey{s}, []base.NodeID{2, 3, 4}); err == nil ||
 			!strings.Contains(err.Error(), "no replica of "+missing+" survived") {
 			t.Errorf("Plan without %s: got %v, error %v", missing, plan, err)
 		}
@@ -309,14 +309,14 @@ func (h *history) move(id, to uint64) {
 }
 
 // surveys returns the surveys of the surviving nodes. The first one has a complete index.
-func (h *history) surveys(lost []base.NodeID) (out []*recoverypb.Survey) {
+func (h *history) surveys(lost []base.NodeID) (out []*clusterpb.Survey) {
 	for n := uint64(1); n <= historyNodes; n++ {
 		if slices.Contains(lost, base.NodeID(n)) {
 			continue
 		}
-		s := &recoverypb.Survey{ClusterId: 7, NodeId: n, Replicas: systemReplicas(n)}
+		s := &clusterpb.Survey{ClusterId: 7, NodeId: n, Replicas: systemReplicas(n)}
 		for id, at := range h.stores[n] {
-			s.Replicas = append(s.Replicas, &recoverypb.Replica{
+			s.Replicas = append(s.Replicas, &clusterpb.Replica{
 				Descriptor_: h.logs[id][at],
 				LastTerm:    6,
 				LastIndex:   uint64(10 + at),

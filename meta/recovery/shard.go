@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
@@ -15,8 +15,8 @@ import (
 
 // survivor is a surviving replica of a shard.
 type survivor struct {
-	*recoverypb.Candidate
-	replica *recoverypb.Replica
+	*clusterpb.Candidate
+	replica *clusterpb.Replica
 }
 
 // chooseCopy replaces c.best by the replica with the best copy of a shard, or by nil if only witnesses have survived.
@@ -42,7 +42,7 @@ func (c *candidate) chooseCopy() {
 	})
 	for _, s := range copies {
 		if s.lineage() < latest.lineage() {
-			s.Copy = &recoverypb.Copy{}
+			s.Copy = &clusterpb.Copy{}
 		}
 	}
 	best := slices.MaxFunc(copies, func(a, b survivor) int { // the lowest node wins a tie
@@ -63,7 +63,7 @@ func (c *candidate) chooseCopy() {
 
 // describeCopies adds the candidates of a shard to its step, and the evidence of a loss. The survivors can never show
 // that nothing is lost, because the lost nodes may have continued without them.
-func (c *candidate) describeCopies(step *recoverypb.Step) {
+func (c *candidate) describeCopies(step *clusterpb.Step) {
 	known := []*metapb.ShardPosition{c.newest.ShardLeader.GetPosition()}
 	for _, s := range c.copies {
 		step.Candidates = append(step.Candidates, s.Candidate)

@@ -3,8 +3,8 @@ package recovery
 import (
 	"testing"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -12,12 +12,12 @@ import (
 func TestPlanChoosesCopyOfShard(t *testing.T) {
 	const standby, witness, observer, otherObserver = 2, 3, 4, 5
 	const missedRestore = "in sync and ahead, but from before a restore"
-	at := func(epoch, offset uint64) *recoverypb.Copy {
-		return &recoverypb.Copy{Whole: true, Position: &metapb.ShardPosition{Epoch: epoch, Offset: offset}}
+	at := func(epoch, offset uint64) *clusterpb.Copy {
+		return &clusterpb.Copy{Whole: true, Position: &metapb.ShardPosition{Epoch: epoch, Offset: offset}}
 	}
 	behind := at(6, 10)
 	behind.Heard = at(6, 25).Position
-	type copies map[uint64]*recoverypb.Copy // of the survivors; nil: the position is unknown
+	type copies map[uint64]*clusterpb.Copy // of the survivors; nil: the position is unknown
 	for name, c := range map[string]struct {
 		copies        copies
 		want, reached uint64
@@ -42,7 +42,7 @@ func TestPlanChoosesCopyOfShard(t *testing.T) {
 			d.Replicas[0].Sync, d.Replicas[1].Sync = desc.InSync, desc.InSync
 			d.Replicas[2].Kind, d.Replicas[3].Kind, d.Replicas[4].Kind = desc.Witness, desc.Observer, desc.Observer
 			lastIndex := map[uint64]uint64{witness: 30, observer: 20}
-			var surveys []*recoverypb.Survey
+			var surveys []*clusterpb.Survey
 			var lost []base.NodeID
 			for _, r := range d.Replicas {
 				held, survives := c.copies[r.NodeId]
@@ -55,7 +55,7 @@ func TestPlanChoosesCopyOfShard(t *testing.T) {
 					d.Shard.Lineage = &metapb.ShardLineage{Id: 1}
 				}
 				s := survey(t, r.NodeId)
-				s.Replicas = append(s.Replicas, &recoverypb.Replica{
+				s.Replicas = append(s.Replicas, &clusterpb.Replica{
 					Descriptor_: d, ReplicaId: r.ReplicaId, LastIndex: lastIndex[r.NodeId], Copy: held,
 				})
 				surveys = append(surveys, s)

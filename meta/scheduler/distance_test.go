@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
@@ -44,7 +44,7 @@ func TestLeaderMovesOnlyForLastingDistance(t *testing.T) {
 		}
 		d := &metapb.RangeDescriptor{RangeId: 100, KeyspaceId: 100, Generation: 1, Replicas: replicas}
 		s.Update(d)
-		report := &rangepb.ReportResponse{Version: 1, All: true, Ranges: []*rangepb.RangeReport{{Descriptor_: d}}}
+		report := &kvpb.ReportResponse{Version: 1, All: true, Ranges: []*kvpb.RangeReport{{Descriptor_: d}}}
 		trips, moved := c.first, false
 		for second := range time.Duration(60) {
 			if second == 20 {

@@ -11,8 +11,8 @@ import (
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
@@ -389,7 +389,7 @@ func (s *Scheduler) SetOperations(ops []*metapb.Operation) {
 }
 
 // OnReport handles a node's report about the ranges that it leads. err is set if it did not answer.
-func (s *Scheduler) OnReport(id base.NodeID, m *rangepb.ReportResponse, err error, now base.Instant) {
+func (s *Scheduler) OnReport(id base.NodeID, m *kvpb.ReportResponse, err error, now base.Instant) {
 	s.setDue(now)
 	n := s.nodes[id]
 	switch {
@@ -425,7 +425,7 @@ func (s *Scheduler) OnReport(id base.NodeID, m *rangepb.ReportResponse, err erro
 	}
 }
 
-func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
+func (s *Scheduler) updateRange(reporter base.NodeID, m *kvpb.RangeReport) {
 	id := base.RangeID(m.GetDescriptor_().GetRangeId())
 	r := s.ranges[id]
 	if r == nil || m.Descriptor_.Generation < r.desc.Generation && r.leader != 0 {

@@ -10,8 +10,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/scheduler"
@@ -90,7 +90,7 @@ func (l *laws) reserved(by int, a scheduler.Action) {
 	}
 }
 
-func (l *laws) answer(by int, a scheduler.Action, m *rangepb.ReserveResponse) {
+func (l *laws) answer(by int, a scheduler.Action, m *kvpb.ReserveResponse) {
 	key := grant{by, a.Range, a.Seq, a.Node}
 	if delete(l.granted, key); m.Granted {
 		l.granted[key] = l.sent[key].Add(scheduler.ReserveTimeout)

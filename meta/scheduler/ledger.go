@@ -9,8 +9,8 @@ import (
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -109,7 +109,7 @@ func (s *Scheduler) removeEntry(e *entry) {
 				Node:  n,
 				Range: e.id,
 				Seq:   e.seq,
-				Reserve: &rangepb.ReserveRequest{
+				Reserve: &kvpb.ReserveRequest{
 					Scheduler: uint64(s.cfg.Node),
 					Seq:       e.seq,
 					RangeId:   uint64(e.id),
@@ -222,7 +222,7 @@ func (s *Scheduler) advance(e *entry) {
 	if s.missingReservation(e, r) == "" && s.now >= e.assignment.nextSend {
 		e.assignment.markSent(s.now, change.AssignRenew)
 		e.assignedTo = r.leader
-		s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &rangepb.Assignment{
+		s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &kvpb.Assignment{
 			Scheduler:          uint64(s.cfg.Node),
 			Seq:                e.seq,
 			ExpectedGeneration: uint64(e.decision.Generation),
@@ -348,7 +348,7 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 			continue
 		}
 		a.markSent(s.now, reserveRenew)
-		s.send(Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: &rangepb.ReserveRequest{
+		s.send(Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: &kvpb.ReserveRequest{
 			Scheduler: uint64(s.cfg.Node), Seq: e.seq, RangeId: uint64(e.id), Bytes: uint64(e.decision.BytesFor(n)),
 			TimeoutMicros: uint64(ReserveTimeout / time.Microsecond), Urgent: urgent(e.decision.Goal),
 		}})
@@ -404,7 +404,7 @@ func (s *Scheduler) waitReason(e *entry) string {
 
 // OnReserved handles a node's answer to a Reserve action. err is set if it did not answer.
 func (s *Scheduler) OnReserved(
-	id base.RangeID, n base.NodeID, seq uint64, m *rangepb.ReserveResponse, err error, now base.Instant,
+	id base.RangeID, n base.NodeID, seq uint64, m *kvpb.ReserveResponse, err error, now base.Instant,
 ) {
 	s.setDue(now)
 	e := s.ledger[id]
@@ -444,7 +444,7 @@ func (s *Scheduler) onRefused(e *entry, n base.NodeID, reason string) {
 // OnAssigned handles a node's answer to an Assign action. err is set if no leader was found, or if the leader did not
 // answer.
 func (s *Scheduler) OnAssigned(
-	id base.RangeID, seq uint64, responder base.NodeID, m *rangepb.AssignResponse, err error, now base.Instant,
+	id base.RangeID, seq uint64, responder base.NodeID, m *kvpb.AssignResponse, err error, now base.Instant,
 ) {
 	s.setDue(now)
 	if m.GetDescriptor_().GetRangeId() == uint64(id) && s.ranges[id] != nil {

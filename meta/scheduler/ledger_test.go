@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
@@ -21,8 +21,8 @@ func TestHandOverIsDecidedOnce(t *testing.T) {
 	s.Update(d)
 	now := base.Instant(time.Second)
 	report := func(leader base.NodeID) {
-		led := []*rangepb.RangeReport{{Descriptor_: d}}
-		s.OnReport(leader, &rangepb.ReportResponse{Version: 1, All: true, Ranges: led}, nil, now)
+		led := []*kvpb.RangeReport{{Descriptor_: d}}
+		s.OnReport(leader, &kvpb.ReportResponse{Version: 1, All: true, Ranges: led}, nil, now)
 	}
 	report(1)
 	successor, decisions := base.NodeID(0), map[uint64]bool{}
@@ -33,7 +33,7 @@ func TestHandOverIsDecidedOnce(t *testing.T) {
 			if a.Assign != nil {
 				successor, decisions[a.Seq] = base.NodeID(a.Assign.Leader), true
 				d = desc.WithShardLeader(d, &metapb.ShardLeader{NodeId: a.Assign.Leader})
-				refusal := &rangepb.AssignResponse{Refused: "stale", Descriptor_: d}
+				refusal := &kvpb.AssignResponse{Refused: "stale", Descriptor_: d}
 				s.OnAssigned(a.Range, a.Seq, successor, refusal, nil, now)
 			}
 		}

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/allocator"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 )
 
@@ -52,7 +52,7 @@ func NewReservations() *Reservations {
 }
 
 // Reserve answers a request.
-func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now base.Instant) *rangepb.ReserveResponse {
+func (r *Reservations) Reserve(m *kvpb.ReserveRequest, room Capacity, now base.Instant) *kvpb.ReserveResponse {
 	r.expire(now)
 	key := reservation{m.Scheduler, base.RangeID(m.RangeId)}
 	existing, renewed := r.promises[key]
@@ -62,7 +62,7 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 	case m.Release:
 		delete(r.promises, key)
 		delete(r.refusedUrgent, key)
-		return &rangepb.ReserveResponse{}
+		return &kvpb.ReserveResponse{}
 	}
 	delete(r.promises, key)
 	why := r.whyNoRoom(key.id, int64(m.Bytes), m.Urgent, renewed, room)
@@ -70,7 +70,7 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 	case why == "":
 		delete(r.refusedUrgent, key)
 		r.promises[key] = promise{seq: m.Seq, bytes: int64(m.Bytes), until: now.Add(change.Timeout(m.TimeoutMicros))}
-		return &rangepb.ReserveResponse{Granted: true}
+		return &kvpb.ReserveResponse{Granted: true}
 	case m.Urgent && len(r.refusedUrgent) < maxRefusedUrgent:
 		r.refusedUrgent[key] = now.Add(3 * DecideRetry) // covers two retries and their network delay
 	}
@@ -143,6 +143,6 @@ func (r *Reservations) expire(now base.Instant) {
 	maps.DeleteFunc(r.refusedUrgent, func(_ reservation, until base.Instant) bool { return now >= until })
 }
 
-func refuse(why string) *rangepb.ReserveResponse {
-	return &rangepb.ReserveResponse{Refused: why, RetryAfterMicros: uint64(DecideRetry / time.Microsecond)}
+func refuse(why string) *kvpb.ReserveResponse {
+	return &kvpb.ReserveResponse{Refused: why, RetryAfterMicros: uint64(DecideRetry / time.Microsecond)}
 }

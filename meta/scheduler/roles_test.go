@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/scheduler"
@@ -36,18 +36,18 @@ func TestNewObserverCountsAsMoveButDelaysNoHandOver(t *testing.T) {
 	answer := func(a scheduler.Action) {
 		switch {
 		case a.Report != nil:
-			report := &rangepb.ReportResponse{All: true, Version: 1, Incarnation: 1}
+			report := &kvpb.ReportResponse{All: true, Version: 1, Incarnation: 1}
 			if a.Node == 1 {
-				report.Ranges = []*rangepb.RangeReport{{Descriptor_: d}}
+				report.Ranges = []*kvpb.RangeReport{{Descriptor_: d}}
 			}
 			s.OnReport(a.Node, report, nil, now)
 		case a.Reserve != nil:
-			s.OnReserved(a.Range, a.Node, a.Seq, &rangepb.ReserveResponse{Granted: true}, nil, now)
+			s.OnReserved(a.Range, a.Node, a.Seq, &kvpb.ReserveResponse{Granted: true}, nil, now)
 		default:
 			if next, err := desc.AddLearnerOfKind(d, 4, desc.Observer); err == nil {
 				d = next
 			}
-			s.OnAssigned(a.Range, a.Seq, 1, &rangepb.AssignResponse{Descriptor_: d, Withdrawn: a.Assign.Withdraw},
+			s.OnAssigned(a.Range, a.Seq, 1, &kvpb.AssignResponse{Descriptor_: d, Withdrawn: a.Assign.Withdraw},
 				nil, now)
 		}
 	}

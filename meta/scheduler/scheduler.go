@@ -31,8 +31,8 @@ import (
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Config configures a Scheduler.
@@ -62,9 +62,9 @@ type Action struct {
 	// Descriptor is the range as known here. It tells where an assignment can be sent.
 	Descriptor *metapb.RangeDescriptor
 
-	Reserve *rangepb.ReserveRequest // answered through OnReserved, unless Release is set
-	Assign  *rangepb.Assignment     // answered through OnAssigned
-	Report  *rangepb.ReportRequest  // answered through OnReport
+	Reserve *kvpb.ReserveRequest // answered through OnReserved, unless Release is set
+	Assign  *kvpb.Assignment     // answered through OnAssigned
+	Report  *kvpb.ReportRequest  // answered through OnReport
 }
 
 // EventKind is the kind of an Event.

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
@@ -17,7 +17,7 @@ func TestShardsMoveOnlyForLastingImbalance(t *testing.T) {
 		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
 		nodes, replicas := threeNodes()
 		s.SetNodes(nodes, nil)
-		var led [3][]*rangepb.RangeReport
+		var led [3][]*kvpb.RangeReport
 		for i := range uint64(90) {
 			d := &metapb.RangeDescriptor{
 				RangeId:    100 + i,
@@ -27,14 +27,14 @@ func TestShardsMoveOnlyForLastingImbalance(t *testing.T) {
 				Shard:      &metapb.ShardSettings{},
 			}
 			s.Update(d)
-			led[i%3] = append(led[i%3], &rangepb.RangeReport{Descriptor_: d})
+			led[i%3] = append(led[i%3], &kvpb.RangeReport{Descriptor_: d})
 		}
 		for second := 1; second < 50; second++ {
 			n, now := second%3, base.Instant(time.Duration(second)*time.Second)
 			for _, r := range led[n] {
 				r.RequestsPerSecond = 100 * (1 + skew*float64(n)) * max(0, 1-math.Exp2(float64(10-second)/5))
 			}
-			s.OnReport(base.NodeID(n+1), &rangepb.ReportResponse{Version: uint64(second), All: true, Ranges: led[n]},
+			s.OnReport(base.NodeID(n+1), &kvpb.ReportResponse{Version: uint64(second), All: true, Ranges: led[n]},
 				nil, now)
 			s.Step(now)
 		}
@@ -50,7 +50,7 @@ func TestNewShardsMoveOnlyWhenSettledAndMeasured(t *testing.T) {
 		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
 		nodes, replicas := threeNodes()
 		s.SetNodes(nodes, nil)
-		var led []*rangepb.RangeReport
+		var led []*kvpb.RangeReport
 		for i := range uint32(6) {
 			d := &metapb.RangeDescriptor{RangeId: uint64(100 + i), KeyspaceId: 100, Generation: 1, Replicas: replicas}
 			d.Shard = &metapb.ShardSettings{
@@ -60,11 +60,11 @@ func TestNewShardsMoveOnlyWhenSettledAndMeasured(t *testing.T) {
 				Unsettled: unsettled,
 			}
 			s.Update(d)
-			led = append(led, &rangepb.RangeReport{Descriptor_: d, Bytes: 1 << 30, RequestsPerSecond: 100})
+			led = append(led, &kvpb.RangeReport{Descriptor_: d, Bytes: 1 << 30, RequestsPerSecond: 100})
 		}
 		for second := range 16 {
 			now := base.Instant(time.Duration(second) * time.Second)
-			s.OnReport(1, &rangepb.ReportResponse{Version: uint64(second + 1), All: true, Ranges: led}, nil, now)
+			s.OnReport(1, &kvpb.ReportResponse{Version: uint64(second + 1), All: true, Ranges: led}, nil, now)
 			if s.Step(now); s.Size() > 0 && (unsettled || second < 8) {
 				t.Fatalf("unsettled=%t: got %d decisions after %d s, want none", unsettled, s.Size(), second)
 			}

@@ -7,8 +7,8 @@ import (
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
@@ -17,7 +17,7 @@ import (
 func TestSmallReplicasShareASlot(t *testing.T) {
 	r := scheduler.NewReservations()
 	ask := func(id uint64, bytes uint64) bool {
-		req := &rangepb.ReserveRequest{Scheduler: 1, Seq: id, RangeId: id, Bytes: bytes, TimeoutMicros: 1e6}
+		req := &kvpb.ReserveRequest{Scheduler: 1, Seq: id, RangeId: id, Bytes: bytes, TimeoutMicros: 1e6}
 		return r.Reserve(req, scheduler.Capacity{Moves: 2}, base.Instant(time.Second)).Granted
 	}
 	granted := 0
@@ -72,9 +72,9 @@ func TestSlowTimeCountsFromSchedulerStart(t *testing.T) {
 			if a.Report == nil {
 				return true
 			}
-			report := &rangepb.ReportResponse{All: true, Version: 1, Incarnation: 1}
+			report := &kvpb.ReportResponse{All: true, Version: 1, Incarnation: 1}
 			if a.Node == 1 {
-				report.Ranges = []*rangepb.RangeReport{{Descriptor_: r}}
+				report.Ranges = []*kvpb.RangeReport{{Descriptor_: r}}
 			}
 			d.OnReport(a.Node, report, nil, now)
 		}
@@ -145,9 +145,9 @@ func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
 			if a.Report == nil {
 				t.Fatalf("first %v: got %v before any node has reported its ranges", first, a)
 			}
-			report := &rangepb.ReportResponse{All: true, Version: 1, Incarnation: 1}
+			report := &kvpb.ReportResponse{All: true, Version: 1, Incarnation: 1}
 			if a.Node == 1 {
-				report.Ranges = []*rangepb.RangeReport{{Descriptor_: r}}
+				report.Ranges = []*kvpb.RangeReport{{Descriptor_: r}}
 			}
 			d.OnReport(a.Node, report, nil, now)
 			if i+1 < len(actions) {

@@ -6,8 +6,8 @@ import (
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Step advances the decisions in flight, and runs the planner if a pass is due. It returns the messages to send and the
@@ -148,7 +148,7 @@ func (s *Scheduler) requestReports() {
 		n.nextReport = s.now.Add(ReportInterval)
 		s.send(Action{
 			Node: id,
-			Report: &rangepb.ReportRequest{
+			Report: &kvpb.ReportRequest{
 				After:       n.reportVersion,
 				Incarnation: n.incarnation,
 				KeyspaceId:  uint64(s.cfg.Index),

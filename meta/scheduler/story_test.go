@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/scheduler"
@@ -223,7 +223,7 @@ func TestReservations(t *testing.T) {
 			c.ScanArgs(t, "seconds", &s)
 			now = now.Add(time.Duration(s) * time.Second)
 		case "reserve":
-			m := &rangepb.ReserveRequest{TimeoutMicros: 10_000_000}
+			m := &kvpb.ReserveRequest{TimeoutMicros: 10_000_000}
 			for key, to := range map[string]*uint64{
 				"scheduler": &m.Scheduler,
 				"seq":       &m.Seq,

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 )
 
@@ -53,7 +53,7 @@ func (s *Scheduler) withdraw(e *entry, r *rangeInfo) {
 		return
 	}
 	e.abandoned.nextSend = s.now.Add(change.AssignRenew)
-	s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &rangepb.Assignment{
+	s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &kvpb.Assignment{
 		Scheduler:          uint64(s.cfg.Node),
 		Seq:                e.seq,
 		ExpectedGeneration: uint64(e.decision.Generation),
@@ -66,7 +66,7 @@ func (s *Scheduler) withdraw(e *entry, r *rangeInfo) {
 }
 
 // onWithdrawResponse handles the answer to a withdrawal, or to an earlier assignment.
-func (s *Scheduler) onWithdrawResponse(e *entry, responder base.NodeID, m *rangepb.AssignResponse, err error) {
+func (s *Scheduler) onWithdrawResponse(e *entry, responder base.NodeID, m *kvpb.AssignResponse, err error) {
 	switch {
 	case err != nil:
 		e.abandoned.nextSend = min(e.abandoned.nextSend, s.now.Add(DecideRetry))

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/load"
@@ -48,7 +48,7 @@ type world struct {
 type watch struct {
 	action func(by int, a scheduler.Action)
 	event  func(by int, e scheduler.Event)
-	answer func(by int, a scheduler.Action, m *rangepb.ReserveResponse)
+	answer func(by int, a scheduler.Action, m *kvpb.ReserveResponse)
 	step   func(r *modelRange, before *metapb.RangeDescriptor)
 }
 
@@ -323,14 +323,14 @@ func (w *world) send(f func()) {
 	}
 }
 
-func (w *world) report(id base.NodeID) *rangepb.ReportResponse {
-	m := &rangepb.ReportResponse{Version: 1, Incarnation: 1, All: true}
+func (w *world) report(id base.NodeID) *kvpb.ReportResponse {
+	m := &kvpb.ReportResponse{Version: 1, Incarnation: 1, All: true}
 	for _, rid := range slices.Sorted(maps.Keys(w.ranges)) {
 		r := w.ranges[rid]
 		if r.leader != id {
 			continue
 		}
-		out := &rangepb.RangeReport{Descriptor_: r.desc, Bytes: r.bytes, RequestsPerSecond: w.measured(r)}
+		out := &kvpb.RangeReport{Descriptor_: r.desc, Bytes: r.bytes, RequestsPerSecond: w.measured(r)}
 		for _, n := range change.LaggingNodes(r.desc, w.observe(r)) {
 			out.Behind = append(out.Behind, uint64(n))
 		}

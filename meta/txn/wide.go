@@ -3,7 +3,7 @@ package txn
 import (
 	"slices"
 
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // prepareWide replaces prepare for more than MaxRanges ranges, which only FixRevision may have. Neither strategy of

@@ -7,8 +7,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 )
 
@@ -174,7 +174,7 @@ func (e *Event) readKV(kv []byte) bool {
 }
 
 // DecodePage decodes the response to a pull. It returns an error if the response is inconsistent.
-func DecodePage(r *rangepb.ChangesResponse) (*Page, error) {
+func DecodePage(r *kvpb.ChangesResponse) (*Page, error) {
 	p := &Page{
 		Range:     base.RangeID(r.RangeId),
 		Start:     r.Start,

@@ -60,7 +60,7 @@ type RequestKind uint8
 // Kinds of a Request.
 const (
 	// Pull asks the range that holds Start for the changes of [Start, End), beginning at the revision From. It is sent
-	// as a rangepb.ChangesRequest.
+	// as a kvpb.ChangesRequest.
 	Pull RequestKind = iota + 1
 	// Close raises the revisions of the ranges in Idle, with one log entry each. Ranges that cannot be raised are
 	// skipped.

@@ -19,7 +19,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -27,7 +26,7 @@ import (
 // audit records who did what, from where, and with which outcome: in the log with the message "audit", and as events.
 type audit struct {
 	log    *slog.Logger
-	events atomic.Pointer[func(*eventpb.Event)] // nil before the node has joined a cluster
+	events atomic.Pointer[func(*clusterpb.Event)] // nil before the node has joined a cluster
 
 	mu              sync.Mutex
 	calls, refusals tokenBucket           // rate limits for the records of calls and of refusals
@@ -83,7 +82,7 @@ func (a *audit) recordCall(p *Pass, err error) {
 		withinLimit := a.calls.tryTake(auditBurst, auditInterval)
 		a.mu.Unlock()
 		if withinLimit {
-			a.recordEvent(p, p.Request, eventpb.Kind_KIND_CALLED, outcome)
+			a.recordEvent(p, p.Request, clusterpb.Kind_KIND_CALLED, outcome)
 		}
 	}
 }
@@ -123,7 +122,7 @@ func (a *audit) recordRefusal(p *Pass, req any, err error) {
 		reason += fmt.Sprintf(" (earlier refusals not recorded: %d)", omitted)
 	}
 	a.writeLog(p, req, slog.LevelWarn, reason)
-	a.recordEvent(p, req, eventpb.Kind_KIND_DENIED, reason)
+	a.recordEvent(p, req, clusterpb.Kind_KIND_DENIED, reason)
 }
 
 // refusalReason returns the reason for the record. It omits the time to wait, which would make all refusals differ.
@@ -195,14 +194,14 @@ func (a *audit) writeLog(p *Pass, req any, level slog.Level, outcome string) {
 }
 
 // recordEvent adds an audit record to the node's events, once the node has joined a cluster.
-func (a *audit) recordEvent(p *Pass, req any, kind eventpb.Kind, outcome string) {
+func (a *audit) recordEvent(p *Pass, req any, kind clusterpb.Kind, outcome string) {
 	if record := a.events.Load(); record != nil {
 		name := p.Method.Name
 		if service, method := path.Split(name); strings.Contains(service, ".") { // a gRPC method, not an HTTP route
 			name = method
 		}
 		what := strings.TrimSpace(name + " " + describe(req))
-		(*record)(&eventpb.Event{
+		(*record)(&clusterpb.Event{
 			Kind:          kind,
 			Caller:        p.callerName(),
 			CallerAddress: p.Caller.Address,

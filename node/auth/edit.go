@@ -12,18 +12,18 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 )
 
 // Realm is the record of a keyspace's users and roles. Its methods have the meaning and the errors of etcd's Auth
 // service.
-type Realm struct{ *accesspb.Realm }
+type Realm struct{ *clusterpb.Realm }
 
 var errName = status.Errorf(codes.InvalidArgument, "etcdserver: a name has at most %d bytes, and no control characters",
 	maxNameBytes)
 
 // User returns a user.
-func (r Realm) User(name string) (*accesspb.User, error) {
+func (r Realm) User(name string) (*clusterpb.User, error) {
 	if i, ok := search(r.Users, name); ok {
 		return r.Users[i], nil
 	}
@@ -31,7 +31,7 @@ func (r Realm) User(name string) (*accesspb.User, error) {
 }
 
 // Role returns a role.
-func (r Realm) Role(name string) (*accesspb.Role, error) {
+func (r Realm) Role(name string) (*clusterpb.Role, error) {
 	if role := findRole(r.Realm, name); role != nil {
 		return role, nil
 	}
@@ -50,7 +50,7 @@ func (r Realm) CheckRoot() error {
 }
 
 // AddUser adds a user. password may be nil.
-func (r Realm) AddUser(name string, password *accesspb.Password) error {
+func (r Realm) AddUser(name string, password *clusterpb.Password) error {
 	i, exists := search(r.Users, name)
 	switch {
 	case name == "":
@@ -60,7 +60,7 @@ func (r Realm) AddUser(name string, password *accesspb.Password) error {
 	case exists:
 		return rpctypes.ErrGRPCUserAlreadyExist
 	}
-	r.Users = slices.Insert(r.Users, i, &accesspb.User{Name: name, Password: password})
+	r.Users = slices.Insert(r.Users, i, &clusterpb.User{Name: name, Password: password})
 	return nil
 }
 
@@ -126,7 +126,7 @@ func (r Realm) AddRole(name string) error {
 	case exists:
 		return rpctypes.ErrGRPCRoleAlreadyExist
 	}
-	r.Roles = slices.Insert(r.Roles, i, &accesspb.Role{Name: name})
+	r.Roles = slices.Insert(r.Roles, i, &clusterpb.Role{Name: name})
 	return nil
 }
 
@@ -147,7 +147,7 @@ func (r Realm) DeleteRole(name string) error {
 }
 
 // GrantKeys adds a grant to a role. It replaces any grant with the same key and range end.
-func (r Realm) GrantKeys(role string, g *accesspb.Grant) error {
+func (r Realm) GrantKeys(role string, g *clusterpb.Grant) error {
 	if len(g.Key) == 0 || len(g.RangeEnd) > 0 && !isOpenEnd(g.RangeEnd) && bytes.Compare(g.Key, g.RangeEnd) >= 0 {
 		return rpctypes.ErrGRPCInvalidAuthMgmt
 	}
@@ -169,7 +169,7 @@ func (r Realm) RevokeKeys(role string, key, rangeEnd []byte) error {
 	if err != nil {
 		return err
 	}
-	i, exists := slices.BinarySearchFunc(from.Grants, &accesspb.Grant{Key: key, RangeEnd: rangeEnd}, compareGrants)
+	i, exists := slices.BinarySearchFunc(from.Grants, &clusterpb.Grant{Key: key, RangeEnd: rangeEnd}, compareGrants)
 	if !exists {
 		return rpctypes.ErrGRPCPermissionNotGranted
 	}
@@ -177,7 +177,7 @@ func (r Realm) RevokeKeys(role string, key, rangeEnd []byte) error {
 	return nil
 }
 
-func compareGrants(a, b *accesspb.Grant) int {
+func compareGrants(a, b *clusterpb.Grant) int {
 	return cmp.Or(bytes.Compare(a.Key, b.Key), bytes.Compare(a.RangeEnd, b.RangeEnd))
 }
 
@@ -192,15 +192,15 @@ func search[T interface{ GetName() string }](sorted []T, name string) (int, bool
 	})
 }
 
-func findRole(r *accesspb.Realm, name string) *accesspb.Role {
+func findRole(r *clusterpb.Realm, name string) *clusterpb.Role {
 	if i, ok := search(r.Roles, name); ok {
 		return r.Roles[i]
 	}
 	return nil
 }
 
-func hasRole(u *accesspb.User, role string) bool { return slices.Contains(u.Roles, role) }
+func hasRole(u *clusterpb.User, role string) bool { return slices.Contains(u.Roles, role) }
 
-func dropRole(u *accesspb.User, role string) {
+func dropRole(u *clusterpb.User, role string) {
 	u.Roles = slices.DeleteFunc(u.Roles, func(r string) bool { return r == role })
 }

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -42,7 +42,7 @@ func (e *extensions) extendIfValid(id uint64, signedExpiry int64, now time.Time)
 }
 
 // takeUnsaved forgets the expired tokens. It returns this node's record if it has to be saved, and nil otherwise.
-func (e *extensions) takeUnsaved(now time.Time) *accesspb.TokenExtensions {
+func (e *extensions) takeUnsaved(now time.Time) *clusterpb.TokenExtensions {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	maps.DeleteFunc(e.own, func(_ uint64, expiry int64) bool { return !unexpired(expiry, now) })
@@ -50,7 +50,7 @@ func (e *extensions) takeUnsaved(now time.Time) *accesspb.TokenExtensions {
 		return nil
 	}
 	e.unsaved = false
-	return &accesspb.TokenExtensions{Expiries: maps.Clone(e.own)}
+	return &clusterpb.TokenExtensions{Expiries: maps.Clone(e.own)}
 }
 
 // shareExtensions saves the extensions of this node, reads those of the others, and deletes expired records.
@@ -81,7 +81,7 @@ func (s *Store) readExtensions(ctx context.Context) (cleanup *sysrecords.Txn, er
 	if err != nil {
 		return nil, err
 	}
-	records, err := sysrecords.DecodeAll[accesspb.TokenExtensions](kvs)
+	records, err := sysrecords.DecodeAll[clusterpb.TokenExtensions](kvs)
 	if err != nil {
 		return nil, err
 	}

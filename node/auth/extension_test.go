@@ -8,7 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -20,7 +20,7 @@ func TestTokenLastsWhileItIsUsed(t *testing.T) {
 	now, log := time.Unix(1e9, 0), slog.New(slog.DiscardHandler)
 	setPassword := func() {
 		var txn sysrecords.Txn
-		app := &accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}}
+		app := &clusterpb.User{Name: "app", Password: &clusterpb.Password{TokenKey: randomKey()}}
 		txn.PutMessage(sysrecords.RealmKey(base.KeyspaceDefault), realmWith(app))
 		txn.Put(sysrecords.RealmsChangedKey(), nil)
 		_, err := txn.Commit(c.Context(), c.Nodes[1].Router)

@@ -12,7 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -20,13 +20,13 @@ import (
 // line.
 func FuzzToken(f *testing.F) {
 	now := time.Unix(1e9, 0)
-	r := newRules([]*accesspb.Realm{
-		realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: []byte("key")}},
-			&accesspb.User{Name: "b"}),
+	r := newRules([]*clusterpb.Realm{
+		realmWith(&clusterpb.User{Name: "app", Password: &clusterpb.Password{TokenKey: []byte("key")}},
+			&clusterpb.User{Name: "b"}),
 	})
 	g := NewGuard(slog.New(slog.DiscardHandler), now.UnixMicro)
 	issued := newToken(r.user(base.KeyspaceDefault, "app"), now)
-	withoutKey := &user{User: &accesspb.User{Name: "b", Password: &accesspb.Password{}}, keyspace: base.KeyspaceDefault}
+	withoutKey := &user{User: &clusterpb.User{Name: "b", Password: &clusterpb.Password{}}, keyspace: base.KeyspaceDefault}
 	f.Add(issued, []byte("\n\x02a\n"))
 	f.Add(issued[:len(issued)-1], []byte(nil))
 	f.Add(issued+"\n", []byte(nil))

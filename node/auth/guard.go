@@ -9,13 +9,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
-	"github.com/cairndb/cairn/api/accesspb"
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -118,7 +116,7 @@ func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
 }
 
 // RecordEvents sets a function that receives each audit record as an event, in addition to the log.
-func (g *Guard) RecordEvents(record func(*eventpb.Event)) { g.audit.events.Store(&record) }
+func (g *Guard) RecordEvents(record func(*clusterpb.Event)) { g.audit.events.Store(&record) }
 
 // Screen refuses a call that its kind of caller may never make, such as an anonymous call of an admin's method. It does
 // not depend on users and roles, so it works before the node has read them. For a method that only nodes may call, it
@@ -319,7 +317,7 @@ func (p *Pass) releaseRules() {
 
 // enforce replaces the rules. It returns when the long-lived calls follow the new rules and all requests admitted under
 // the old rules have ended, or after drainTimeout. It must not be called concurrently.
-func (g *Guard) enforce(realms []*accesspb.Realm) {
+func (g *Guard) enforce(realms []*clusterpb.Realm) {
 	r := newRules(realms)
 	old := g.rules.Swap(r)
 	old.release()

@@ -10,13 +10,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/accesspb"
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -34,16 +32,16 @@ func (l leases) LeaseKeys(_ context.Context, _ base.KeyspaceID, id int64) ([][]b
 }
 
 // realmWith returns a realm whose users may read and write the keys from "a" to "b".
-func realmWith(users ...*accesspb.User) *accesspb.Realm {
+func realmWith(users ...*clusterpb.User) *clusterpb.Realm {
 	for _, u := range users {
 		u.Roles = []string{"a"}
 	}
-	return &accesspb.Realm{KeyspaceId: uint64(base.KeyspaceDefault), Users: users, Roles: []*accesspb.Role{
-		{Name: "a", Grants: []*accesspb.Grant{{Key: []byte("a"), RangeEnd: []byte("b"), Read: true, Write: true}}},
+	return &clusterpb.Realm{KeyspaceId: uint64(base.KeyspaceDefault), Users: users, Roles: []*clusterpb.Role{
+		{Name: "a", Grants: []*clusterpb.Grant{{Key: []byte("a"), RangeEnd: []byte("b"), Read: true, Write: true}}},
 	}}
 }
 
-func guardWith(realms ...*accesspb.Realm) *Guard {
+func guardWith(realms ...*clusterpb.Realm) *Guard {
 	g := NewGuard(slog.New(slog.DiscardHandler), func() int64 { return time.Now().UnixMicro() })
 	g.enforce(realms)
 	return g
@@ -81,7 +79,7 @@ var get = &pb.RangeRequest{Key: []byte("a")}
 func TestChangeWaitsForOlderRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, took := range []time.Duration{time.Second, time.Hour} {
-			g := guardWith(realmWith(&accesspb.User{Name: "app"}))
+			g := guardWith(realmWith(&clusterpb.User{Name: "app"}))
 			older, err := g.Admit(t.Context(), callOf("app", get))
 			must(t, err)
 			stream, err := g.Admit(t.Context(), callOf("app", nil))
@@ -104,7 +102,7 @@ func TestChangeWaitsForOlderRequests(t *testing.T) {
 // Last.
 func TestStreamFollowsChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		realm := realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}})
+		realm := realmWith(&clusterpb.User{Name: "app", Password: &clusterpb.Password{TokenKey: randomKey()}})
 		g, c := guardWith(realm), callOf("", nil)
 		c.Caller, c.Token = caller.Caller{}, newToken(g.rules.Load().user(base.KeyspaceDefault, "app"), time.Now())
 		stream, err := g.Admit(t.Context(), c)
@@ -117,10 +115,10 @@ func TestStreamFollowsChanges(t *testing.T) {
 			t.Errorf("a new call with the expired token: got %v", err)
 		}
 		more := Realm{proto.CloneOf(realm)}
-		must(t, more.GrantKeys("a", &accesspb.Grant{Key: []byte("z"), Read: true}))
-		g.enforce([]*accesspb.Realm{more.Realm})
+		must(t, more.GrantKeys("a", &clusterpb.Grant{Key: []byte("z"), Read: true}))
+		g.enforce([]*clusterpb.Realm{more.Realm})
 		must(t, stream.Check(ctx, &pb.RangeRequest{Key: []byte("z")}))
-		g.enforce([]*accesspb.Realm{realm})
+		g.enforce([]*clusterpb.Realm{realm})
 		if context.Cause(ctx) != ErrPermissionLost {
 			t.Error("the stream has outlived a permission that it got while it was open")
 		}
@@ -143,7 +141,7 @@ func TestRefusalMentionsUnreadUsers(t *testing.T) {
 }
 
 func TestUnknownRequestIsRefused(t *testing.T) {
-	if err := try(guardWith(realmWith(&accesspb.User{Name: "app"})),
+	if err := try(guardWith(realmWith(&clusterpb.User{Name: "app"})),
 		callOf("app", &pb.HashRequest{})); err != rpctypes.ErrGRPCPermissionDenied {
 		t.Errorf("got %v, want a refusal", err)
 	}
@@ -152,7 +150,7 @@ func TestUnknownRequestIsRefused(t *testing.T) {
 // A lease gets a key of another user after it was checked.
 func TestLeaseIsCheckedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, all := guardWith(realmWith(&accesspb.User{Name: "app"})), leases{1: nil}
+		g, all := guardWith(realmWith(&clusterpb.User{Name: "app"})), leases{1: nil}
 		permitted := func(req any) bool {
 			c := callOf("app", req)
 			c.Keyspaces = all
@@ -176,12 +174,12 @@ func TestLeaseIsCheckedAgain(t *testing.T) {
 
 func TestLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		realm := realmWith(&accesspb.User{Name: "free"}, &accesspb.User{
+		realm := realmWith(&clusterpb.User{Name: "free"}, &clusterpb.User{
 			Name:   "slow",
-			Limits: &accesspb.Limits{RequestsPerSecond: proto.Uint64(10), Streams: proto.Uint64(1)},
+			Limits: &clusterpb.Limits{RequestsPerSecond: proto.Uint64(10), Streams: proto.Uint64(1)},
 		})
-		realm.Limits = &accesspb.Limits{RequestsPerSecond: proto.Uint64(100), BytesPerSecond: proto.Uint64(1000)}
-		g := guardWith(realm, &accesspb.Realm{Users: []*accesspb.User{{Name: "boss", Roles: []string{"admin"}}}})
+		realm.Limits = &clusterpb.Limits{RequestsPerSecond: proto.Uint64(100), BytesPerSecond: proto.Uint64(1000)}
+		g := guardWith(realm, &clusterpb.Realm{Users: []*clusterpb.User{{Name: "boss", Roles: []string{"admin"}}}})
 		admitted := func(user string) (n int) {
 			for range 1000 {
 				if err := try(g, callOf(user, get)); err == nil {
@@ -223,7 +221,7 @@ func TestFloodOfRefusalsIsCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := guardWith()
 		var events []string
-		g.RecordEvents(func(e *eventpb.Event) { events = append(events, e.Message) })
+		g.RecordEvents(func(e *clusterpb.Event) { events = append(events, e.Message) })
 		for range 100 {
 			_ = try(g, callOf("app", get))
 		}
@@ -244,9 +242,9 @@ func TestFloodOfRefusalsIsCounted(t *testing.T) {
 // A refusal is recorded with its caller and its key, whatever was refused before.
 func TestRefusalsCannotBeHidden(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}}))
+		g := guardWith(realmWith(&clusterpb.User{Name: "app", Password: &clusterpb.Password{TokenKey: randomKey()}}))
 		var last string
-		g.RecordEvents(func(e *eventpb.Event) { last = e.Caller + ": " + e.Message })
+		g.RecordEvents(func(e *clusterpb.Event) { last = e.Caller + ": " + e.Message })
 		want := func(record string) {
 			t.Helper()
 			if last != record {
@@ -279,8 +277,8 @@ func TestRefusalsCannotBeHidden(t *testing.T) {
 
 // Any user who knows its id could attach a key to a lease without keys, and so take it from its owner.
 func TestLeasesWithoutKeysAreHidden(t *testing.T) {
-	realm := realmWith(&accesspb.User{Name: "app"})
-	realm.Users = append(realm.Users, &accesspb.User{Name: "idle"})
+	realm := realmWith(&clusterpb.User{Name: "app"})
+	realm.Users = append(realm.Users, &clusterpb.User{Name: "idle"})
 	g, c := guardWith(realm), callOf("app", &pb.LeaseLeasesRequest{})
 	c.Keyspaces = leases{1: nil, 2: {[]byte("a")}}
 	p, err := g.Admit(t.Context(), c)
@@ -297,9 +295,9 @@ func TestLeasesWithoutKeysAreHidden(t *testing.T) {
 }
 
 func TestTokenFromTheFutureIsRefused(t *testing.T) {
-	r, now := guardWith(realmWith(&accesspb.User{
+	r, now := guardWith(realmWith(&clusterpb.User{
 		Name:     "app",
-		Password: &accesspb.Password{TokenKey: randomKey()},
+		Password: &clusterpb.Password{TokenKey: randomKey()},
 	})).rules.Load(), time.Now()
 	g := NewGuard(slog.New(slog.DiscardHandler), now.UnixMicro)
 	for ahead, ok := range map[time.Duration]bool{tokenSkew: true, tokenSkew + time.Second: false} {
@@ -310,8 +308,8 @@ func TestTokenFromTheFutureIsRefused(t *testing.T) {
 }
 
 func TestPublicCallsAreCounted(t *testing.T) {
-	g := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}}),
-		&accesspb.Realm{Users: []*accesspb.User{{Name: "boss", Roles: []string{"admin"}}}})
+	g := guardWith(realmWith(&clusterpb.User{Name: "app", Password: &clusterpb.Password{TokenKey: randomKey()}}),
+		&clusterpb.Realm{Users: []*clusterpb.User{{Name: "boss", Roles: []string{"admin"}}}})
 	expired := newToken(g.rules.Load().user(base.KeyspaceDefault, "app"), time.Now().Add(-time.Hour))
 	health, login := &Method{Needs: Public}, &Method{Needs: Public, Etcd: true}
 	for i, c := range []struct {

@@ -14,7 +14,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -26,7 +26,7 @@ type logins struct {
 	nextHashAt time.Time     // the earliest start of the next hash; guarded by turn
 	key        []byte        // of the MACs; it never leaves memory
 	seed       maphash.Seed
-	decoy      *accesspb.Password // makes an unknown name take as long as a wrong password
+	decoy      *clusterpb.Password // makes an unknown name take as long as a wrong password
 
 	mu      sync.Mutex
 	correct map[string]struct{} // by MAC
@@ -54,7 +54,7 @@ func newLogins() *logins {
 		turn:    make(chan struct{}, 1),
 		key:     randomKey(),
 		seed:    maphash.MakeSeed(),
-		decoy:   &accesspb.Password{Salt: randomKey()},
+		decoy:   &clusterpb.Password{Salt: randomKey()},
 		correct: make(map[string]struct{}),
 		pending: make(map[string]*attempt),
 		hosts:   make(map[netip.Addr]*host),
@@ -83,7 +83,7 @@ func (p *Pass) Login(ctx context.Context, ks base.KeyspaceID, keyspaceName, name
 }
 
 // NewPassword hashes a password. It returns nil for an empty one, with which no user can log in.
-func (g *Guard) NewPassword(ctx context.Context, password string) (*accesspb.Password, error) {
+func (g *Guard) NewPassword(ctx context.Context, password string) (*clusterpb.Password, error) {
 	if password == "" {
 		return nil, nil
 	}
@@ -92,11 +92,11 @@ func (g *Guard) NewPassword(ctx context.Context, password string) (*accesspb.Pas
 	}
 	defer func() { <-g.logins.turn }()
 	salt := randomKey()
-	return &accesspb.Password{Salt: salt, Argon2Id: hash(password, salt), TokenKey: randomKey()}, nil
+	return &clusterpb.Password{Salt: salt, Argon2Id: hash(password, salt), TokenKey: randomKey()}, nil
 }
 
 // verify returns nil if password is the stored one.
-func (l *logins) verify(ctx context.Context, from netip.Addr, name, password string, stored *accesspb.Password) error {
+func (l *logins) verify(ctx context.Context, from netip.Addr, name, password string, stored *clusterpb.Password) error {
 	id := string(mac(l.key, fmt.Appendf(nil, "%x %q %s", stored.Salt, name, password)))
 	bucket := maphash.String(l.seed, name) % guessBuckets
 	a, h, err := l.enqueue(from, bucket, id)
@@ -173,7 +173,7 @@ func (l *logins) host(addr netip.Addr) *host {
 }
 
 // compare waits for its turn, hashes the password, and returns nil if the hash is the stored one.
-func (l *logins) compare(ctx context.Context, password string, stored *accesspb.Password) error {
+func (l *logins) compare(ctx context.Context, password string, stored *clusterpb.Password) error {
 	if l.takeTurn(ctx) != nil {
 		return errTooManyLogins // not ctx.Err(), because other callers share this result
 	}

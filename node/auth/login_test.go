@@ -9,7 +9,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -19,8 +19,8 @@ func newLogin(t *testing.T) (*Guard, func(host, name, password string) error) {
 	g := guardWith()
 	stored, err := g.NewPassword(t.Context(), "right")
 	must(t, err)
-	g.enforce([]*accesspb.Realm{
-		realmWith(&accesspb.User{Name: "app", Password: stored}, &accesspb.User{Name: "certificate"}),
+	g.enforce([]*clusterpb.Realm{
+		realmWith(&clusterpb.User{Name: "app", Password: stored}, &clusterpb.User{Name: "certificate"}),
 	})
 	return g, func(host, name, password string) error {
 		p, err := g.Admit(t.Context(), Call{

@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -27,7 +27,7 @@ type meterKey struct {
 	name     string
 }
 
-// limits is accesspb.Limits with the defaults filled in. 0: unlimited.
+// limits is clusterpb.Limits with the defaults filled in. 0: unlimited.
 type limits struct{ requests, bytes, streams, watches uint64 }
 
 // tokenBucket is a rate limiter that can go into debt, since the size of a response is known only afterwards. Costs are
@@ -69,7 +69,7 @@ const (
 // limits returns the current limits for one of the call's meters.
 func (p *Pass) limits(index int) limits {
 	d := p.latestDecision.Load()
-	var set *accesspb.Limits
+	var set *clusterpb.Limits
 	var defaults limits
 	if index == userMeter || p.isUnnamedClient() {
 		defaults = limits{streams: DefaultStreams, watches: DefaultWatches}

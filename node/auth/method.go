@@ -4,30 +4,28 @@ import (
 	"fmt"
 	"strings"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 )
 
-// Permissions is a set of accesspb.Permission.
+// Permissions is a set of clusterpb.Permission.
 type Permissions uint16
 
-// The permissions, as api/accesspb/permission.proto defines them.
+// The permissions, as api/clusterpb/permission.proto defines them.
 const (
-	Public   Permissions = 1 << accesspb.Permission_PERMISSION_PUBLIC
-	User     Permissions = 1 << accesspb.Permission_PERMISSION_USER
-	Keys     Permissions = 1 << accesspb.Permission_PERMISSION_KEYS
-	Root     Permissions = 1 << accesspb.Permission_PERMISSION_ROOT
-	Viewer   Permissions = 1 << accesspb.Permission_PERMISSION_VIEWER
-	Operator Permissions = 1 << accesspb.Permission_PERMISSION_OPERATOR
-	Admin    Permissions = 1 << accesspb.Permission_PERMISSION_ADMIN
-	Node     Permissions = 1 << accesspb.Permission_PERMISSION_NODE
-	Joiner   Permissions = 1 << accesspb.Permission_PERMISSION_JOINER
+	Public   Permissions = 1 << clusterpb.Permission_PERMISSION_PUBLIC
+	User     Permissions = 1 << clusterpb.Permission_PERMISSION_USER
+	Keys     Permissions = 1 << clusterpb.Permission_PERMISSION_KEYS
+	Root     Permissions = 1 << clusterpb.Permission_PERMISSION_ROOT
+	Viewer   Permissions = 1 << clusterpb.Permission_PERMISSION_VIEWER
+	Operator Permissions = 1 << clusterpb.Permission_PERMISSION_OPERATOR
+	Admin    Permissions = 1 << clusterpb.Permission_PERMISSION_ADMIN
+	Node     Permissions = 1 << clusterpb.Permission_PERMISSION_NODE
+	Joiner   Permissions = 1 << clusterpb.Permission_PERMISSION_JOINER
 )
 
 // Method is a gRPC method or an HTTP route.
@@ -118,7 +116,7 @@ func LookupMethod(name string) (*Method, error) {
 	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(
 		protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(name, "/"), "/", ".")))
 	if d, ok := d.(protoreflect.MethodDescriptor); ok {
-		for _, p := range proto.GetExtension(d.Options(), accesspb.E_Permission).([]accesspb.Permission) {
+		for _, p := range proto.GetExtension(d.Options(), clusterpb.E_Permission).([]clusterpb.Permission) {
 			m.Needs |= 1 << p
 		}
 	}

@@ -7,7 +7,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -52,12 +52,12 @@ type rules struct {
 }
 
 type realm struct {
-	*accesspb.Realm
+	*clusterpb.Realm
 	users map[string]*user
 }
 
 type user struct {
-	*accesspb.User
+	*clusterpb.User
 	keyspace    base.KeyspaceID
 	permissions Permissions
 	read, write spans
@@ -70,7 +70,7 @@ type access struct {
 	user        *user // nil: the caller is no user of the keyspace
 }
 
-func newRules(records []*accesspb.Realm) *rules {
+func newRules(records []*clusterpb.Realm) *rules {
 	r := &rules{realms: make(map[base.KeyspaceID]*realm), drained: make(chan struct{})}
 	r.requests.Store(1)
 	for _, record := range records {
@@ -83,7 +83,7 @@ func newRules(records []*accesspb.Realm) *rules {
 	return r
 }
 
-func newUser(realmRecord *accesspb.Realm, record *accesspb.User) *user {
+func newUser(realmRecord *clusterpb.Realm, record *clusterpb.User) *user {
 	u := &user{User: record, keyspace: base.KeyspaceID(realmRecord.KeyspaceId), permissions: userPermissions}
 	switch {
 	case u.keyspace == Cluster:
@@ -117,7 +117,7 @@ func (r *rules) release() {
 }
 
 // realmRecord returns the record of a keyspace, or nil.
-func (r *rules) realmRecord(ks base.KeyspaceID) *accesspb.Realm {
+func (r *rules) realmRecord(ks base.KeyspaceID) *clusterpb.Realm {
 	if found := r.realms[ks]; found != nil {
 		return found.Realm
 	}
@@ -134,7 +134,7 @@ func (r *rules) user(ks base.KeyspaceID, name string) *user {
 
 // Enabled reports whether the roles of a realm, which may be nil, apply to a caller. Until `auth enable` or `auth
 // disable`, they apply only to callers on secure connections.
-func Enabled(r *accesspb.Realm, c caller.Caller) bool {
+func Enabled(r *clusterpb.Realm, c caller.Caller) bool {
 	if r == nil || r.Enabled == nil {
 		return c.Kind != caller.Insecure
 	}

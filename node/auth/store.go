@@ -20,7 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
@@ -46,7 +46,7 @@ type StoreConfig struct {
 // Store reads and changes the realms in `sys`, and keeps the rules of this node's guard up to date. It is safe for
 // concurrent use.
 type Store struct {
-	accesspb.UnimplementedEnforcementServer
+	clusterpb.UnimplementedEnforcementServer
 	cfg       StoreConfig
 	firstRead singleflight.Group // shares the first read of `sys` among the callers of Await
 
@@ -63,7 +63,7 @@ type Store struct {
 func NewStore(cfg StoreConfig) *Store {
 	s := &Store{cfg: cfg}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	roles := &accesspb.Realm{}
+	roles := &clusterpb.Realm{}
 	raw, err := os.ReadFile(cfg.RolesFile)
 	if err == nil {
 		err = proto.Unmarshal(raw, roles)
@@ -71,7 +71,7 @@ func NewStore(cfg StoreConfig) *Store {
 	switch {
 	case err == nil:
 		s.saved = raw
-		cfg.Guard.enforce([]*accesspb.Realm{roles})
+		cfg.Guard.enforce([]*clusterpb.Realm{roles})
 	case !errors.Is(err, fs.ErrNotExist):
 		cfg.Logger.Warn("cannot read the saved cluster roles: they apply once sys is readable",
 			"file", cfg.RolesFile, "error", err)
@@ -134,12 +134,12 @@ func (s *Store) Await(ctx context.Context, c *Call) error {
 	return nil
 }
 
-// Enforce implements accesspb.EnforcementServer.
-func (s *Store) Enforce(ctx context.Context, req *accesspb.EnforceRequest) (*accesspb.EnforceResponse, error) {
+// Enforce implements clusterpb.EnforcementServer.
+func (s *Store) Enforce(ctx context.Context, req *clusterpb.EnforceRequest) (*clusterpb.EnforceResponse, error) {
 	if s.enforces(req.Revision) {
-		return &accesspb.EnforceResponse{}, nil
+		return &clusterpb.EnforceResponse{}, nil
 	}
-	return &accesspb.EnforceResponse{}, s.refresh(ctx)
+	return &clusterpb.EnforceResponse{}, s.refresh(ctx)
 }
 
 func (s *Store) enforces(revision int64) bool {
@@ -170,7 +170,7 @@ func (s *Store) refresh(ctx context.Context) error {
 	return nil
 }
 
-func (s *Store) install(revision int64, realms []*accesspb.Realm) {
+func (s *Store) install(revision int64, realms []*clusterpb.Realm) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if revision <= s.revision {
@@ -196,7 +196,7 @@ func (s *Store) Realm(ctx context.Context, ks base.KeyspaceID) (Realm, error) {
 }
 
 // Realms reads all realms linearizably, sorted by keyspace.
-func (s *Store) Realms(ctx context.Context) ([]*accesspb.Realm, error) {
+func (s *Store) Realms(ctx context.Context) ([]*clusterpb.Realm, error) {
 	realms, _, err := sysrecords.Realms(ctx, s.cfg.Sys)
 	return realms, err
 }
@@ -206,7 +206,7 @@ func (s *Store) read(ctx context.Context, ks base.KeyspaceID) (r Realm, revision
 	if err != nil {
 		return r, 0, err
 	}
-	r.Realm = &accesspb.Realm{}
+	r.Realm = &clusterpb.Realm{}
 	err = sysrecords.Decode(kv, r.Realm)
 	r.KeyspaceId = uint64(ks)
 	return r, kv.ModRevision, err
@@ -251,7 +251,7 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 }
 
 // checkGrowth refuses a change that makes a realm grow beyond a limit. A realm that is beyond it already may shrink.
-func checkGrowth(before, after *accesspb.Realm) error {
+func checkGrowth(before, after *clusterpb.Realm) error {
 	if size := proto.Size(after); size > maxRealmBytes && size > proto.Size(before) {
 		return status.Errorf(codes.FailedPrecondition,
 			"etcdserver: the users and roles of a keyspace may take at most %d bytes", maxRealmBytes)
@@ -266,7 +266,7 @@ func checkGrowth(before, after *accesspb.Realm) error {
 }
 
 // userGrants counts each grant once for every user that has its role.
-func userGrants(r *accesspb.Realm) (n int) {
+func userGrants(r *clusterpb.Realm) (n int) {
 	for _, u := range r.Users {
 		for _, role := range u.Roles {
 			n += len(findRole(r, role).GetGrants())
@@ -280,7 +280,7 @@ func (s *Store) RevokeAllTokens(ctx context.Context) error {
 	realms, err := s.Realms(ctx)
 	errs := []error{err}
 	for _, r := range realms {
-		if !slices.ContainsFunc(r.Users, func(u *accesspb.User) bool { return u.Password != nil }) {
+		if !slices.ContainsFunc(r.Users, func(u *clusterpb.User) bool { return u.Password != nil }) {
 			continue
 		}
 		errs = append(errs, s.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r Realm) error {
@@ -336,8 +336,8 @@ func (s *Store) enforceOn(ctx context.Context, n *metapb.NodeRecord, revision in
 	id, began := base.NodeID(n.NodeId), time.Now()
 	for !s.cfg.Down(id) {
 		attempt, cancel := context.WithTimeout(ctx, enforceTimeout)
-		_, err := accesspb.NewEnforcementClient(s.cfg.Conn(id)).Enforce(attempt,
-			&accesspb.EnforceRequest{Revision: revision})
+		_, err := clusterpb.NewEnforcementClient(s.cfg.Conn(id)).Enforce(attempt,
+			&clusterpb.EnforceRequest{Revision: revision})
 		cancel()
 		switch {
 		case err == nil, n.State == metapb.NodeState_NODE_STATE_JOINING && time.Since(began) > refreshInterval:

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -34,7 +34,7 @@ func TestChangeReachesAllNodes(t *testing.T) {
 			RolesFile: filepath.Join(t.TempDir(), "roles"),
 			Logger:    slog.New(slog.DiscardHandler),
 		})
-		accesspb.RegisterEnforcementServer(&n.Services, stores[n.ID])
+		clusterpb.RegisterEnforcementServer(&n.Services, stores[n.ID])
 	})
 	put := func(key, value []byte) {
 		_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(key), string(value))
@@ -115,10 +115,10 @@ func TestGrantsOfAllUsersAreLimited(t *testing.T) {
 		})
 	})
 	const grants = 500
-	full := Realm{&accesspb.Realm{}}
+	full := Realm{&clusterpb.Realm{}}
 	must(t, full.AddRole("wide"))
 	for i := range grants {
-		must(t, full.GrantKeys("wide", &accesspb.Grant{Key: fmt.Append(nil, i), Read: true}))
+		must(t, full.GrantKeys("wide", &clusterpb.Grant{Key: fmt.Append(nil, i), Read: true}))
 	}
 	addUser := func(r Realm, name string) error { return errors.Join(r.AddUser(name, nil), r.GrantRole(name, "wide")) }
 	for i := range maxUserGrants/grants + 2 { // two too many, as an earlier version may have stored them
@@ -138,7 +138,7 @@ func TestGrantsOfAllUsersAreLimited(t *testing.T) {
 			codes.OK},
 		{"add a user up to the limit", func(r Realm) error { return addUser(r, "new") }, codes.OK},
 		{"add a grant at the limit",
-			func(r Realm) error { return r.GrantKeys("wide", &accesspb.Grant{Key: []byte("k")}) },
+			func(r Realm) error { return r.GrantKeys("wide", &clusterpb.Grant{Key: []byte("k")}) },
 			codes.FailedPrecondition},
 	} {
 		if err := s.Change(c.Context(), base.KeyspaceDefault, step.edit); status.Code(err) != step.want {

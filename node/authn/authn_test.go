@@ -22,8 +22,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/pki"
@@ -82,7 +82,7 @@ func newNode(t testing.TB, id base.NodeID, ca *pki.Authority, o Options) *testNo
 	}))
 	if id != 0 {
 		n.set(func(v *view) {
-			v.state.Trust = &trustpb.TrustRecord{Authorities: []*trustpb.Authority{{Certificate: ca.Certificate.Raw}}}
+			v.state.Trust = &clusterpb.TrustRecord{Authorities: []*clusterpb.Authority{{Certificate: ca.Certificate.Raw}}}
 			v.state.Chain = [][]byte{
 				must(ca.Sign(pki.NodeTemplate(testCluster, id, []string{"db"}, time.Now(), time.Hour),
 					n.view.Load().key.Public())),
@@ -103,7 +103,7 @@ func (n *testNode) record(state metapb.NodeState) *metapb.NodeRecord {
 
 func (n *testNode) openToken(t pki.Token) {
 	n.set(func(v *view) {
-		v.tokens = []*trustpb.TokenRecord{
+		v.tokens = []*clusterpb.TokenRecord{
 			{Id: t.ID, Secret: t.Secret, ExpiresUnixMicros: time.Now().Add(time.Hour).UnixMicro()},
 		}
 	})
@@ -312,11 +312,11 @@ func TestProofIsBoundToSession(t *testing.T) {
 	member.openToken(token)
 	near, far := net.Pipe()
 	defer near.Close()
-	stolen, done := &trustpb.Greeting{}, make(chan error)
+	stolen, done := &clusterpb.Greeting{}, make(chan error)
 	go func() {
 		conn := tls.Server(far, attacker.view.Load().peerConfig())
 		err := readMessage(conn, stolen)
-		done <- errors.Join(err, writeMessage(conn, &trustpb.Verdict{
+		done <- errors.Join(err, writeMessage(conn, &clusterpb.Verdict{
 			Accepted: true,
 			TokenId:  token.ID,
 			Proof:    stolen.Proofs[token.ID],
@@ -525,7 +525,7 @@ func TestRecordsInSysDecide(t *testing.T) {
 		owner *testNode
 		ok    bool
 	}{{1, n, true}, {2, member, true}, {99, forged, false}, {2, forged, false}, {1, forged, false}} {
-		_, err := a.Sign(c.Context(), &trustpb.SignRequest{
+		_, err := a.Sign(c.Context(), &clusterpb.SignRequest{
 			NodeId:    want.id,
 			PublicKey: want.owner.record(0).PublicKey,
 			TtlMicros: 1e6,
@@ -554,8 +554,8 @@ func FuzzHandshake(f *testing.F) {
 		Options{Token: token.Text()}), newNode(f, 0, nil, Options{})
 	n.openToken(token)
 	for stage, m := range []proto.Message{
-		&trustpb.Greeting{Proofs: map[string][]byte{token.ID: make([]byte, 32)}},
-		&trustpb.Verdict{Accepted: true, TokenId: token.ID, Removed: &metapb.NodeRecord{NodeId: 1}},
+		&clusterpb.Greeting{Proofs: map[string][]byte{token.ID: make([]byte, 32)}},
+		&clusterpb.Verdict{Accepted: true, TokenId: token.ID, Removed: &metapb.NodeRecord{NodeId: 1}},
 	} {
 		var b bytes.Buffer
 		must(0, writeMessage(&b, m))

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/router"
@@ -29,8 +29,8 @@ type Cluster interface {
 // Authority runs the cluster's certificate authority (CA) on one member: it manages join tokens and certificates, and
 // keeps the node's Credentials up to date. It is safe for concurrent use.
 type Authority struct {
-	trustpb.UnimplementedTrustServer
-	trustpb.UnimplementedSignerServer
+	clusterpb.UnimplementedTrustServer
+	clusterpb.UnimplementedSignerServer
 	creds   *Credentials
 	cluster Cluster
 	// founderUses is the number of uses of the token with which the cluster is created.
@@ -77,12 +77,12 @@ func (a *Authority) now() time.Time { return a.creds.cfg.Now() }
 
 // readTrust returns the cluster's trust record (its CAs and revocations) and its revision. In an insecure cluster the
 // record is empty and the revision 0.
-func (a *Authority) readTrust(ctx context.Context) (*trustpb.TrustRecord, int64, error) {
+func (a *Authority) readTrust(ctx context.Context) (*clusterpb.TrustRecord, int64, error) {
 	kv, err := sysrecords.Get(ctx, a.cluster, sysrecords.TrustKey())
 	if err != nil {
 		return nil, 0, err
 	}
-	r := &trustpb.TrustRecord{}
+	r := &clusterpb.TrustRecord{}
 	return r, kv.ModRevision, sysrecords.Decode(kv, r)
 }
 
@@ -92,7 +92,7 @@ var errUnchanged = errors.New("unchanged")
 // update lets the callback modify the trust record and add further writes, and commits both by compare-and-swap on the
 // trust record. All records of this package are written that way, so none that the callback has read can have changed
 // before the commit. After a conflict, the callback runs again.
-func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord, *sysrecords.Txn) error) error {
+func (a *Authority) update(ctx context.Context, change func(*clusterpb.TrustRecord, *sysrecords.Txn) error) error {
 	for range updateTries {
 		r, revision, err := a.readTrust(ctx)
 		if err != nil {
@@ -114,7 +114,7 @@ func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord
 }
 
 // signingCA returns the authority that signs, or nil in an insecure cluster.
-func signingCA(r *trustpb.TrustRecord) *trustpb.Authority {
+func signingCA(r *clusterpb.TrustRecord) *clusterpb.Authority {
 	if len(r.GetAuthorities()) == 0 {
 		return nil
 	}
@@ -123,8 +123,8 @@ func signingCA(r *trustpb.TrustRecord) *trustpb.Authority {
 
 // addAuthority adds a new CA, whose key only this node holds at first. previous cross-signs the new CA. If previous is
 // nil, all earlier CAs are distrusted.
-func (a *Authority) addAuthority(r *trustpb.TrustRecord, previous *pki.Authority) error {
-	next := &trustpb.Authority{Number: signingCA(r).GetNumber() + 1}
+func (a *Authority) addAuthority(r *clusterpb.TrustRecord, previous *pki.Authority) error {
+	next := &clusterpb.Authority{Number: signingCA(r).GetNumber() + 1}
 	ca, err := pki.NewAuthority(a.creds.cfg.Identity().ClusterId, next.Number, a.now())
 	if err != nil {
 		return err
@@ -142,12 +142,12 @@ func (a *Authority) addAuthority(r *trustpb.TrustRecord, previous *pki.Authority
 	return errors.Join(err, a.shareKey(r, ca))
 }
 
-// InitAuthority implements trustpb.TrustServer.
+// InitAuthority implements clusterpb.TrustServer.
 func (a *Authority) InitAuthority(
-	ctx context.Context, _ *trustpb.InitAuthorityRequest,
-) (*trustpb.InitAuthorityResponse, error) {
-	steps := []func(*trustpb.TrustRecord, *sysrecords.Txn) error{
-		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
+	ctx context.Context, _ *clusterpb.InitAuthorityRequest,
+) (*clusterpb.InitAuthorityResponse, error) {
+	steps := []func(*clusterpb.TrustRecord, *sysrecords.Txn) error{
+		func(r *clusterpb.TrustRecord, _ *sysrecords.Txn) error {
 			if signingCA(r) != nil {
 				return errUnchanged
 			}
@@ -158,8 +158,8 @@ func (a *Authority) InitAuthority(
 		},
 		// This step only adds a round of Sync. A node may have joined without a token just before the member that
 		// admitted it learned of the CA, and the extra round reaches that node.
-		func(*trustpb.TrustRecord, *sysrecords.Txn) error { return errUnchanged },
-		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error { r.AllNodesReady = true; return nil },
+		func(*clusterpb.TrustRecord, *sysrecords.Txn) error { return errUnchanged },
+		func(r *clusterpb.TrustRecord, _ *sysrecords.Txn) error { r.AllNodesReady = true; return nil },
 	}
 	for _, step := range steps {
 		if _, err := a.syncAllOrFail(ctx); err != nil {
@@ -170,15 +170,15 @@ func (a *Authority) InitAuthority(
 		}
 	}
 	nodes, err := a.syncAllOrFail(ctx)
-	return &trustpb.InitAuthorityResponse{Nodes: nodes}, err
+	return &clusterpb.InitAuthorityResponse{Nodes: nodes}, err
 }
 
-// RotateAuthority implements trustpb.TrustServer. A rotation needs no separate phase to distribute the new CA: nodes
+// RotateAuthority implements clusterpb.TrustServer. A rotation needs no separate phase to distribute the new CA: nodes
 // know each other by their keys, and certificates of the new CA come with that CA's cross-signed certificate, so they
 // are valid for clients and nodes that know only the previous CA.
 func (a *Authority) RotateAuthority(
-	ctx context.Context, req *trustpb.RotateAuthorityRequest,
-) (*trustpb.RotateAuthorityResponse, error) {
+	ctx context.Context, req *clusterpb.RotateAuthorityRequest,
+) (*clusterpb.RotateAuthorityResponse, error) {
 	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
@@ -187,7 +187,7 @@ func (a *Authority) RotateAuthority(
 		return nil, errInsecure
 	}
 	if req.Now { // needs no existing CA key, so it also works if all nodes with that key are lost
-		err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+		err = a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 			tokens, err := sysrecords.Tokens(ctx, a.cluster)
 			for _, t := range tokens {
 				txn.Delete(sysrecords.TokenKey(t.Id))
@@ -195,8 +195,8 @@ func (a *Authority) RotateAuthority(
 			return errors.Join(err, a.addAuthority(r, nil))
 		})
 	} else {
-		err = a.callKeyHolder(r, func(holder trustpb.SignerClient) error {
-			_, err := holder.Succeed(ctx, &trustpb.SucceedRequest{Authority: signingCA(r).Number})
+		err = a.callKeyHolder(r, func(holder clusterpb.SignerClient) error {
+			_, err := holder.Succeed(ctx, &clusterpb.SucceedRequest{Authority: signingCA(r).Number})
 			return err
 		})
 	}
@@ -204,12 +204,12 @@ func (a *Authority) RotateAuthority(
 		return nil, err
 	}
 	nodes, err := a.syncAll(ctx)
-	return &trustpb.RotateAuthorityResponse{Authority: signingCA(r).Number + 1, Nodes: nodes}, err
+	return &clusterpb.RotateAuthorityResponse{Authority: signingCA(r).Number + 1, Nodes: nodes}, err
 }
 
-// Succeed implements trustpb.SignerServer. It creates the successor of the current CA.
-func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*trustpb.SucceedResponse, error) {
-	return &trustpb.SucceedResponse{}, a.update(ctx, func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
+// Succeed implements clusterpb.SignerServer. It creates the successor of the current CA.
+func (a *Authority) Succeed(ctx context.Context, req *clusterpb.SucceedRequest) (*clusterpb.SucceedResponse, error) {
+	return &clusterpb.SucceedResponse{}, a.update(ctx, func(r *clusterpb.TrustRecord, _ *sysrecords.Txn) error {
 		if signingCA(r).GetNumber() != req.Authority {
 			return errUnchanged
 		}
@@ -227,14 +227,14 @@ func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*
 	})
 }
 
-func trustUntil(a *trustpb.Authority, t time.Time) {
+func trustUntil(a *clusterpb.Authority, t time.Time) {
 	a.NeededUntilUnixMicros = max(a.NeededUntilUnixMicros, t.UnixMicro())
 }
 
-// GetAuthority implements trustpb.TrustServer.
+// GetAuthority implements clusterpb.TrustServer.
 func (a *Authority) GetAuthority(
-	ctx context.Context, _ *trustpb.GetAuthorityRequest,
-) (*trustpb.GetAuthorityResponse, error) {
+	ctx context.Context, _ *clusterpb.GetAuthorityRequest,
+) (*clusterpb.GetAuthorityResponse, error) {
 	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
@@ -243,7 +243,7 @@ func (a *Authority) GetAuthority(
 		return nil, errInsecure
 	}
 	nodes, err := a.syncAll(ctx)
-	return &trustpb.GetAuthorityResponse{
+	return &clusterpb.GetAuthorityResponse{
 		Authorities: r.Authorities,
 		KeyHolders:  slices.Sorted(maps.Keys(r.SealedKeys)),
 		Nodes:       nodes,

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/pki"
@@ -15,7 +15,7 @@ import (
 )
 
 // authorityOf returns the trusted authority that has signed a certificate, or nil.
-func authorityOf(c *trustpb.CertificateRecord, r *trustpb.TrustRecord) *trustpb.Authority {
+func authorityOf(c *clusterpb.CertificateRecord, r *clusterpb.TrustRecord) *clusterpb.Authority {
 	for _, a := range r.Authorities {
 		if a.Number == c.Authority {
 			return a
@@ -24,16 +24,16 @@ func authorityOf(c *trustpb.CertificateRecord, r *trustpb.TrustRecord) *trustpb.
 	return nil
 }
 
-func isValid(c *trustpb.CertificateRecord, r *trustpb.TrustRecord, now time.Time) bool {
+func isValid(c *clusterpb.CertificateRecord, r *clusterpb.TrustRecord, now time.Time) bool {
 	_, revoked := r.Revoked[c.Serial]
 	return !revoked && now.UnixMicro() <= c.ExpiresUnixMicros && authorityOf(c, r) != nil
 }
 
-// IssueCertificate implements trustpb.TrustServer. It returns only certificates that it has recorded, so that each can
+// IssueCertificate implements clusterpb.TrustServer. It returns only certificates that it has recorded, so that each can
 // be revoked.
 func (a *Authority) IssueCertificate(
-	ctx context.Context, req *trustpb.IssueCertificateRequest,
-) (*trustpb.IssueCertificateResponse, error) {
+	ctx context.Context, req *clusterpb.IssueCertificateRequest,
+) (*clusterpb.IssueCertificateResponse, error) {
 	if err := pki.CheckUser(req.User); err != nil {
 		return nil, &base.Refused{For: base.RefusedMalformed, Reason: err.Error()}
 	}
@@ -41,9 +41,9 @@ func (a *Authority) IssueCertificate(
 	if err != nil {
 		return nil, err
 	}
-	var resp *trustpb.IssueCertificateResponse
-	err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
-		signed, err := a.sign(ctx, r, &trustpb.SignRequest{
+	var resp *clusterpb.IssueCertificateResponse
+	err = a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
+		signed, err := a.sign(ctx, r, &clusterpb.SignRequest{
 			PublicKey: req.PublicKey,
 			User:      req.User,
 			TtlMicros: ttl.Microseconds(),
@@ -55,7 +55,7 @@ func (a *Authority) IssueCertificate(
 		if err != nil {
 			return err
 		}
-		resp = &trustpb.IssueCertificateResponse{Chain: signed.Chain, Record: &trustpb.CertificateRecord{
+		resp = &clusterpb.IssueCertificateResponse{Chain: signed.Chain, Record: &clusterpb.CertificateRecord{
 			Serial:            pki.Serial(leaf),
 			User:              req.User,
 			Authority:         signed.Authority,
@@ -85,32 +85,32 @@ func (a *Authority) IssueCertificate(
 }
 
 func (a *Authority) validCertificates(
-	ctx context.Context, r *trustpb.TrustRecord,
-) ([]*trustpb.CertificateRecord, error) {
+	ctx context.Context, r *clusterpb.TrustRecord,
+) ([]*clusterpb.CertificateRecord, error) {
 	all, err := sysrecords.Certificates(ctx, a.cluster)
-	return slices.DeleteFunc(all, func(c *trustpb.CertificateRecord) bool { return !isValid(c, r, a.now()) }), err
+	return slices.DeleteFunc(all, func(c *clusterpb.CertificateRecord) bool { return !isValid(c, r, a.now()) }), err
 }
 
-// ListCertificates implements trustpb.TrustServer.
+// ListCertificates implements clusterpb.TrustServer.
 func (a *Authority) ListCertificates(
-	ctx context.Context, _ *trustpb.ListCertificatesRequest,
-) (*trustpb.ListCertificatesResponse, error) {
+	ctx context.Context, _ *clusterpb.ListCertificatesRequest,
+) (*clusterpb.ListCertificatesResponse, error) {
 	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
 	}
 	valid, err := a.validCertificates(ctx, r)
-	return &trustpb.ListCertificatesResponse{Certificates: valid}, err
+	return &clusterpb.ListCertificatesResponse{Certificates: valid}, err
 }
 
-// RevokeCertificates implements trustpb.TrustServer.
+// RevokeCertificates implements clusterpb.TrustServer.
 func (a *Authority) RevokeCertificates(
-	ctx context.Context, req *trustpb.RevokeCertificatesRequest,
-) (*trustpb.RevokeCertificatesResponse, error) {
-	resp := &trustpb.RevokeCertificatesResponse{}
-	err := a.update(ctx, func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
+	ctx context.Context, req *clusterpb.RevokeCertificatesRequest,
+) (*clusterpb.RevokeCertificatesResponse, error) {
+	resp := &clusterpb.RevokeCertificatesResponse{}
+	err := a.update(ctx, func(r *clusterpb.TrustRecord, _ *sysrecords.Txn) error {
 		valid, err := a.validCertificates(ctx, r)
-		resp.Revoked = slices.DeleteFunc(valid, func(c *trustpb.CertificateRecord) bool {
+		resp.Revoked = slices.DeleteFunc(valid, func(c *clusterpb.CertificateRecord) bool {
 			return c.Serial != req.GetSerial() && c.User != req.GetUser()
 		})
 		switch {

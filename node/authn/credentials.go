@@ -19,7 +19,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/internal/platform"
@@ -50,8 +49,8 @@ type Credentials struct {
 
 // view is an immutable snapshot of everything that a handshake needs.
 type view struct {
-	state  *trustpb.NodeState
-	tokens []*trustpb.TokenRecord
+	state  *clusterpb.NodeState
+	tokens []*clusterpb.TokenRecord
 	files  files
 	// lostRemovals is the number of removed nodes in the registry whose removal is missing from `sys`. See
 	// Authority.lostRemovals.
@@ -122,8 +121,8 @@ func (c *Credentials) statePath() string { return filepath.Join(c.cfg.StoreDir, 
 
 // readState reads the node's file. If the node's record has a key but the file is missing, it fails, so that a secure
 // node never restarts as an insecure one.
-func (c *Credentials) readState() (*trustpb.NodeState, error) {
-	state := &trustpb.NodeState{}
+func (c *Credentials) readState() (*clusterpb.NodeState, error) {
+	state := &clusterpb.NodeState{}
 	raw, err := os.ReadFile(c.statePath())
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
@@ -137,7 +136,7 @@ func (c *Credentials) readState() (*trustpb.NodeState, error) {
 	return state, nil
 }
 
-func (c *Credentials) writeState(state *trustpb.NodeState) error {
+func (c *Credentials) writeState(state *clusterpb.NodeState) error {
 	raw, err := proto.Marshal(state)
 	if err != nil {
 		return err
@@ -170,7 +169,7 @@ func (c *Credentials) RestoreFile() {
 }
 
 // ensureKeys creates the keys of a state that has none.
-func ensureKeys(state *trustpb.NodeState) error {
+func ensureKeys(state *clusterpb.NodeState) error {
 	if state.Key != nil {
 		return nil
 	}

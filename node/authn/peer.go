@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -107,7 +107,7 @@ func (c *Credentials) answerGreeting(conn *tls.Conn) (identity, error) {
 	if err != nil {
 		return identity{}, err
 	}
-	greeting, verdict := &trustpb.Greeting{}, &trustpb.Verdict{}
+	greeting, verdict := &clusterpb.Greeting{}, &clusterpb.Verdict{}
 	if err := readMessage(conn, greeting); err != nil {
 		return identity{}, err
 	}
@@ -152,7 +152,7 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 	if err != nil {
 		return id, err
 	}
-	greeting, verdict := &trustpb.Greeting{Proofs: make(map[string][]byte)}, &trustpb.Verdict{}
+	greeting, verdict := &clusterpb.Greeting{Proofs: make(map[string][]byte)}, &clusterpb.Verdict{}
 	for _, t := range tokens {
 		greeting.Proofs[t.ID] = t.Prove(pki.Dialer, session)
 	}

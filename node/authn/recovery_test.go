@@ -5,7 +5,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -34,7 +33,7 @@ func TestRestoredStoreKeepsKeyOfItsCA(t *testing.T) {
 	start(Options{Insecure: true}, clusterpb.Security_SECURITY_INSECURE)
 	a := start(Options{Secure: true}, clusterpb.Security_SECURITY_TLS)
 	key, _ := a.creds.PublicKeys()
-	if _, err := a.Sign(c.Context(), &trustpb.SignRequest{NodeId: 1, PublicKey: key, TtlMicros: 1e6}); err != nil {
+	if _, err := a.Sign(c.Context(), &clusterpb.SignRequest{NodeId: 1, PublicKey: key, TtlMicros: 1e6}); err != nil {
 		t.Errorf("signing with the CA of an earlier start: got %v, want no error", err)
 	}
 }
@@ -55,7 +54,7 @@ func TestRemovalsThatSysHasLostDoNotEndTokens(t *testing.T) {
 	sync := func() { must(0, a.apply(c.Context(), n.view.Load().state.Trust)) }
 	create := func(removedNodes uint32) *testNode {
 		token := pki.NewToken()
-		put(sysrecords.TokenKey(token.ID), routertest.Encode(&trustpb.TokenRecord{
+		put(sysrecords.TokenKey(token.ID), routertest.Encode(&clusterpb.TokenRecord{
 			Id:                token.ID,
 			Secret:            token.Secret,
 			ExpiresUnixMicros: a.now().Add(TokenLifetime).UnixMicro(),

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/pki"
@@ -21,7 +21,7 @@ import (
 )
 
 // unseal decrypts the current CA's private key, and returns the CA. It fails unless the key was sealed for this node.
-func (a *Authority) unseal(r *trustpb.TrustRecord) (*pki.Authority, error) {
+func (a *Authority) unseal(r *clusterpb.TrustRecord) (*pki.Authority, error) {
 	sealed, ok := r.SealedKeys[uint64(a.creds.self())]
 	if !ok {
 		return nil, fmt.Errorf("%s does not hold the CA's key", a.creds.self())
@@ -32,7 +32,7 @@ func (a *Authority) unseal(r *trustpb.TrustRecord) (*pki.Authority, error) {
 // shareKey seals (encrypts) the CA's key for each node with a replica of `sys`. Every node that holds the key calls
 // shareKey, so new replicas get the key even if all replicas of `sys` move at once. Only the leader of `sys` deletes
 // the sealed keys of other nodes, because only the leader is sure to know the current replicas.
-func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err error) {
+func (a *Authority) shareKey(r *clusterpb.TrustRecord, ca *pki.Authority) (err error) {
 	sys := a.cluster.Where(base.KeyspaceSys, nil)
 	replicas := sys.Range.GetReplicas()
 	for _, replica := range replicas {
@@ -55,7 +55,7 @@ func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err err
 
 // callKeyHolder makes an idempotent call to the holders of the CA's key until one succeeds or refuses, starting with
 // this node.
-func (a *Authority) callKeyHolder(r *trustpb.TrustRecord, call func(trustpb.SignerClient) error) error {
+func (a *Authority) callKeyHolder(r *clusterpb.TrustRecord, call func(clusterpb.SignerClient) error) error {
 	if signingCA(r) == nil {
 		return errInsecure
 	}
@@ -65,7 +65,7 @@ func (a *Authority) callKeyHolder(r *trustpb.TrustRecord, call func(trustpb.Sign
 	}
 	var errs []error
 	for _, node := range holders {
-		err := call(trustpb.NewSignerClient(a.cluster.Conn(base.NodeID(node))))
+		err := call(clusterpb.NewSignerClient(a.cluster.Conn(base.NodeID(node))))
 		if code := status.Code(err); code == codes.OK || code == codes.InvalidArgument ||
 			code == codes.FailedPrecondition {
 			return err
@@ -81,17 +81,17 @@ func (a *Authority) callKeyHolder(r *trustpb.TrustRecord, call func(trustpb.Sign
 
 // sign asks a node that holds the CA's key to sign a certificate.
 func (a *Authority) sign(
-	ctx context.Context, r *trustpb.TrustRecord, req *trustpb.SignRequest,
-) (resp *trustpb.SignResponse, err error) {
-	err = a.callKeyHolder(r, func(holder trustpb.SignerClient) error {
+	ctx context.Context, r *clusterpb.TrustRecord, req *clusterpb.SignRequest,
+) (resp *clusterpb.SignResponse, err error) {
+	err = a.callKeyHolder(r, func(holder clusterpb.SignerClient) error {
 		resp, err = holder.Sign(ctx, req)
 		return err
 	})
 	return resp, err
 }
 
-// Sign implements trustpb.SignerServer.
-func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustpb.SignResponse, error) {
+// Sign implements clusterpb.SignerServer.
+func (a *Authority) Sign(ctx context.Context, req *clusterpb.SignRequest) (*clusterpb.SignResponse, error) {
 	key, err := x509.ParsePKIXPublicKey(req.PublicKey)
 	if err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "invalid public key: %v", err)
@@ -116,7 +116,7 @@ func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustp
 	if err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "cannot sign the certificate: %v", err)
 	}
-	resp := &trustpb.SignResponse{Chain: [][]byte{der}, Authority: signingCA(r).Number}
+	resp := &clusterpb.SignResponse{Chain: [][]byte{der}, Authority: signingCA(r).Number}
 	for _, later := range slices.Backward(r.Authorities[1:]) {
 		resp.Chain = append(resp.Chain, later.CrossSigned)
 	}

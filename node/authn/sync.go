@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/pki"
@@ -63,8 +63,8 @@ func (a *Authority) syncAndMaintain() error {
 	return errors.Join(a.creds.closeUnrecorded(ctx, a.cluster), a.maintain(ctx))
 }
 
-// Sync implements trustpb.SignerServer.
-func (a *Authority) Sync(ctx context.Context, _ *trustpb.SyncRequest) (*trustpb.SyncResponse, error) {
+// Sync implements clusterpb.SignerServer.
+func (a *Authority) Sync(ctx context.Context, _ *clusterpb.SyncRequest) (*clusterpb.SyncResponse, error) {
 	select {
 	case a.syncing <- struct{}{}:
 		defer func() { <-a.syncing }()
@@ -78,7 +78,7 @@ func (a *Authority) Sync(ctx context.Context, _ *trustpb.SyncRequest) (*trustpb.
 		}
 	}
 	if err != nil || signingCA(r) == nil {
-		return &trustpb.SyncResponse{}, err
+		return &clusterpb.SyncResponse{}, err
 	}
 	if err := a.apply(ctx, r); err != nil {
 		return nil, err
@@ -86,14 +86,14 @@ func (a *Authority) Sync(ctx context.Context, _ *trustpb.SyncRequest) (*trustpb.
 	if err := errors.Join(a.publishKeys(ctx), a.renew(ctx, r)); err != nil {
 		return nil, err
 	}
-	return &trustpb.SyncResponse{Certificate: &trustpb.NodeCertificate{
+	return &clusterpb.SyncResponse{Certificate: &clusterpb.NodeCertificate{
 		Authority: signingCA(r).Number, ExpiresUnixMicros: a.creds.view.Load().certificate.Leaf.NotAfter.UnixMicro(),
 	}}, nil
 }
 
 // createFirstCA creates the CA and the first token of a cluster that is secure from its start.
 func (a *Authority) createFirstCA(ctx context.Context) error {
-	return a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+	return a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 		if signingCA(r) != nil {
 			return errUnchanged
 		}
@@ -109,7 +109,7 @@ func (a *Authority) createFirstCA(ctx context.Context) error {
 
 // apply makes the credentials use the record and the current tokens, and closes the connections that are no longer
 // authenticated.
-func (a *Authority) apply(ctx context.Context, r *trustpb.TrustRecord) error {
+func (a *Authority) apply(ctx context.Context, r *clusterpb.TrustRecord) error {
 	tokens, err := sysrecords.Tokens(ctx, a.cluster)
 	if err != nil {
 		return err
@@ -121,7 +121,7 @@ func (a *Authority) apply(ctx context.Context, r *trustpb.TrustRecord) error {
 	public := proto.CloneOf(r)
 	public.SealedKeys = nil
 	old := a.creds.view.Load()
-	sameTokens := slices.EqualFunc(old.tokens, tokens, func(x, y *trustpb.TokenRecord) bool {
+	sameTokens := slices.EqualFunc(old.tokens, tokens, func(x, y *clusterpb.TokenRecord) bool {
 		return proto.Equal(x, y)
 	})
 	if proto.Equal(old.state.Trust, public) && sameTokens && old.lostRemovals == lost {
@@ -164,7 +164,7 @@ func (a *Authority) publishKeys(ctx context.Context) error {
 
 // renew replaces the node's certificate if an earlier CA has issued it, if the node's host names have changed, or if a
 // third of its lifetime has passed.
-func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
+func (a *Authority) renew(ctx context.Context, r *clusterpb.TrustRecord) error {
 	cfg := &a.creds.cfg
 	hosts := slices.Compact(
 		slices.Sorted(slices.Values(append([]string{cfg.Host, "localhost", "127.0.0.1", "::1"}, cfg.Hosts...))))
@@ -174,7 +174,7 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 		left > cfg.Lifetime*2/3 && a.now().After(leaf.NotBefore) {
 		return nil
 	}
-	resp, err := a.sign(ctx, r, &trustpb.SignRequest{
+	resp, err := a.sign(ctx, r, &clusterpb.SignRequest{
 		PublicKey: leaf.RawSubjectPublicKeyInfo,
 		NodeId:    uint64(a.creds.self()),
 		Hosts:     hosts,
@@ -196,7 +196,7 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 func (a *Authority) maintain(ctx context.Context) error {
 	now := a.creds.cfg.Earliest()
 	sweep := now.Sub(a.lastSweep).Abs() > sweepInterval
-	err := a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+	err := a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 		if r.SealedKeys[uint64(a.creds.self())] == nil {
 			return errUnchanged
 		}
@@ -234,7 +234,7 @@ func (a *Authority) maintain(ctx context.Context) error {
 // endedRecords returns the keys of the tokens that have expired, and optionally those of the certificates that are no
 // longer valid.
 func (a *Authority) endedRecords(
-	ctx context.Context, r *trustpb.TrustRecord, now time.Time, certificates bool,
+	ctx context.Context, r *clusterpb.TrustRecord, now time.Time, certificates bool,
 ) (keys [][]byte, err error) {
 	for _, t := range a.creds.view.Load().tokens {
 		if !isOpen(t, 0 /* removedNodes */, now) {
@@ -254,20 +254,20 @@ func (a *Authority) endedRecords(
 }
 
 // syncAll calls Sync on all nodes. The result has the error of each node that failed.
-func (a *Authority) syncAll(ctx context.Context) ([]*trustpb.NodeCertificate, error) {
+func (a *Authority) syncAll(ctx context.Context) ([]*clusterpb.NodeCertificate, error) {
 	nodes, err := sysrecords.Nodes(ctx, a.cluster)
 	if err != nil {
 		return nil, err
 	}
 	nodes = slices.DeleteFunc(nodes, func(n *metapb.NodeRecord) bool { return liveness.IsFinal(n.State) })
-	results := make([]*trustpb.NodeCertificate, len(nodes))
+	results := make([]*clusterpb.NodeCertificate, len(nodes))
 	var g errgroup.Group
 	g.SetLimit(syncFanout)
 	for i, n := range nodes {
 		g.Go(func() error {
-			results[i] = &trustpb.NodeCertificate{NodeId: n.NodeId}
-			resp, err := trustpb.NewSignerClient(a.cluster.Conn(base.NodeID(n.NodeId))).Sync(ctx,
-				&trustpb.SyncRequest{})
+			results[i] = &clusterpb.NodeCertificate{NodeId: n.NodeId}
+			resp, err := clusterpb.NewSignerClient(a.cluster.Conn(base.NodeID(n.NodeId))).Sync(ctx,
+				&clusterpb.SyncRequest{})
 			if err != nil {
 				results[i].Error = failureReason(err)
 			} else if resp.Certificate != nil {
@@ -280,7 +280,7 @@ func (a *Authority) syncAll(ctx context.Context) ([]*trustpb.NodeCertificate, er
 }
 
 // syncAllOrFail is like syncAll, but returns an error if any node fails.
-func (a *Authority) syncAllOrFail(ctx context.Context) ([]*trustpb.NodeCertificate, error) {
+func (a *Authority) syncAllOrFail(ctx context.Context) ([]*clusterpb.NodeCertificate, error) {
 	results, err := a.syncAll(ctx)
 	for _, r := range results {
 		if r.Error != "" {

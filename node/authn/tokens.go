@@ -10,8 +10,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/platform"
@@ -35,7 +35,7 @@ func removedNodes(nodes []*metapb.NodeRecord) (n uint32) {
 
 // isOpen reports whether a token authenticates its holders: it has not expired, and no node has been removed since its
 // creation. A token without uses left stays open, so that the nodes that have used it can repeat their requests.
-func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
+func isOpen(t *clusterpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 	return now.UnixMicro() < t.ExpiresUnixMicros && removedNodes <= t.RemovedNodes
 }
 
@@ -43,11 +43,11 @@ func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 // `sys` was recovered from a replica that had missed them. A new token records the number of removals in `sys`, so the
 // lost removals would otherwise invalidate it at once. If the registry's count invalidates no token, lostRemovals
 // returns 0 without reading `sys`.
-func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRecord) (uint32, error) {
+func (a *Authority) lostRemovals(ctx context.Context, tokens []*clusterpb.TokenRecord) (uint32, error) {
 	// Copy the registry before reading `sys`, so that a concurrent removal does not count as lost.
 	known := slices.Clone(a.creds.cfg.Registry.Nodes())
 	removed := removedNodes(known)
-	if !slices.ContainsFunc(tokens, func(t *trustpb.TokenRecord) bool { return t.RemovedNodes < removed }) {
+	if !slices.ContainsFunc(tokens, func(t *clusterpb.TokenRecord) bool { return t.RemovedNodes < removed }) {
 		return 0, nil
 	}
 	nodes, err := sysrecords.Nodes(ctx, a.cluster)
@@ -63,7 +63,7 @@ func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRec
 
 func (a *Authority) putFounderToken(txn *sysrecords.Txn) error {
 	t, cfg := a.creds.token, &a.creds.cfg
-	txn.PutMessage(sysrecords.TokenKey(t.ID), &trustpb.TokenRecord{
+	txn.PutMessage(sysrecords.TokenKey(t.ID), &clusterpb.TokenRecord{
 		Id:                t.ID,
 		Secret:            t.Secret,
 		ExpiresUnixMicros: a.now().Add(TokenLifetime).UnixMicro(),
@@ -76,14 +76,14 @@ func (a *Authority) putFounderToken(txn *sysrecords.Txn) error {
 }
 
 // openTokens reads the open tokens, and the number of removed nodes.
-func (a *Authority) openTokens(ctx context.Context) (open []*trustpb.TokenRecord, removed uint32, err error) {
+func (a *Authority) openTokens(ctx context.Context) (open []*clusterpb.TokenRecord, removed uint32, err error) {
 	nodes, err := sysrecords.Nodes(ctx, a.cluster)
 	if err != nil {
 		return nil, 0, err
 	}
 	removed = removedNodes(nodes)
 	all, err := sysrecords.Tokens(ctx, a.cluster)
-	open = slices.DeleteFunc(all, func(t *trustpb.TokenRecord) bool { return !isOpen(t, removed, a.now()) })
+	open = slices.DeleteFunc(all, func(t *clusterpb.TokenRecord) bool { return !isOpen(t, removed, a.now()) })
 	return open, removed, err
 }
 
@@ -104,12 +104,12 @@ func (a *Authority) Admit(ctx context.Context, node *metapb.NodeRecord) error {
 	case who.Kind == caller.Node:
 		return nil // it has joined, but the response was lost
 	}
-	return a.update(ctx, func(_ *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+	return a.update(ctx, func(_ *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 		open, _, err := a.openTokens(ctx)
 		if err != nil {
 			return err
 		}
-		i := slices.IndexFunc(open, func(t *trustpb.TokenRecord) bool { return t.Id == who.Name })
+		i := slices.IndexFunc(open, func(t *clusterpb.TokenRecord) bool { return t.Id == who.Name })
 		switch {
 		case i < 0:
 			return refuse(fmt.Sprintf("join token %s has ended", who.Name))
@@ -124,10 +124,10 @@ func (a *Authority) Admit(ctx context.Context, node *metapb.NodeRecord) error {
 	})
 }
 
-// CreateToken implements trustpb.TrustServer.
+// CreateToken implements clusterpb.TrustServer.
 func (a *Authority) CreateToken(
-	ctx context.Context, req *trustpb.CreateTokenRequest,
-) (*trustpb.CreateTokenResponse, error) {
+	ctx context.Context, req *clusterpb.CreateTokenRequest,
+) (*clusterpb.CreateTokenResponse, error) {
 	ttl, err := lifetime(req.TtlMicros, TokenLifetime, UserLifetime)
 	if err != nil {
 		return nil, err
@@ -139,13 +139,13 @@ func (a *Authority) CreateToken(
 		}
 	}
 	token := pki.NewToken()
-	record := &trustpb.TokenRecord{
+	record := &clusterpb.TokenRecord{
 		Id:                token.ID,
 		Secret:            token.Secret,
 		ExpiresUnixMicros: a.now().Add(ttl).UnixMicro(),
 		Uses:              cmp.Or(req.Uses, TokenUses),
 	}
-	err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+	err = a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 		if !r.AllNodesReady {
 			return errInsecure
 		}
@@ -173,7 +173,7 @@ func (a *Authority) CreateToken(
 	}
 	record.Secret = nil
 	_, err = a.syncAll(ctx)
-	return &trustpb.CreateTokenResponse{Token: token.Text(), Record: record}, err
+	return &clusterpb.CreateTokenResponse{Token: token.Text(), Record: record}, err
 }
 
 // lifetime validates a requested lifetime and returns it. For 0, it returns the default.
@@ -187,20 +187,20 @@ func lifetime(micros int64, defaultTTL, maxTTL time.Duration) (time.Duration, er
 	return cmp.Or(time.Duration(micros)*time.Microsecond, defaultTTL), nil
 }
 
-// ListTokens implements trustpb.TrustServer.
-func (a *Authority) ListTokens(ctx context.Context, _ *trustpb.ListTokensRequest) (*trustpb.ListTokensResponse, error) {
+// ListTokens implements clusterpb.TrustServer.
+func (a *Authority) ListTokens(ctx context.Context, _ *clusterpb.ListTokensRequest) (*clusterpb.ListTokensResponse, error) {
 	open, _, err := a.openTokens(ctx)
 	for _, t := range open {
 		t.Secret = nil
 	}
-	return &trustpb.ListTokensResponse{Tokens: open}, err
+	return &clusterpb.ListTokensResponse{Tokens: open}, err
 }
 
-// RevokeToken implements trustpb.TrustServer.
+// RevokeToken implements clusterpb.TrustServer.
 func (a *Authority) RevokeToken(
-	ctx context.Context, req *trustpb.RevokeTokenRequest,
-) (*trustpb.RevokeTokenResponse, error) {
-	err := a.update(ctx, func(_ *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+	ctx context.Context, req *clusterpb.RevokeTokenRequest,
+) (*clusterpb.RevokeTokenResponse, error) {
+	err := a.update(ctx, func(_ *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 		kv, err := sysrecords.Get(ctx, a.cluster, sysrecords.TokenKey(req.Id))
 		if err == nil && kv.ModRevision == 0 {
 			return &base.Refused{
@@ -215,5 +215,5 @@ func (a *Authority) RevokeToken(
 	if err == nil {
 		_, err = a.syncAll(ctx)
 	}
-	return &trustpb.RevokeTokenResponse{}, err
+	return &clusterpb.RevokeTokenResponse{}, err
 }

@@ -23,7 +23,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/config"
@@ -231,5 +231,5 @@ func (d *Delivery) withLock(f func()) {
 func (d *Delivery) recordEvent(format string, args ...any) {
 	message := fmt.Sprintf(format, args...)
 	d.cfg.Logger.Info("rollout target", "what", message)
-	d.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_ROLLOUT, Message: message})
+	d.cfg.Events.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_ROLLOUT, Message: message})
 }

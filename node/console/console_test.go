@@ -19,7 +19,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/router"
@@ -82,7 +81,7 @@ func (w *world) start(dir string) *Console {
 			w.surveys.Add(1)
 			events := &clusterpb.ListEventsResponse{}
 			for range w.events.Load() {
-				events.Events = append(events.Events, &eventpb.Event{})
+				events.Events = append(events.Events, &clusterpb.Event{})
 			}
 			return map[uint64]*clusterpb.NodeStatusResponse{1: {Events: events}}, nil
 		},

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -45,7 +44,7 @@ func (c *Console) takeSurvey(ctx context.Context, q surveyRequest) *survey {
 		Ranges: q.replicas,
 		Shards: &clusterpb.ListShardsRequest{},
 		Events: &clusterpb.ListEventsRequest{
-			Filter: &eventpb.Filter{SinceUnixMicros: q.since.UnixMicro()}, After: q.after, Limit: maxEvents,
+			Filter: &clusterpb.Filter{SinceUnixMicros: q.since.UnixMicro()}, After: q.after, Limit: maxEvents,
 		},
 	}
 	if q.replicas {
@@ -119,12 +118,12 @@ func (s *survey) mergeReplicas() {
 func (s *survey) mergeEvents(after map[uint64]uint64) {
 	s.next = map[uint64]uint64{}
 	maps.Copy(s.next, after)
-	var all []*eventpb.Event
+	var all []*clusterpb.Event
 	for _, status := range s.nodes {
 		all, s.omitted = append(all, status.Events.GetEvents()...), s.omitted+status.Events.GetOmitted()
 		maps.Copy(s.next, status.Events.GetNext())
 	}
-	slices.SortFunc(all, func(a, b *eventpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
+	slices.SortFunc(all, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
 	excess := max(0, len(all)-maxEvents)
 	s.omitted += uint64(excess)
 	for _, e := range all[excess:] {

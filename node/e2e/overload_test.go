@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/cairndb/cairn/api/faultpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 )
 
 // Values of the largest size and a slow disk slow other clients down, but stop none, and no node outgrows a small
@@ -26,15 +26,15 @@ func TestLargeValuesAndSlowDisk(t *testing.T) {
 	if slow == leader {
 		slow = c.procs[1]
 	}
-	setDisk := func(d *faultpb.Disk) {
-		if _, err := faultpb.NewFaultsClient(dialRaw(t, slow.addr)).SetFaults(ctx,
-			&faultpb.SetFaultsRequest{Disk: d}); err != nil {
+	setDisk := func(d *nodepb.Disk) {
+		if _, err := nodepb.NewFaultsClient(dialRaw(t, slow.addr)).SetFaults(ctx,
+			&nodepb.SetFaultsRequest{Disk: d}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	small, cl := startLoad(c, "small", 8, leader.addr), c.client(leader.addr)
 	small.waitWrites(c, 200)
-	setDisk(&faultpb.Disk{SlowMicros: 20_000})
+	setDisk(&nodepb.Disk{SlowMicros: 20_000})
 	value := make([]byte, valueBytes)
 	rand.Read(value)
 	before, began := small.writes.Load(), time.Now()

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -39,7 +39,7 @@ type Log struct {
 	mu sync.Mutex
 	// events has the events of each track, sorted by Seq. Elements are never overwritten, so readers use the slices
 	// without the lock.
-	events [trackCount][]*eventpb.Event
+	events [trackCount][]*clusterpb.Event
 	seq    uint64
 }
 
@@ -52,11 +52,11 @@ const (
 	trackCount
 )
 
-func trackOf(k eventpb.Kind) int {
+func trackOf(k clusterpb.Kind) int {
 	switch k {
-	case eventpb.Kind_KIND_HEALTH, eventpb.Kind_KIND_OPERATION, eventpb.Kind_KIND_SLOW_REQUEST:
+	case clusterpb.Kind_KIND_HEALTH, clusterpb.Kind_KIND_OPERATION, clusterpb.Kind_KIND_SLOW_REQUEST:
 		return healthTrack
-	case eventpb.Kind_KIND_PLACEMENT, eventpb.Kind_KIND_ELECTION:
+	case clusterpb.Kind_KIND_PLACEMENT, clusterpb.Kind_KIND_ELECTION:
 		return rangeTrack
 	}
 	return auditTrack
@@ -92,7 +92,7 @@ func (l *Log) Stop() {
 
 // Record takes ownership of e, and sets its node, sequence number and time. It does no I/O. A nil Log discards the
 // event.
-func (l *Log) Record(e *eventpb.Event) {
+func (l *Log) Record(e *clusterpb.Event) {
 	if l == nil {
 		return
 	}
@@ -111,7 +111,7 @@ func (l *Log) Record(e *eventpb.Event) {
 
 // Read returns the matching events with Seq > after, oldest first. To continue, pass next to the following call.
 // Callers must not modify the events.
-func (l *Log) Read(f *eventpb.Filter, after uint64) (events []*eventpb.Event, next uint64) {
+func (l *Log) Read(f *clusterpb.Filter, after uint64) (events []*clusterpb.Event, next uint64) {
 	next = after
 	for _, track := range l.tracks() {
 		for _, e := range eventsAfter(track, after) {
@@ -120,7 +120,7 @@ func (l *Log) Read(f *eventpb.Filter, after uint64) (events []*eventpb.Event, ne
 			}
 		}
 	}
-	slices.SortFunc(events, func(a, b *eventpb.Event) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(events, func(a, b *clusterpb.Event) int { return cmp.Compare(a.Seq, b.Seq) })
 	return events, next
 }
 
@@ -134,7 +134,7 @@ func (l *Log) Bytes() (n int64) {
 	return n
 }
 
-func (l *Log) tracks() [trackCount][]*eventpb.Event {
+func (l *Log) tracks() [trackCount][]*clusterpb.Event {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.events
@@ -164,7 +164,7 @@ func clip(s string) string {
 	return strings.Clone(strings.ToValidUTF8(s[:min(len(s), maxText)], "?"))
 }
 
-func eventsAfter(events []*eventpb.Event, seq uint64) []*eventpb.Event {
+func eventsAfter(events []*clusterpb.Event, seq uint64) []*clusterpb.Event {
 	i := len(events)
 	for i > 0 && events[i-1].Seq > seq {
 		i--
@@ -173,7 +173,7 @@ func eventsAfter(events []*eventpb.Event, seq uint64) []*eventpb.Event {
 }
 
 // Matches reports whether a filter selects an event.
-func Matches(f *eventpb.Filter, e *eventpb.Event) bool {
+func Matches(f *clusterpb.Filter, e *clusterpb.Event) bool {
 	return (f.Group == "" || f.Group == e.Group) &&
 		(f.Shard == nil || e.Shard != nil && *f.Shard == *e.Shard || slices.Contains(e.RelatedShards, *f.Shard)) &&
 		(f.NodeId == 0 || f.NodeId == e.NodeId || f.NodeId == e.PeerNodeId) &&

@@ -11,7 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -32,12 +32,12 @@ func run(path string, start base.Incarnation, texts ...string) *Log {
 	l.Start()
 	defer l.Stop()
 	for _, text := range texts {
-		l.Record(&eventpb.Event{Message: text})
+		l.Record(&clusterpb.Event{Message: text})
 	}
 	return l
 }
 
-func messages(l *Log, f *eventpb.Filter, after uint64) (out string) {
+func messages(l *Log, f *clusterpb.Filter, after uint64) (out string) {
 	events, _ := l.Read(f, after)
 	for _, e := range events {
 		out += e.Message
@@ -89,7 +89,7 @@ func TestBytesIsCloseToTheHeap(t *testing.T) {
 	}
 	l, before := open(filepath.Join(t.TempDir(), "events"), 1), heap()
 	for i := range MaxEvents {
-		l.Record(&eventpb.Event{Message: strings.Repeat("x", 20+i%80)})
+		l.Record(&clusterpb.Event{Message: strings.Repeat("x", 20+i%80)})
 	}
 	if used, got := heap()-before, l.Bytes(); got < used*9/10 || got > used*11/10 {
 		t.Errorf("Bytes() = %d, want %d ± 10 %%", got, used)
@@ -99,10 +99,10 @@ func TestBytesIsCloseToTheHeap(t *testing.T) {
 func TestFloodDoesNotDisplaceOtherKinds(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "events")
 	l := open(path, 1)
-	l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, Message: "a"})
-	l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_CALLED, Message: "b"})
+	l.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_HEALTH, Message: "a"})
+	l.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_CALLED, Message: "b"})
 	for range 2 * MaxEvents {
-		l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_PLACEMENT, Message: "c"})
+		l.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_PLACEMENT, Message: "c"})
 	}
 	l.Start()
 	l.Stop()
@@ -114,7 +114,7 @@ func TestFloodDoesNotDisplaceOtherKinds(t *testing.T) {
 func TestRecordDoesNotNeedTheDisk(t *testing.T) {
 	l := open(filepath.Join(t.TempDir(), "missing", "events"), 1)
 	for range 2 * MaxEvents { // the writer does not run, as if its disk hung
-		l.Record(&eventpb.Event{Message: "a"})
+		l.Record(&clusterpb.Event{Message: "a"})
 	}
 	l.Start()
 	l.Stop()
@@ -133,16 +133,16 @@ func TestInvalidTextIsStored(t *testing.T) {
 
 func TestFilter(t *testing.T) {
 	l := open(filepath.Join(t.TempDir(), "events"), 1)
-	l.Record(&eventpb.Event{Message: "a", Group: "orders", Shard: proto.Uint32(0), PeerNodeId: 2})
-	l.Record(&eventpb.Event{Message: "b", Group: "orders", Kind: eventpb.Kind_KIND_AGENT_DETACHED})
-	l.Record(&eventpb.Event{Message: "c", Group: "users", Shard: proto.Uint32(0)})
-	for want, f := range map[string]*eventpb.Filter{
+	l.Record(&clusterpb.Event{Message: "a", Group: "orders", Shard: proto.Uint32(0), PeerNodeId: 2})
+	l.Record(&clusterpb.Event{Message: "b", Group: "orders", Kind: clusterpb.Kind_KIND_AGENT_DETACHED})
+	l.Record(&clusterpb.Event{Message: "c", Group: "users", Shard: proto.Uint32(0)})
+	for want, f := range map[string]*clusterpb.Filter{
 		"abc": {NodeId: 1},
 		"a":   {NodeId: 2},
 		"ab":  {Group: "orders"},
 		"ac":  {Shard: proto.Uint32(0)},
 		"bc":  {SinceUnixMicros: 2},
-		"b":   {Kinds: []eventpb.Kind{eventpb.Kind_KIND_AGENT_DETACHED}},
+		"b":   {Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_AGENT_DETACHED}},
 		"":    {Group: "users", Shard: proto.Uint32(1)},
 	} {
 		if got := messages(l, f, 0); got != want {
@@ -152,7 +152,7 @@ func TestFilter(t *testing.T) {
 }
 
 func FuzzDecode(f *testing.F) {
-	seed, err := encode([]*eventpb.Event{{Seq: 1, Message: "a"}, {Seq: 2, Shard: proto.Uint32(0)}})
+	seed, err := encode([]*clusterpb.Event{{Seq: 1, Message: "a"}, {Seq: 2, Shard: proto.Uint32(0)}})
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -164,7 +164,7 @@ func FuzzDecode(f *testing.F) {
 			t.Fatal(err)
 		}
 		again, err := decode(clean)
-		if err != nil || !slices.EqualFunc(events, again, func(a, b *eventpb.Event) bool { return proto.Equal(a, b) }) {
+		if err != nil || !slices.EqualFunc(events, again, func(a, b *clusterpb.Event) bool { return proto.Equal(a, b) }) {
 			t.Fatalf("got %v, %v; want %v", again, err, events)
 		}
 	})

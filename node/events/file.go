@@ -10,7 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 )
 
 // A record is a length and a CRC-32, both little-endian uint32, followed by the encoded event that they describe.
@@ -25,7 +25,7 @@ type file struct {
 }
 
 // load returns the events before the first damaged record. They are valid even if it also returns an error.
-func (f *file) load() (events []*eventpb.Event, err error) {
+func (f *file) load() (events []*clusterpb.Event, err error) {
 	data, err := os.ReadFile(f.path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -41,7 +41,7 @@ func (f *file) load() (events []*eventpb.Event, err error) {
 }
 
 // save appends the events that the file lacks, or replaces the file with all of them.
-func (f *file) save(all []*eventpb.Event) (err error) {
+func (f *file) save(all []*clusterpb.Event) (err error) {
 	added := eventsAfter(all, f.seq)
 	if len(added) == 0 {
 		return nil
@@ -61,7 +61,7 @@ func (f *file) save(all []*eventpb.Event) (err error) {
 	return err
 }
 
-func writeRecords(path string, flag int, events []*eventpb.Event) error {
+func writeRecords(path string, flag int, events []*clusterpb.Event) error {
 	out, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|flag, 0o600)
 	if err != nil {
 		return err
@@ -73,7 +73,7 @@ func writeRecords(path string, flag int, events []*eventpb.Event) error {
 	return errors.Join(err, out.Close())
 }
 
-func encode(events []*eventpb.Event) (data []byte, err error) {
+func encode(events []*clusterpb.Event) (data []byte, err error) {
 	for _, e := range events {
 		body, err := proto.Marshal(e)
 		if err != nil {
@@ -88,12 +88,12 @@ func encode(events []*eventpb.Event) (data []byte, err error) {
 
 // decode returns the events before the first damaged record. Sequence numbers must increase, which also rejects a tail
 // of zeros.
-func decode(data []byte) (events []*eventpb.Event, err error) {
+func decode(data []byte) (events []*clusterpb.Event, err error) {
 	for seq := uint64(0); len(data) > 0; {
 		if len(data) < headerBytes || uint64(binary.LittleEndian.Uint32(data)) > uint64(len(data)-headerBytes) {
 			return events, fmt.Errorf("record %d is incomplete", len(events))
 		}
-		body, e := data[headerBytes:][:binary.LittleEndian.Uint32(data)], &eventpb.Event{}
+		body, e := data[headerBytes:][:binary.LittleEndian.Uint32(data)], &clusterpb.Event{}
 		if crc32.ChecksumIEEE(body) != binary.LittleEndian.Uint32(data[4:]) ||
 			proto.Unmarshal(body, e) != nil || e.Seq <= seq {
 			return events, fmt.Errorf("record %d is damaged", len(events))

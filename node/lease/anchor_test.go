@@ -8,9 +8,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/node/store"
@@ -55,7 +54,7 @@ func TestRereadDoesNotReviveRevokedLease(t *testing.T) {
 		synctest.Wait()
 		eng.resume <- struct{}{}
 		synctest.Wait() // the first page is loaded, and the second is not
-		a, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 2}})
+		a, err := w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{1, 2}})
 		if err != nil || a.KeptTtl[0] != 0 || a.KeptTtl[1] != 60 {
 			t.Errorf("keep-alive of leases 1 (revoked) and 2: got TTLs %v, error %v; want 0 and 60",
 				a.GetKeptTtl(), err)

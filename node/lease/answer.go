@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -22,7 +22,7 @@ import (
 // be a split or a merge that moves a client lease to another range. That range's leader counts the TTL from the move,
 // so it would miss a keep-alive that this replica acknowledged later. If the replica is behind, the error is a
 // *base.NotLeader, and the caller may retry.
-func (l *Lessor) Answer(id base.RangeID, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
+func (l *Lessor) Answer(id base.RangeID, q *kvpb.QueryLeasesRequest) (*kvpb.QueryLeasesResponse, error) {
 	return l.answer(id, q, func() error { return &base.NotLeader{Range: id} })
 }
 
@@ -30,8 +30,8 @@ func (l *Lessor) Answer(id base.RangeID, q *rangepb.QueryLeasesRequest) (*rangep
 // are ending, it also waits until one of them has ended or moved, for at most LeaseAwait. It waits as long for a
 // checkpoint that keep-alives need.
 func (l *Lessor) AnswerWithin(
-	ctx context.Context, id base.RangeID, q *rangepb.QueryLeasesRequest,
-) (*rangepb.QueryLeasesResponse, error) {
+	ctx context.Context, id base.RangeID, q *kvpb.QueryLeasesRequest,
+) (*kvpb.QueryLeasesResponse, error) {
 	timeout := time.NewTimer(LeaseAwait)
 	defer timeout.Stop()
 	for {
@@ -55,8 +55,8 @@ func (l *Lessor) AnswerWithin(
 }
 
 func (l *Lessor) answer(
-	id base.RangeID, q *rangepb.QueryLeasesRequest, catchUp func() error,
-) (*rangepb.QueryLeasesResponse, error) {
+	id base.RangeID, q *kvpb.QueryLeasesRequest, catchUp func() error,
+) (*kvpb.QueryLeasesResponse, error) {
 	h := l.leadership(id)
 	if h == nil || h.state.Load() != leading {
 		return nil, &base.NotLeader{Range: id}
@@ -66,7 +66,7 @@ func (l *Lessor) answer(
 		l.cfg.Store.KeepAwake(id) // a hibernated range has no visible lease, but may have one at the next attempt
 		return nil, &base.NotLeader{Range: id}
 	}
-	a := &request{lessor: l, leadership: h, query: q, resp: &rangepb.QueryLeasesResponse{}}
+	a := &request{lessor: l, leadership: h, query: q, resp: &kvpb.QueryLeasesResponse{}}
 	if isPaged(q) { // the page must be at least as new as anything that a follower has served
 		if err := ensureCaughtUp(lease, catchUp); err != nil {
 			return nil, err
@@ -93,7 +93,7 @@ func (l *Lessor) answer(
 }
 
 // isPaged reports whether a query reads a page of the range's stored state.
-func isPaged(q *rangepb.QueryLeasesRequest) bool { return q.List || q.KeysOf != 0 || q.Attachments }
+func isPaged(q *kvpb.QueryLeasesRequest) bool { return q.List || q.KeysOf != 0 || q.Attachments }
 
 // ensureCaughtUp calls catchUp, unless the replica has applied every entry that another replica can have applied.
 func ensureCaughtUp(lease store.Lease, catchUp func() error) error {
@@ -107,9 +107,9 @@ func ensureCaughtUp(lease store.Lease, catchUp func() error) error {
 type request struct {
 	lessor     *Lessor
 	leadership *leadership
-	query      *rangepb.QueryLeasesRequest
+	query      *kvpb.QueryLeasesRequest
 	view       *apply.View
-	resp       *rangepb.QueryLeasesResponse
+	resp       *kvpb.QueryLeasesResponse
 	renewed    uint64
 }
 
@@ -230,7 +230,7 @@ func (a *request) firstID() int64 {
 
 func (a *request) attachments() error {
 	page, next, err := a.lessor.cfg.Store.ClientLeaseAttachments(a.leadership.id, a.firstID(), leaseQueryAttachments)
-	a.resp.Attachments, a.resp.End = &rangepb.LeaseAttachments{Leases: page}, a.view.Descriptor.End
+	a.resp.Attachments, a.resp.End = &kvpb.LeaseAttachments{Leases: page}, a.view.Descriptor.End
 	if next != 0 {
 		a.resp.Next = eval.LeaseAnchor(next)
 	}

@@ -6,15 +6,13 @@ import (
 	"errors"
 	"slices"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/txn"
@@ -33,7 +31,7 @@ type Executor interface {
 	// Propose sends a command to the range that holds key, and returns its response.
 	Propose(key []byte, cmd *kvpb.Command) (proto.Message, error)
 	// Query sends a request to the leader of the range that holds key.
-	Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error)
+	Query(key []byte, q *kvpb.QueryLeasesRequest) (*kvpb.QueryLeasesResponse, error)
 	// Revision returns a revision that the range had after the call began.
 	Revision(key []byte) (int64, error)
 	// Descriptor returns the range's descriptor, read from a replica and not from a cache.
@@ -281,8 +279,8 @@ func (c Coordinator) addSpan(id int64, span *kvpb.LeaseSpan) (*kvpb.LeaseRecord,
 }
 
 // TimeToLive returns how long a lease lasts if it is not kept alive; RemainingSeconds is -1 if it does not exist.
-func (c Coordinator) TimeToLive(id int64) (*rangepb.QueryLeasesResponse, error) {
-	return c.Query(eval.LeaseAnchor(id), &rangepb.QueryLeasesRequest{TimeToLive: id})
+func (c Coordinator) TimeToLive(id int64) (*kvpb.QueryLeasesResponse, error) {
+	return c.Query(eval.LeaseAnchor(id), &kvpb.QueryLeasesRequest{TimeToLive: id})
 }
 
 // Keys returns the keys that a lease holds, in order. The ranges are read one after another, not as one snapshot.
@@ -290,7 +288,7 @@ func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 	anchor := eval.LeaseAnchor(l.Id)
 	spans := append([]*kvpb.LeaseSpan{{Start: anchor, End: append(anchor[:len(anchor):len(anchor)], 0)}}, l.Spans...)
 	seen := make(map[string]struct{}) // a range may overlap two of the spans
-	collect := func(a *rangepb.QueryLeasesResponse) {
+	collect := func(a *kvpb.QueryLeasesResponse) {
 		for _, key := range a.Keys {
 			if _, twice := seen[string(key)]; !twice {
 				seen[string(key)] = struct{}{}
@@ -299,7 +297,7 @@ func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 		}
 	}
 	for _, span := range spans {
-		if err := c.eachRange(span.Start, span.End, &rangepb.QueryLeasesRequest{KeysOf: l.Id}, collect); err != nil {
+		if err := c.eachRange(span.Start, span.End, &kvpb.QueryLeasesRequest{KeysOf: l.Id}, collect); err != nil {
 			return nil, err
 		}
 	}
@@ -311,7 +309,7 @@ func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 // different times, so the order of leases from different pages is approximate.
 func (c Coordinator) List() (ids []int64, revision int64, err error) {
 	left := make(map[int64]int64)
-	err = c.eachRange(nil, nil, &rangepb.QueryLeasesRequest{List: true}, func(a *rangepb.QueryLeasesResponse) {
+	err = c.eachRange(nil, nil, &kvpb.QueryLeasesRequest{List: true}, func(a *kvpb.QueryLeasesResponse) {
 		revision = max(revision, a.Revision)
 		for i, id := range a.Leases {
 			if _, twice := left[id]; !twice { // after a split or merge, two answers may overlap
@@ -329,7 +327,7 @@ func (c Coordinator) List() (ids []int64, revision int64, err error) {
 // eachRange asks the leaders of all ranges of a span in turn, page by page. Each answer has its range's end key, at
 // which the next query starts.
 func (c Coordinator) eachRange(
-	start, end []byte, q *rangepb.QueryLeasesRequest, onPage func(*rangepb.QueryLeasesResponse),
+	start, end []byte, q *kvpb.QueryLeasesRequest, onPage func(*kvpb.QueryLeasesResponse),
 ) error {
 	for q.Start = start; ; {
 		a, err := c.Query(q.Start, proto.CloneOf(q))

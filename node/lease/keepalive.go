@@ -8,8 +8,8 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -144,8 +144,8 @@ func (l *Leases) tryRenewLocally(ctx context.Context, ks base.KeyspaceID, rng ba
 	return err == nil
 }
 
-func keepAliveQuery(ks base.KeyspaceID, renewals []renewal, awaitEnd bool) *rangepb.QueryLeasesRequest {
-	q := &rangepb.QueryLeasesRequest{
+func keepAliveQuery(ks base.KeyspaceID, renewals []renewal, awaitEnd bool) *kvpb.QueryLeasesRequest {
+	q := &kvpb.QueryLeasesRequest{
 		KeyspaceId: uint64(ks),
 		KeepAlive:  make([]int64, len(renewals)),
 		AwaitEnd:   awaitEnd,
@@ -157,7 +157,7 @@ func keepAliveQuery(ks base.KeyspaceID, renewals []renewal, awaitEnd bool) *rang
 }
 
 // answerAll answers the calls. With awaitEnd it leaves out leases that are still ending, and returns them.
-func answerAll(renewals []renewal, a *rangepb.QueryLeasesResponse, awaitEnd bool) (ending []renewal, err error) {
+func answerAll(renewals []renewal, a *kvpb.QueryLeasesResponse, awaitEnd bool) (ending []renewal, err error) {
 	if len(a.KeptTtl) != len(renewals) {
 		return nil, fmt.Errorf("keep-alive: response has %d leases, want %d", len(a.KeptTtl), len(renewals))
 	}
@@ -242,7 +242,7 @@ func (l *Leases) sendKeepAlives(key queueKey, batch []renewal) (ending []renewal
 	defer cancel()
 	for splits := 0; len(batch) > 0; {
 		var inRange, rest []renewal
-		newQuery := func(r *metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
+		newQuery := func(r *metapb.RangeDescriptor) *kvpb.QueryLeasesRequest {
 			inRange, rest = partition(r, ks, batch)
 			return keepAliveQuery(ks, inRange, key.ending)
 		}

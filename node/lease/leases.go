@@ -5,17 +5,15 @@ import (
 	"log/slog"
 	"sync"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -38,7 +36,7 @@ func New(s *store.Store, rt *router.Router, log *slog.Logger) *Leases {
 }
 
 // QueryLeases implements nodepb.LeasesServer.
-func (l *Leases) QueryLeases(ctx context.Context, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
+func (l *Leases) QueryLeases(ctx context.Context, q *kvpb.QueryLeasesRequest) (*kvpb.QueryLeasesResponse, error) {
 	id := base.RangeID(q.RangeId)
 	if err := l.router.CheckLeads(id); err != nil {
 		return nil, err
@@ -51,8 +49,8 @@ func (l *Leases) query(
 	ctx context.Context,
 	ks base.KeyspaceID,
 	key []byte,
-	newQuery func(*metapb.RangeDescriptor) *rangepb.QueryLeasesRequest,
-) (out *rangepb.QueryLeasesResponse, err error) {
+	newQuery func(*metapb.RangeDescriptor) *kvpb.QueryLeasesRequest,
+) (out *kvpb.QueryLeasesResponse, err error) {
 	err = l.router.OnLeader(ctx, ks, key, func(ctx context.Context, leader router.Leader) (err error) {
 		q := newQuery(leader.Range)
 		q.KeyspaceId, q.RangeId = uint64(ks), leader.Range.RangeId
@@ -82,8 +80,8 @@ func (s routerExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, e
 }
 
 // Query implements Executor.
-func (s routerExecutor) Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
-	return s.leases.query(s.ctx, s.keyspace, key, func(*metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
+func (s routerExecutor) Query(key []byte, q *kvpb.QueryLeasesRequest) (*kvpb.QueryLeasesResponse, error) {
+	return s.leases.query(s.ctx, s.keyspace, key, func(*metapb.RangeDescriptor) *kvpb.QueryLeasesRequest {
 		return q
 	})
 }
@@ -151,7 +149,7 @@ func (l *Leases) EndLease(
 func (l *Leases) SinceCreation() int64 { return l.router.SinceCreation() }
 
 // TimeToLive returns the remaining time of a lease.
-func (l *Leases) TimeToLive(ctx context.Context, ks base.KeyspaceID, id int64) (*rangepb.QueryLeasesResponse, error) {
+func (l *Leases) TimeToLive(ctx context.Context, ks base.KeyspaceID, id int64) (*kvpb.QueryLeasesResponse, error) {
 	return l.coordinator(ctx, ks).TimeToLive(id)
 }
 

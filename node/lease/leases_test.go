@@ -11,19 +11,16 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/router/routertest"
-
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
 const sharded = routertest.Sharded
@@ -297,9 +294,9 @@ func TestLeaseExpiresInAllRanges(t *testing.T) {
 
 // proposes reports whether a message proposes a command for which match returns true.
 func proposes(m routertest.Message, match func(*kvpb.Command) bool) bool {
-	return slices.ContainsFunc(m.Requests, func(q *rangepb.Request) bool {
+	return slices.ContainsFunc(m.Requests, func(q *kvpb.Request) bool {
 		cmd := &kvpb.Command{}
-		return q.Kind == rangepb.RequestKind_REQUEST_KIND_PROPOSE && proto.Unmarshal(q.Body, cmd) == nil && match(cmd)
+		return q.Kind == kvpb.RequestKind_REQUEST_KIND_PROPOSE && proto.Unmarshal(q.Body, cmd) == nil && match(cmd)
 	})
 }
 

@@ -11,10 +11,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -118,7 +117,7 @@ func (w *world) grant(id, ttl int64) {
 	must(w.t, w.propose(&kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: id, Ttl: ttl}}}))
 }
 
-func (w *world) query(q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
+func (w *world) query(q *kvpb.QueryLeasesRequest) (*kvpb.QueryLeasesResponse, error) {
 	q.KeyspaceId = uint64(base.KeyspaceDefault)
 	return w.lessor.AnswerWithin(w.t.Context(), base.RangeDefault, q)
 }
@@ -127,7 +126,7 @@ func (w *world) query(q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesRespon
 func (w *world) awaitLeadership() {
 	w.t.Helper()
 	w.until("the default range answers", func() bool {
-		_, err := w.query(&rangepb.QueryLeasesRequest{TimeToLive: 1})
+		_, err := w.query(&kvpb.QueryLeasesRequest{TimeToLive: 1})
 		return err == nil
 	})
 }
@@ -135,36 +134,36 @@ func (w *world) awaitLeadership() {
 func TestAnswerQueries(t *testing.T) {
 	w := newWorld(t, 0)
 	var nl *base.NotLeader
-	if _, err := w.lessor.Answer(99, &rangepb.QueryLeasesRequest{TimeToLive: 1}); !errors.As(err, &nl) {
+	if _, err := w.lessor.Answer(99, &kvpb.QueryLeasesRequest{TimeToLive: 1}); !errors.As(err, &nl) {
 		t.Errorf("query for a range that is not led here: got error %v, want NotLeader", err)
 	}
 	w.awaitLeadership()
 	for id := int64(1); id <= 3; id++ {
 		w.grant(id, 30)
 	}
-	a, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 9, 3}})
+	a, err := w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{1, 9, 3}})
 	if want := []int64{30, 0, 30}; err != nil || !slices.Equal(a.KeptTtl, want) {
 		t.Errorf("keep-alive of leases 1, 9 (unknown) and 3: got TTLs %v, error %v; want %v", a.GetKeptTtl(), err, want)
 	}
-	a, err = w.query(&rangepb.QueryLeasesRequest{TimeToLive: 2})
+	a, err = w.query(&kvpb.QueryLeasesRequest{TimeToLive: 2})
 	if err != nil || a.RemainingSeconds < 25 || a.RemainingSeconds > 30 || a.Lease.GetTtl() != 30 {
 		t.Errorf("time to live: got %v, error %v; want 25 to 30 s of 30", a, err)
 	}
-	a, err = w.query(&rangepb.QueryLeasesRequest{TimeToLive: 9})
+	a, err = w.query(&kvpb.QueryLeasesRequest{TimeToLive: 9})
 	if err != nil || a.RemainingSeconds != -1 || a.Lease != nil {
 		t.Errorf("time to live of an unknown lease: got %v, error %v; want -1 and no lease", a, err)
 	}
-	a, err = w.query(&rangepb.QueryLeasesRequest{List: true})
+	a, err = w.query(&kvpb.QueryLeasesRequest{List: true})
 	if want := []int64{1, 2, 3}; err != nil || !slices.Equal(slices.Sorted(slices.Values(a.GetLeases())), want) ||
 		len(a.Next) != 0 {
 		t.Errorf("list: got %v, error %v; want the leases %v on one page", a, err, want)
 	}
-	a, err = w.query(&rangepb.QueryLeasesRequest{List: true, From: []byte{0, 0, 0, 0, 0, 0, 0, 3}})
+	a, err = w.query(&kvpb.QueryLeasesRequest{List: true, From: []byte{0, 0, 0, 0, 0, 0, 0, 3}})
 	if want := []int64{3}; err != nil || !slices.Equal(a.GetLeases(), want) {
 		t.Errorf("list from lease 3 on: got %v, error %v; want %v", a.GetLeases(), err, want)
 	}
 	var moved *base.RangeMoved
-	if _, err := w.lessor.Answer(base.RangeDefault, &rangepb.QueryLeasesRequest{
+	if _, err := w.lessor.Answer(base.RangeDefault, &kvpb.QueryLeasesRequest{
 		KeyspaceId: 77,
 		List:       true,
 	}); !errors.As(err, &moved) {
@@ -212,33 +211,33 @@ func TestEndingLeaseIsNotEnded(t *testing.T) {
 		}))
 		must(t, w.propose(&kvpb.Command{Body: &kvpb.Command_LeaseRevoke{LeaseRevoke: &kvpb.LeaseRevoke{Id: id}}}))
 	}
-	a, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{3, 1, 9, 2}})
+	a, err := w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{3, 1, 9, 2}})
 	if err != nil || !slices.Equal(a.KeptTtl, []int64{60, 0, 0, 0}) || !slices.Equal(a.Ending, []uint32{1, 3}) {
 		t.Errorf(
 			"keep-alive of leases 3, 1 (ending), 9 (unknown), 2 (ending): got %v, error %v; want 60 s for the first, and 1 and 3 as ending",
 			a, err)
 	}
-	if a, err = w.query(&rangepb.QueryLeasesRequest{TimeToLive: 1}); err != nil ||
+	if a, err = w.query(&kvpb.QueryLeasesRequest{TimeToLive: 1}); err != nil ||
 		a.RemainingSeconds != 0 || !a.Lease.GetEnding() {
 		t.Errorf("time to live of an ending lease: got %v, error %v; want 0 s, ending", a, err)
 	}
-	if a, err = w.query(&rangepb.QueryLeasesRequest{List: true}); err != nil || len(a.Leases) != 3 {
+	if a, err = w.query(&kvpb.QueryLeasesRequest{List: true}); err != nil || len(a.Leases) != 3 {
 		t.Errorf("list: got %v, error %v; want all 3 leases", a, err)
 	}
 	began := time.Now()
-	a, err = w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 2}, AwaitEnd: true})
+	a, err = w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{1, 2}, AwaitEnd: true})
 	if took := time.Since(began); err != nil || len(a.Ending) != 2 || took < LeaseAwait {
 		t.Errorf("awaiting the end of two ending leases: got %v, error %v after %s; want both still ending after %s",
 			a, err, took, LeaseAwait)
 	}
-	if a, err = w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 3}, AwaitEnd: true}); err != nil ||
+	if a, err = w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{1, 3}, AwaitEnd: true}); err != nil ||
 		a.KeptTtl[1] != 60 || len(a.Ending) != 1 {
 		t.Errorf("awaiting the end of an ending and a live lease: got %v, error %v; want 60 s for the live one", a, err)
 	}
-	answered := make(chan *rangepb.QueryLeasesResponse, 1)
+	answered := make(chan *kvpb.QueryLeasesResponse, 1)
 	go func() {
 		for {
-			a, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 2}, AwaitEnd: true})
+			a, err := w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{1, 2}, AwaitEnd: true})
 			if err != nil || len(a.Ending) < 2 {
 				if err != nil {
 					t.Error(err)
@@ -286,7 +285,7 @@ func TestLostLeadershipEndsAwaitingRequests(t *testing.T) {
 		t.Error("a request that awaits the end of a lease still waits after the leadership was lost")
 	}
 	var nl *base.NotLeader
-	if _, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1}, AwaitEnd: true}); !errors.As(err, &nl) {
+	if _, err := w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{1}, AwaitEnd: true}); !errors.As(err, &nl) {
 		t.Errorf("query after the leadership was lost: got error %v, want NotLeader", err)
 	}
 }
@@ -299,7 +298,7 @@ func TestLeasesKeepRangeFromHibernating(t *testing.T) {
 	w.grant(1, 60)
 	before := w.hibernations.Load()
 	for end := time.NewTimer(5 * hibernateAfter); ; {
-		a, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1}})
+		a, err := w.query(&kvpb.QueryLeasesRequest{KeepAlive: []int64{1}})
 		if err != nil || a.KeptTtl[0] != 60 {
 			t.Fatalf("keep-alive: got %v, error %v; want 60 s", a, err)
 		}

@@ -8,14 +8,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/router/routertest"
 )
@@ -85,7 +83,7 @@ func (e interleaved) Propose(key []byte, cmd *kvpb.Command) (proto.Message, erro
 	return e.Executor.Propose(key, cmd)
 }
 
-func (e interleaved) Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
+func (e interleaved) Query(key []byte, q *kvpb.QueryLeasesRequest) (*kvpb.QueryLeasesResponse, error) {
 	e.before(key, nil)
 	return e.Executor.Query(key, q)
 }

@@ -7,9 +7,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
@@ -82,9 +81,9 @@ func (l *Leases) repairRange(ks base.KeyspaceID, start []byte) (end []byte, err 
 		return f(l.coordinator(ctx, ks))
 	}
 	for from := []byte(nil); ; {
-		var page *rangepb.QueryLeasesResponse
+		var page *kvpb.QueryLeasesResponse
 		err := step(func(c Coordinator) (err error) {
-			page, err = c.Query(start, &rangepb.QueryLeasesRequest{Attachments: true, Start: start, From: from})
+			page, err = c.Query(start, &kvpb.QueryLeasesRequest{Attachments: true, Start: start, From: from})
 			return err
 		})
 		if err != nil {

@@ -3,13 +3,11 @@ package lease_test
 import (
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/lease"
 )
@@ -67,7 +65,7 @@ func (c *cluster) requireDeletedTogether(keys []string) {
 	c.t.Helper()
 	revisions := map[int64]bool{}
 	for _, key := range keys {
-		page, err := c.Nodes[1].Changes(c.Context(), &rangepb.ChangesRequest{
+		page, err := c.Nodes[1].Changes(c.Context(), &kvpb.ChangesRequest{
 			KeyspaceId: uint64(sharded),
 			Start:      []byte(key),
 			End:        []byte(key + "\x00"),

@@ -16,9 +16,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 )
 
 // CheckCluster is what a check needs from the cluster. Its methods return the errors of internal/base.
@@ -28,8 +28,8 @@ type CheckCluster interface {
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
 	// ChecksumAt hashes a page of a node's replica. An empty request only returns the range's state.
 	ChecksumAt(
-		ctx context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest,
-	) (*rangepb.ChecksumResponse, error)
+		ctx context.Context, node base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest,
+	) (*kvpb.ChecksumResponse, error)
 	// ReportDivergenceTo tells a node that its replica differs from others.
 	ReportDivergenceTo(ctx context.Context, node base.NodeID, d *nodepb.Divergence) error
 }

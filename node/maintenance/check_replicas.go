@@ -17,9 +17,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -70,7 +70,7 @@ func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeD
 			keyspace: keyspace,
 			missed:   missed,
 			diverged: map[base.NodeID]bool{},
-			sums:     map[base.NodeID]*rangepb.ChecksumResponse{},
+			sums:     map[base.NodeID]*kvpb.ChecksumResponse{},
 		}
 		if err = r.begin(ctx, d); err == nil {
 			err = r.comparePages(ctx)
@@ -103,7 +103,7 @@ func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeD
 
 // progress is the part of a range in which the replicas were found to agree.
 type progress struct {
-	after           *rangepb.VersionPosition // its last version; nil at the start
+	after           *kvpb.VersionPosition // its last version; nil at the start
 	versions, bytes uint64
 	differing       int // number of replicas that have left the comparison with a difference
 }
@@ -120,7 +120,7 @@ type comparison struct {
 	// missed has the nodes that are left out, with the reason. The reason is empty if the problem was reported already,
 	// or if the node has nothing to compare.
 	missed map[base.NodeID]string
-	sums   map[base.NodeID]*rangepb.ChecksumResponse // the checksums of the current page
+	sums   map[base.NodeID]*kvpb.ChecksumResponse // the checksums of the current page
 	progress
 	// diverged has the nodes with findings that tellNodes has not sent yet, and whether each was outvoted.
 	diverged map[base.NodeID]bool
@@ -140,7 +140,7 @@ func (r *comparison) begin(ctx context.Context, d *metapb.RangeDescriptor) error
 	}
 	for len(r.nodes) > 0 {
 		node := r.nodes[0]
-		resp, err := r.ask(ctx, node, &rangepb.ChecksumRequest{})
+		resp, err := r.ask(ctx, node, &kvpb.ChecksumRequest{})
 		if err != nil {
 			r.exclude(node, err)
 			continue
@@ -194,7 +194,7 @@ func (r *comparison) checkDescriptor(ctx context.Context, node base.NodeID, own 
 // nodesWith returns the compared nodes that answer with the given descriptor.
 func (r *comparison) nodesWith(ctx context.Context, d *metapb.RangeDescriptor) []base.NodeID {
 	return slices.DeleteFunc(slices.Clone(r.nodes), func(node base.NodeID) bool {
-		resp, err := r.ask(ctx, node, &rangepb.ChecksumRequest{})
+		resp, err := r.ask(ctx, node, &kvpb.ChecksumRequest{})
 		return err != nil || !desc.Equal(resp.Descriptor_, d)
 	})
 }
@@ -261,10 +261,10 @@ func isCorrupt(err error) bool {
 
 // hashPage makes all replicas hash the same versions, and returns the response of the first.
 func (r *comparison) hashPage(
-	ctx context.Context, after *rangepb.VersionPosition, limit uint64,
-) (*rangepb.ChecksumResponse, error) {
+	ctx context.Context, after *kvpb.VersionPosition, limit uint64,
+) (*kvpb.ChecksumResponse, error) {
 	clear(r.sums)
-	req := &rangepb.ChecksumRequest{
+	req := &kvpb.ChecksumRequest{
 		Revision:   r.revision,
 		Compacted:  r.compacted,
 		Generation: r.descriptor.Generation,
@@ -284,7 +284,7 @@ func (r *comparison) hashPage(
 	}
 	r.sums[r.nodes[0]] = first
 	others := slices.Clone(r.nodes[1:])
-	sums, errs := make([]*rangepb.ChecksumResponse, len(others)), make([]error, len(others))
+	sums, errs := make([]*kvpb.ChecksumResponse, len(others)), make([]error, len(others))
 	var wg sync.WaitGroup
 	for i, node := range others {
 		wg.Go(func() { sums[i], errs[i] = r.hashUntil(ctx, node, req, first.Reached) })
@@ -313,9 +313,9 @@ func (r *comparison) hashPage(
 // hashUntil hashes a replica up to the position that the first replica reached. That may take several requests, because
 // the replica may still hold versions that others have removed after a compaction.
 func (r *comparison) hashUntil(
-	ctx context.Context, node base.NodeID, page *rangepb.ChecksumRequest, until *rangepb.VersionPosition,
-) (*rangepb.ChecksumResponse, error) {
-	req := &rangepb.ChecksumRequest{
+	ctx context.Context, node base.NodeID, page *kvpb.ChecksumRequest, until *kvpb.VersionPosition,
+) (*kvpb.ChecksumResponse, error) {
+	req := &kvpb.ChecksumRequest{
 		Revision:   page.Revision,
 		Compacted:  page.Compacted,
 		Generation: page.Generation,
@@ -327,7 +327,7 @@ func (r *comparison) hashUntil(
 		if status.Code(err) == codes.OutOfRange {
 			// The replica has applied all that the first replica had applied, but has fewer revisions. That is a
 			// difference, and all replicas that lack the revision get the same sum.
-			return &rangepb.ChecksumResponse{Descriptor_: r.descriptor}, nil
+			return &kvpb.ChecksumResponse{Descriptor_: r.descriptor}, nil
 		}
 		if err != nil || resp.End {
 			return resp, err
@@ -338,8 +338,8 @@ func (r *comparison) hashUntil(
 
 // hash hashes a page of one replica. Several calls run at once, so it must not change the comparison.
 func (r *comparison) hash(
-	ctx context.Context, node base.NodeID, req *rangepb.ChecksumRequest,
-) (*rangepb.ChecksumResponse, error) {
+	ctx context.Context, node base.NodeID, req *kvpb.ChecksumRequest,
+) (*kvpb.ChecksumResponse, error) {
 	resp, err := r.ask(ctx, node, req)
 	switch {
 	case err != nil:
@@ -354,12 +354,12 @@ func (r *comparison) hash(
 
 // ask sends a request, and retries after temporary errors.
 func (r *comparison) ask(
-	ctx context.Context, node base.NodeID, req *rangepb.ChecksumRequest,
-) (*rangepb.ChecksumResponse, error) {
+	ctx context.Context, node base.NodeID, req *kvpb.ChecksumRequest,
+) (*kvpb.ChecksumResponse, error) {
 	var err error
 	pause := base.RetryMin
 	for try := range checkTries {
-		var resp *rangepb.ChecksumResponse
+		var resp *kvpb.ChecksumResponse
 		callCtx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 		resp, err = r.checker.cfg.Cluster.ChecksumAt(callCtx, node, base.RangeID(r.descriptor.RangeId), req)
 		timedOut := callCtx.Err() != nil
@@ -399,7 +399,7 @@ func (r *comparison) sumsEqual() bool {
 
 // reportDifference reports the replicas that differ from the majority. If there is no majority, it reports all
 // replicas. It removes the reported replicas from the comparison.
-func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *rangepb.ChecksumResponse) {
+func (r *comparison) reportDifference(after *kvpb.VersionPosition, first *kvpb.ChecksumResponse) {
 	where := "after its last version"
 	if after != nil {
 		where = fmt.Sprintf("after key %q at revision %d", after.Key, after.Revision)

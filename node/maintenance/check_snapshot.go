@@ -11,8 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 )
@@ -212,10 +212,10 @@ func (c *checker) askRange(ctx context.Context, d *metapb.RangeDescriptor) (*met
 	return holder, nil
 }
 
-func (c *checker) probe(ctx context.Context, node base.NodeID, id base.RangeID) (*rangepb.ChecksumResponse, error) {
+func (c *checker) probe(ctx context.Context, node base.NodeID, id base.RangeID) (*kvpb.ChecksumResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, checkProbeTimeout)
 	defer cancel()
-	return c.cfg.Cluster.ChecksumAt(ctx, node, id, &rangepb.ChecksumRequest{})
+	return c.cfg.Cluster.ChecksumAt(ctx, node, id, &kvpb.ChecksumRequest{})
 }
 
 // nextNode returns a node with a replica that was not tried yet, or 0.

@@ -9,8 +9,8 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 )
@@ -149,7 +149,7 @@ func TestCheckFindsDamage(t *testing.T) {
 			w.ranges[101][3].desc = other
 		}, []string{"REPLICAS shards r101 n3: replicas have different descriptors"}},
 		"corrupt data": {func(w *checkWorld) {
-			w.onChecksum = func(n base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) error {
+			w.onChecksum = func(n base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest) error {
 				if n == 1 && id == 101 && req.Revision > 0 {
 					return &base.Corruption{Where: "a block", Cause: errors.New("checksum")}
 				}
@@ -221,7 +221,7 @@ func TestCheckComparesChangedRangeAgain(t *testing.T) {
 	} {
 		w := newCheckWorld(t)
 		hashed := 0
-		w.onChecksum = func(n base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) error {
+		w.onChecksum = func(n base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest) error {
 			if id == 101 && req.Revision > 0 {
 				if hashed++; hashed == 5 { // after the first page
 					change(w)
@@ -239,7 +239,7 @@ func TestCheckComparesChangedRangeAgain(t *testing.T) {
 		}
 	}
 	w := newCheckWorld(t)
-	w.onChecksum = func(n base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) error {
+	w.onChecksum = func(n base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest) error {
 		if id == 101 && req.Revision > 0 {
 			w.list(w.setDescriptor(101, func(d *metapb.RangeDescriptor) { d.Generation++ }))
 		}
@@ -278,7 +278,7 @@ func TestCheckReportsUnreachableReplicas(t *testing.T) {
 	w.expectCheck("a learner without a replica", &clusterpb.CheckRequest{})
 
 	w = newCheckWorld(t)
-	w.onChecksum = func(n base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) error {
+	w.onChecksum = func(n base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest) error {
 		if n == 1 && req.Revision > 0 {
 			return status.Error(codes.Unimplemented, "an older version")
 		}

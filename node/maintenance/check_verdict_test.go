@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -67,7 +67,7 @@ func compactAfterEveryPage(w *checkWorld) {
 		}
 	}
 	pages := 0
-	w.onChecksum = func(n base.NodeID, _ base.RangeID, req *rangepb.ChecksumRequest) error {
+	w.onChecksum = func(n base.NodeID, _ base.RangeID, req *kvpb.ChecksumRequest) error {
 		if n == 1 && req.Revision > 0 {
 			w.ranges[4][1].compacted += int64(pages % 2)
 			pages++

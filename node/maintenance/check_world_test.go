@@ -17,9 +17,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/apply"
@@ -46,8 +46,8 @@ type checkWorld struct {
 	indexReads int                    // number of reads of the index
 	told       []string               // the divergences that were reported to nodes
 
-	onIndexRead func(look int)                                                  // called before each read of the index
-	onChecksum  func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error // called before a replica answers
+	onIndexRead func(look int)                                               // called before each read of the index
+	onChecksum  func(base.NodeID, base.RangeID, *kvpb.ChecksumRequest) error // called before a replica answers
 }
 
 // testReplica is one replica of a checkWorld.
@@ -67,7 +67,7 @@ func newCheckWorld(t *testing.T) *checkWorld {
 		ranges:      map[base.RangeID]map[base.NodeID]*testReplica{},
 		down:        map[base.NodeID]string{},
 		onIndexRead: func(int) {},
-		onChecksum:  func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error { return nil },
+		onChecksum:  func(base.NodeID, base.RangeID, *kvpb.ChecksumRequest) error { return nil },
 		records: []*metapb.KeyspaceRecord{
 			{KeyspaceId: uint64(shards), Name: "shards", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE},
 			{KeyspaceId: 101, Name: "half", State: metapb.KeyspaceState_KEYSPACE_STATE_CREATING},
@@ -187,8 +187,8 @@ func (w *checkWorld) Descriptor(_ context.Context, ks base.KeyspaceID, key []byt
 }
 
 func (w *checkWorld) ChecksumAt(
-	_ context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest,
-) (*rangepb.ChecksumResponse, error) {
+	_ context.Context, node base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest,
+) (*kvpb.ChecksumResponse, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.down[node] != "" {
@@ -201,7 +201,7 @@ func (w *checkWorld) ChecksumAt(
 	if c == nil {
 		return nil, &base.RangeMoved{Range: id}
 	}
-	resp := &rangepb.ChecksumResponse{Descriptor_: c.desc, Revision: c.revision, Compacted: c.compacted}
+	resp := &kvpb.ChecksumResponse{Descriptor_: c.desc, Revision: c.revision, Compacted: c.compacted}
 	if req.Revision == 0 || req.Generation != c.desc.Generation || req.Compacted < c.compacted {
 		return resp, nil
 	}
@@ -217,7 +217,7 @@ func (w *checkWorld) ChecksumAt(
 	if req.Limit > 0 {
 		p.Bytes = int(min(req.Limit, 64))
 	}
-	for from, to := range map[*rangepb.VersionPosition]**apply.Position{req.After: &p.After, req.Until: &p.Until} {
+	for from, to := range map[*kvpb.VersionPosition]**apply.Position{req.After: &p.After, req.Until: &p.Until} {
 		if from != nil {
 			*to = &apply.Position{Key: from.Key, Revision: base.Revision(from.Revision)}
 		}
@@ -229,7 +229,7 @@ func (w *checkWorld) ChecksumAt(
 	resp.Hashed, resp.Sum, resp.State, resp.End, resp.Versions, resp.Bytes = true,
 		h.Sum, h.State, h.End, uint64(h.Versions), uint64(h.Bytes)
 	if !h.End {
-		resp.Reached = &rangepb.VersionPosition{Key: h.Reached.Key, Revision: int64(h.Reached.Revision)}
+		resp.Reached = &kvpb.VersionPosition{Key: h.Reached.Key, Revision: int64(h.Reached.Revision)}
 	}
 	return resp, nil
 }

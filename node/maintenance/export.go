@@ -7,10 +7,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -29,7 +28,7 @@ func (r *Replicas) StableRevision(ctx context.Context, ks base.KeyspaceID) (int6
 	} else if splits {
 		return r.FixKeyspace(ctx, ks)
 	}
-	resp, err := r.export(ctx, ks, nil /* key */, nil /* pin */, &archivepb.ExportRequest{})
+	resp, err := r.export(ctx, ks, nil /* key */, nil /* pin */, &kvpb.ExportRequest{})
 	return resp.GetRevision(), err
 }
 
@@ -37,8 +36,8 @@ func (r *Replicas) StableRevision(ctx context.Context, ks base.KeyspaceID) (int6
 // next page starts; it is nil after the last page. If the keyspace was compacted above the revision, ExportPage returns
 // a *Compacted.
 func (r *Replicas) ExportPage(
-	ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest,
-) (*archivepb.ExportResponse, error) {
+	ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *kvpb.ExportRequest,
+) (*kvpb.ExportResponse, error) {
 	key := req.After.GetKey()
 	for {
 		resp, err := r.export(ctx, ks, key, pin, req)
@@ -58,7 +57,7 @@ func (r *Replicas) ExportPage(
 		case resp.End:
 			if next := resp.Descriptor_.GetEnd(); len(next) > 0 {
 				// Continue in the next range. This position sorts before all versions of its first key.
-				resp.Reached = &rangepb.VersionPosition{Key: next, Revision: math.MaxInt64}
+				resp.Reached = &kvpb.VersionPosition{Key: next, Revision: math.MaxInt64}
 			}
 		}
 		return resp, nil
@@ -85,8 +84,8 @@ func (e *Compacted) GRPCStatus() *status.Status { return status.New(codes.Aborte
 // export requests a page from the range that holds key. It uses the pinned store if the pin has the range with the same
 // bounds.
 func (r *Replicas) export(
-	ctx context.Context, ks base.KeyspaceID, key []byte, pin *store.Pin, req *archivepb.ExportRequest,
-) (resp *archivepb.ExportResponse, err error) {
+	ctx context.Context, ks base.KeyspaceID, key []byte, pin *store.Pin, req *kvpb.ExportRequest,
+) (resp *kvpb.ExportResponse, err error) {
 	err = r.OnLeader(ctx, ks, key, func(ctx context.Context, l router.Leader) (err error) {
 		req.RangeId, req.Generation = l.Range.RangeId, l.Range.Generation
 		node := r.preferLocal(l)

@@ -10,8 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/router"
 )
 
@@ -49,7 +49,7 @@ type keyspaceHash struct {
 	compacted int64 // highest compacted revision of any range
 	latest    int64 // highest revision seen
 
-	after *rangepb.VersionPosition // last version included; nil: none
+	after *kvpb.VersionPosition // last version included; nil: none
 	state []byte
 	sum   uint64
 	done  bool
@@ -81,11 +81,11 @@ func (h *keyspaceHash) hashPage(ctx context.Context) error {
 		}
 		h.revision = fixed
 	}
-	var resp *rangepb.ChecksumResponse
+	var resp *kvpb.ChecksumResponse
 	err := h.replicas.OnLeader(ctx, h.keyspace,
 		h.after.GetKey(), func(ctx context.Context, l router.Leader) (err error) {
 			resp, err = h.replicas.ChecksumAt(ctx, h.replicas.preferLocal(l),
-				base.RangeID(l.Range.RangeId), &rangepb.ChecksumRequest{
+				base.RangeID(l.Range.RangeId), &kvpb.ChecksumRequest{
 					Revision:   h.revision,
 					Compacted:  h.revision,
 					Generation: l.Range.Generation,
@@ -107,7 +107,7 @@ func (h *keyspaceHash) hashPage(ctx context.Context) error {
 }
 
 // onResponse processes a replica's response.
-func (h *keyspaceHash) onResponse(resp *rangepb.ChecksumResponse) error {
+func (h *keyspaceHash) onResponse(resp *kvpb.ChecksumResponse) error {
 	h.latest, h.compacted = max(h.latest, resp.Revision), max(h.compacted, resp.Compacted)
 	switch {
 	case resp.Hashed && !resp.End:
@@ -115,7 +115,7 @@ func (h *keyspaceHash) onResponse(resp *rangepb.ChecksumResponse) error {
 	case resp.Hashed:
 		next := resp.Descriptor_.GetEnd()
 		h.state, h.sum, h.done = resp.State, resp.Sum, len(next) == 0
-		h.after = &rangepb.VersionPosition{Key: next, Revision: math.MaxInt64} // before the first version of that key
+		h.after = &kvpb.VersionPosition{Key: next, Revision: math.MaxInt64} // before the first version of that key
 	case h.revision > 0 && resp.Compacted <= h.revision:
 		h.replicas.Learn(resp.Descriptor_) // the range was split or merged
 	default:

@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -27,7 +27,7 @@ import (
 // outdated.
 type LocalReader struct {
 	reader   engine.Reader
-	replicas map[base.KeyspaceID][]*recoverypb.Replica
+	replicas map[base.KeyspaceID][]*clusterpb.Replica
 }
 
 var _ sysrecords.Reader = (*LocalReader)(nil)
@@ -35,14 +35,14 @@ var _ sysrecords.Reader = (*LocalReader)(nil)
 // NewLocalReader reads the states of all replicas. r must be a consistent snapshot of the store. createdMicros is when
 // the cluster was created.
 func NewLocalReader(r engine.Reader, tails *store.Tails, createdMicros int64) (*LocalReader, error) {
-	h := &LocalReader{reader: r, replicas: map[base.KeyspaceID][]*recoverypb.Replica{}}
-	err := store.Replicas(r, tails, createdMicros, func(rep *recoverypb.Replica) error {
+	h := &LocalReader{reader: r, replicas: map[base.KeyspaceID][]*clusterpb.Replica{}}
+	err := store.Replicas(r, tails, createdMicros, func(rep *clusterpb.Replica) error {
 		ks := base.KeyspaceID(rep.Descriptor_.KeyspaceId)
 		h.replicas[ks] = append(h.replicas[ks], rep)
 		return nil
 	})
 	for _, replicas := range h.replicas {
-		slices.SortFunc(replicas, func(a, b *recoverypb.Replica) int {
+		slices.SortFunc(replicas, func(a, b *clusterpb.Replica) int {
 			return cmp.Or(bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start),
 				cmp.Compare(a.Descriptor_.RangeId, b.Descriptor_.RangeId))
 		})
@@ -51,7 +51,7 @@ func NewLocalReader(r engine.Reader, tails *store.Tails, createdMicros int64) (*
 }
 
 // Replicas returns the keyspace's replicas in the order of their keys.
-func (h *LocalReader) Replicas(ks base.KeyspaceID) []*recoverypb.Replica { return h.replicas[ks] }
+func (h *LocalReader) Replicas(ks base.KeyspaceID) []*clusterpb.Replica { return h.replicas[ks] }
 
 // Keyspaces returns the keyspaces of which the store has a replica, in order.
 func (h *LocalReader) Keyspaces() []base.KeyspaceID { return slices.Sorted(maps.Keys(h.replicas)) }

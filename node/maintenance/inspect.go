@@ -5,8 +5,8 @@ import (
 	"io"
 	"os"
 
-	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/eval"
 )
@@ -14,15 +14,15 @@ import (
 // Contents describes an intact snapshot file.
 type Contents struct {
 	archive.Summary
-	Beginning *archivepb.Beginning
-	Total     *archivepb.Ending
+	Beginning *kvpb.Beginning
+	Total     *kvpb.Ending
 	Keyspaces []KeyspaceContents
 }
 
 // KeyspaceContents describes a keyspace of a snapshot file.
 type KeyspaceContents struct {
-	*archivepb.Keyspace
-	*archivepb.KeyspaceEnd
+	*kvpb.Keyspace
+	*kvpb.KeyspaceEnd
 	Keys uint64 // live keys at the file's revision
 }
 
@@ -38,7 +38,7 @@ func (c *Contents) Incomplete() (names []string) {
 }
 
 // lacksSpan reports whether the listed replicas of a keyspace leave a gap.
-func lacksSpan(k *archivepb.Keyspace) bool {
+func lacksSpan(k *kvpb.Keyspace) bool {
 	var next []byte // first key that is not covered yet
 	for _, r := range k.Replicas {
 		if bytes.Compare(r.Start, next) > 0 {
@@ -66,8 +66,8 @@ func inspect(f io.Reader) (*Contents, error) {
 	var last []byte // the previous key; the file lists the newest version of each key first
 	var err error
 	out.Summary, err = archive.Read(f, &archive.Visitor{
-		Beginning: func(b *archivepb.Beginning) error { out.Beginning = b; return nil },
-		Keyspace: func(k *archivepb.Keyspace) error {
+		Beginning: func(b *kvpb.Beginning) error { out.Beginning = b; return nil },
+		Keyspace: func(k *kvpb.Keyspace) error {
 			out.Keyspaces, last = append(out.Keyspaces, KeyspaceContents{Keyspace: k}), nil
 			return nil
 		},
@@ -80,11 +80,11 @@ func inspect(f io.Reader) (*Contents, error) {
 			}
 			return nil
 		},
-		KeyspaceEnd: func(e *archivepb.KeyspaceEnd) error {
+		KeyspaceEnd: func(e *kvpb.KeyspaceEnd) error {
 			out.Keyspaces[len(out.Keyspaces)-1].KeyspaceEnd = e
 			return nil
 		},
-		Ending: func(e *archivepb.Ending) error { out.Total = e; return nil },
+		Ending: func(e *kvpb.Ending) error { out.Total = e; return nil },
 	})
 	if err == nil && (len(out.Keyspaces) == 0 || out.Keyspaces[0].Name != base.KeyspaceDefault.String()) {
 		err = &archive.CorruptError{Why: "the first keyspace is not default"}

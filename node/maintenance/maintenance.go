@@ -7,12 +7,11 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/retention"
@@ -158,9 +157,9 @@ func (m *Maintenance) Snapshot(ctx context.Context, w io.Writer) error {
 	return Save(ctx, src, w)
 }
 
-func (m *Maintenance) beginning() *archivepb.Beginning {
+func (m *Maintenance) beginning() *kvpb.Beginning {
 	id := m.cfg.Identity
-	return &archivepb.Beginning{
+	return &kvpb.Beginning{
 		Writer:                   m.cfg.Version,
 		ClusterId:                id.ClusterId,
 		ClusterCreatedUnixMicros: id.ClusterCreatedUnixMicros,
@@ -185,7 +184,7 @@ func (m *Maintenance) SnapshotLocal(ctx context.Context, w io.Writer) error {
 //
 // It syncs the store, because entries are applied without a sync. Otherwise a node that is killed after the survey
 // could return to an older descriptor, and refuse the plan.
-func (m *Maintenance) Survey(ctx context.Context) (*recoverypb.Survey, error) {
+func (m *Maintenance) Survey(ctx context.Context) (*clusterpb.Survey, error) {
 	tails, err := m.store.Tails(ctx)
 	if err != nil {
 		return nil, err

@@ -10,8 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -32,7 +32,7 @@ type RecoveryApplied struct {
 // ApplyRecovery carries out the steps of a plan that concern the store in dir, whose node must be stopped. Afterwards
 // the store rejects the lost nodes. Each step is atomic and durable, so ApplyRecovery can be repeated after a crash. A
 // dry run checks the steps and writes nothing.
-func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Logger) (*RecoveryApplied, error) {
+func ApplyRecovery(dir string, plan *clusterpb.Plan, dryRun bool, log *slog.Logger) (*RecoveryApplied, error) {
 	if err := CheckStoreVersion(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped reports all other errors
 		return nil, err
 	}
@@ -67,7 +67,7 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 }
 
 func applySteps(
-	eng engine.Engine, tails *store.Tails, id *metapb.StoreIdentity, plan *recoverypb.Plan, dryRun bool,
+	eng engine.Engine, tails *store.Tails, id *metapb.StoreIdentity, plan *clusterpb.Plan, dryRun bool,
 ) (*RecoveryApplied, error) {
 	out := &RecoveryApplied{Node: base.NodeID(id.NodeId)}
 	for _, step := range plan.Steps {
@@ -99,7 +99,7 @@ func applySteps(
 // skipRevisions advances the revision of a range with client data above any revision that the lost replicas may have
 // reached, and marks all history as compacted. So no revision that a client has seen is used again for another write,
 // and a watch from before the recovery fails, which makes its client read everything again.
-func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error {
+func skipRevisions(b engine.Batch, step *clusterpb.Step, nowMicros int64) error {
 	d := step.Descriptor_
 	ks := base.KeyspaceID(d.KeyspaceId)
 	if ks != base.KeyspaceDefault && ks.Number() < base.FirstFreeID {

@@ -13,16 +13,14 @@ import (
 	"strings"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -103,11 +101,11 @@ func recoveredText(t *testing.T, dir string, id base.RangeID) string {
 }
 
 // surveyed returns the survey of a store, with a replica of root that has a quorum: without one there is no plan.
-func surveyed(t *testing.T, dir string) *recoverypb.Survey {
+func surveyed(t *testing.T, dir string) *clusterpb.Survey {
 	t.Helper()
 	s, err := SurveyStopped(t.Context(), dir, slog.New(slog.DiscardHandler))
 	must(t, err)
-	s.Replicas = append(s.Replicas, &recoverypb.Replica{
+	s.Replicas = append(s.Replicas, &clusterpb.Replica{
 		Descriptor_: store.FirstDescriptor(base.RangeRoot, base.KeyspaceRoot, 1),
 	})
 	return s
@@ -120,12 +118,12 @@ func TestApplyRecovery(t *testing.T) {
 	// Another survivor has a newer range over the keys from k on.
 	newer := store.FirstDescriptor(101, sharded, 4)
 	newer.Start, newer.Generation = []byte("k"), 9
-	other := &recoverypb.Survey{
+	other := &clusterpb.Survey{
 		ClusterId: 7,
 		NodeId:    4,
-		Replicas:  []*recoverypb.Replica{{Descriptor_: newer, ReplicaId: 1}},
+		Replicas:  []*clusterpb.Replica{{Descriptor_: newer, ReplicaId: 1}},
 	}
-	plan, err := recovery.Plan([]*recoverypb.Survey{survey, other}, []base.NodeID{2, 3})
+	plan, err := recovery.Plan([]*clusterpb.Survey{survey, other}, []base.NodeID{2, 3})
 	must(t, err)
 
 	before := recoveredText(t, dir, 100)
@@ -186,7 +184,7 @@ func TestApplyRefusesOutdatedPlan(t *testing.T) {
 	dir := stoppedStore(t)
 	log := slog.New(slog.DiscardHandler)
 	survey := surveyed(t, dir)
-	plan, err := recovery.Plan([]*recoverypb.Survey{survey}, []base.NodeID{2, 3})
+	plan, err := recovery.Plan([]*clusterpb.Survey{survey}, []base.NodeID{2, 3})
 	must(t, err)
 	plan.Steps[1].Source.Descriptor_.Generation-- // the range has changed since
 	var refused *base.Refused
@@ -204,11 +202,11 @@ func TestApplyRefusesRangeThatWasWrittenTo(t *testing.T) {
 	dir := stoppedStore(t)
 	log := slog.New(slog.DiscardHandler)
 	survey := surveyed(t, dir)
-	plan, err := recovery.Plan([]*recoverypb.Survey{survey}, []base.NodeID{2, 3})
+	plan, err := recovery.Plan([]*clusterpb.Survey{survey}, []base.NodeID{2, 3})
 	must(t, err)
-	for _, older := range []func(*recoverypb.Replica){
-		func(r *recoverypb.Replica) { r.LastIndex-- },
-		func(r *recoverypb.Replica) { r.LastTerm-- },
+	for _, older := range []func(*clusterpb.Replica){
+		func(r *clusterpb.Replica) { r.LastIndex-- },
+		func(r *clusterpb.Replica) { r.LastTerm-- },
 	} {
 		stale := proto.CloneOf(plan)
 		older(stale.Steps[1].Source)
@@ -235,7 +233,7 @@ func TestApplyKeepsReplicasNewerThanPlan(t *testing.T) {
 			next, err := desc.Recover(lost, 1, nil)
 			must(t, err)
 			before := recoveredText(t, dir, 100)
-			plan := &recoverypb.Plan{ClusterId: 7, Steps: []*recoverypb.Step{{NodeId: 1, Descriptor_: next}}}
+			plan := &clusterpb.Plan{ClusterId: 7, Steps: []*clusterpb.Step{{NodeId: 1, Descriptor_: next}}}
 			if _, err := ApplyRecovery(dir, plan, false,
 				slog.New(slog.DiscardHandler)); !errors.As(err, new(*base.Refused)) {
 				t.Errorf("got %v, want a refusal", err)
@@ -249,7 +247,7 @@ func TestApplyKeepsReplicasNewerThanPlan(t *testing.T) {
 
 func TestApplyCreatesNoStore(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "typo")
-	if _, err := ApplyRecovery(dir, &recoverypb.Plan{ClusterId: 7}, false, slog.New(slog.DiscardHandler)); err == nil {
+	if _, err := ApplyRecovery(dir, &clusterpb.Plan{ClusterId: 7}, false, slog.New(slog.DiscardHandler)); err == nil {
 		t.Error("a plan was applied to a store that does not exist")
 	}
 	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
@@ -263,7 +261,7 @@ func TestApplyCreatesEmptyRange(t *testing.T) {
 	lost := store.FirstDescriptor(base.RangeDefault, base.KeyspaceDefault, 2)
 	next, err := desc.Recover(lost, 1, nil)
 	must(t, err)
-	plan := &recoverypb.Plan{ClusterId: 7, Steps: []*recoverypb.Step{{NodeId: 1, Descriptor_: next}}}
+	plan := &clusterpb.Plan{ClusterId: 7, Steps: []*clusterpb.Step{{NodeId: 1, Descriptor_: next}}}
 	got, err := ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
 	must(t, err)
 	if now := recoveredText(t, dir, base.RangeDefault); got.Done != 1 || !strings.HasPrefix(now, desc.Format(next)) {
@@ -283,7 +281,7 @@ func TestEmptyRangeSkipsRevisionsOfEarlierRecoveries(t *testing.T) {
 		var err error
 		d, err = desc.Recover(d, 1, nil)
 		must(t, err)
-		step := &recoverypb.Step{NodeId: 1, Descriptor_: d}
+		step := &clusterpb.Step{NodeId: 1, Descriptor_: d}
 		eng := openStore(t, stoppedStore(t))
 		tails, err := store.ReadTails(eng)
 		must(t, err)
@@ -380,9 +378,9 @@ func TestPlanRecreatesKeyspaceThatOnlySysKnows(t *testing.T) {
 		log = append(log, record(state))
 		dir := stoppedStore(t)
 		appendUnapplied(t, dir, base.RangeSys, log...)
-		plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
+		plan, err := recovery.Plan([]*clusterpb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
 		must(t, err)
-		got := slices.ContainsFunc(plan.Steps, func(s *recoverypb.Step) bool {
+		got := slices.ContainsFunc(plan.Steps, func(s *clusterpb.Step) bool {
 			return s.Keyspace == "new" && s.Descriptor_.RangeId == first
 		})
 		if want := state == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE; got != want {
@@ -398,7 +396,7 @@ func TestRecoveryAppliesTheLogBeforeItSkipsRevisions(t *testing.T) {
 	split, err := apply.Split(survey.Replicas[1].Descriptor_, []byte("k"), 101)
 	must(t, err)
 	appendUnapplied(t, dir, 100, putAfter(t, "b", "a", 9), putAfter(t, "c", "b", 21), split, putAfter(t, "d", "c", 22))
-	plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
+	plan, err := recovery.Plan([]*clusterpb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
 	must(t, err)
 	_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
 	must(t, err)
@@ -419,7 +417,7 @@ func TestRecoveryDiscardsIntentAfterRejectedSplit(t *testing.T) {
 		Part: putAfter(t, "b", "a", 9).GetTxn(),
 	}
 	appendUnapplied(t, dir, 100, split, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: prepare}})
-	plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
+	plan, err := recovery.Plan([]*clusterpb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
 	must(t, err)
 	_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
 	must(t, err)
@@ -433,10 +431,10 @@ func TestPlanRecoversRangeWithUnappliedChange(t *testing.T) {
 	dir := stoppedStore(t)
 	planned := func() bool {
 		s := surveyed(t, dir)
-		other := &recoverypb.Survey{ClusterId: s.ClusterId, NodeId: 2}
-		plan, err := recovery.Plan([]*recoverypb.Survey{s, other}, []base.NodeID{3})
+		other := &clusterpb.Survey{ClusterId: s.ClusterId, NodeId: 2}
+		plan, err := recovery.Plan([]*clusterpb.Survey{s, other}, []base.NodeID{3})
 		must(t, err)
-		return slices.ContainsFunc(plan.Steps, func(s *recoverypb.Step) bool { return s.Descriptor_.RangeId == 100 })
+		return slices.ContainsFunc(plan.Steps, func(s *clusterpb.Step) bool { return s.Descriptor_.RangeId == 100 })
 	}
 	appendUnapplied(t, dir, 100, putAfter(t, "b", "a", 9))
 	if planned() {
@@ -457,9 +455,9 @@ func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
 	must(t, b.Delete(keys.RaftReplicaID(base.RangeSys))) // without sys, the keyspace needs no record
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer
-	must(t, SaveLocal(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
-	var saved []*archivepb.ReplicaCopy
-	_, err := archive.Read(&file, &archive.Visitor{Keyspace: func(k *archivepb.Keyspace) error {
+	must(t, SaveLocal(t.Context(), eng, nil, &kvpb.Beginning{OnlyNode: 1}, &file))
+	var saved []*kvpb.ReplicaCopy
+	_, err := archive.Read(&file, &archive.Visitor{Keyspace: func(k *kvpb.Keyspace) error {
 		saved = append(saved, k.Replicas...)
 		return nil
 	}})
@@ -479,7 +477,7 @@ func TestPlanAcceptsRestOfDroppedKeyspace(t *testing.T) {
 				r.Descriptor_.End = []byte("x")
 			}
 		}
-		plan, err := recovery.Plan([]*recoverypb.Survey{s}, []base.NodeID{2, 3})
+		plan, err := recovery.Plan([]*clusterpb.Survey{s}, []base.NodeID{2, 3})
 		must(t, err)
 		return string(plan.Steps[len(plan.Steps)-1].Descriptor_.Start) == "x"
 	}

@@ -5,9 +5,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/recovery"
 )
@@ -38,7 +38,7 @@ func TestRecoveryExecutesCommittedIntents(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			dir := stoppedStore(t)
 			appendUnapplied(t, dir, 100, log...)
-			plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
+			plan, err := recovery.Plan([]*clusterpb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
 			must(t, err)
 			_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
 			must(t, err)

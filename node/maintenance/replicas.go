@@ -5,10 +5,9 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
@@ -84,7 +83,7 @@ func (r *Replicas) awaitCaughtUp(ctx context.Context, id base.RangeID) error {
 
 // Checksum implements nodepb.ReplicasServer: it hashes a page of the local replica. An empty request only returns the
 // range's state.
-func (r *Replicas) Checksum(ctx context.Context, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error) {
+func (r *Replicas) Checksum(ctx context.Context, req *kvpb.ChecksumRequest) (*kvpb.ChecksumResponse, error) {
 	id := base.RangeID(req.RangeId)
 	if err := r.awaitCaughtUp(ctx, id); err != nil {
 		return nil, err
@@ -101,8 +100,8 @@ func (r *Replicas) Checksum(ctx context.Context, req *rangepb.ChecksumRequest) (
 
 // ChecksumAt hashes a page of a node's replica. It does not retry.
 func (r *Replicas) ChecksumAt(
-	ctx context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest,
-) (*rangepb.ChecksumResponse, error) {
+	ctx context.Context, node base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest,
+) (*kvpb.ChecksumResponse, error) {
 	req.RangeId = uint64(id)
 	return nodepb.NewReplicasClient(r.Conn(node)).Checksum(ctx, req)
 }
@@ -115,7 +114,7 @@ func (r *Replicas) ReportDivergenceTo(ctx context.Context, node base.NodeID, d *
 }
 
 // Export implements nodepb.ReplicasServer: it returns a page of versions or leases of the local replica.
-func (r *Replicas) Export(ctx context.Context, req *archivepb.ExportRequest) (*archivepb.ExportResponse, error) {
+func (r *Replicas) Export(ctx context.Context, req *kvpb.ExportRequest) (*kvpb.ExportResponse, error) {
 	id := base.RangeID(req.RangeId)
 	if err := r.awaitCaughtUp(ctx, id); err != nil {
 		return nil, err

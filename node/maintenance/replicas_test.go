@@ -8,19 +8,16 @@ import (
 	"slices"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -69,17 +66,17 @@ func (c *cluster) compact(ks base.KeyspaceID, revision int64) {
 func TestChecksumAtRevision(t *testing.T) {
 	c := newCluster(t, 2)
 	c.fill()
-	checksum := func(from base.NodeID, req *rangepb.ChecksumRequest) *rangepb.ChecksumResponse {
+	checksum := func(from base.NodeID, req *kvpb.ChecksumRequest) *kvpb.ChecksumResponse {
 		t.Helper()
 		resp, err := c.replicas[from].ChecksumAt(c.Context(), 1, base.RangeDefault, req)
 		must(t, err)
 		return resp
 	}
-	state := checksum(2, &rangepb.ChecksumRequest{})
+	state := checksum(2, &kvpb.ChecksumRequest{})
 	if state.Hashed || state.Revision != 41 || base.RangeID(state.Descriptor_.GetRangeId()) != base.RangeDefault {
 		t.Fatalf("state of the range = %v, want revision 41 and no checksum", state)
 	}
-	req := &rangepb.ChecksumRequest{
+	req := &kvpb.ChecksumRequest{
 		Revision:   state.Revision,
 		Compacted:  state.Compacted,
 		Generation: state.Descriptor_.Generation,
@@ -92,9 +89,9 @@ func TestChecksumAtRevision(t *testing.T) {
 	if got := checksum(2, req); got.Sum != whole.Sum {
 		t.Errorf("checksum after a later write = %x, want %x", got.Sum, whole.Sum)
 	}
-	paged, pages := &rangepb.ChecksumResponse{}, 0
+	paged, pages := &kvpb.ChecksumResponse{}, 0
 	for ; !paged.End; pages++ {
-		paged = checksum(2, &rangepb.ChecksumRequest{
+		paged = checksum(2, &kvpb.ChecksumRequest{
 			Revision:   req.Revision,
 			Compacted:  req.Compacted,
 			Generation: req.Generation,
@@ -106,7 +103,7 @@ func TestChecksumAtRevision(t *testing.T) {
 	if paged.Sum != whole.Sum || pages < 10 {
 		t.Errorf("checksum in %d pages = %x, want %x in at least 10", pages, paged.Sum, whole.Sum)
 	}
-	if got := checksum(2, &rangepb.ChecksumRequest{
+	if got := checksum(2, &kvpb.ChecksumRequest{
 		Revision:   41,
 		Compacted:  state.Compacted,
 		Generation: 99,
@@ -125,16 +122,16 @@ func TestChecksumAtRevision(t *testing.T) {
 
 func TestChecksumErrors(t *testing.T) {
 	c := newCluster(t, 2)
-	state, err := c.replicas[1].ChecksumAt(c.Context(), 1, base.RangeDefault, &rangepb.ChecksumRequest{})
+	state, err := c.replicas[1].ChecksumAt(c.Context(), 1, base.RangeDefault, &kvpb.ChecksumRequest{})
 	must(t, err)
 	for name, test := range map[string]struct {
-		req  *rangepb.ChecksumRequest
+		req  *kvpb.ChecksumRequest
 		want codes.Code
 	}{
-		"future revision": {&rangepb.ChecksumRequest{Revision: math.MaxInt64, Compacted: state.Compacted},
+		"future revision": {&kvpb.ChecksumRequest{Revision: math.MaxInt64, Compacted: state.Compacted},
 			codes.OutOfRange},
-		"compaction above revision": {&rangepb.ChecksumRequest{Revision: 1, Compacted: 2}, codes.InvalidArgument},
-		"state that is no hash": {&rangepb.ChecksumRequest{
+		"compaction above revision": {&kvpb.ChecksumRequest{Revision: 1, Compacted: 2}, codes.InvalidArgument},
+		"state that is no hash": {&kvpb.ChecksumRequest{
 			Revision:  state.Revision,
 			Compacted: state.Compacted,
 			State:     []byte("x"),
@@ -149,14 +146,14 @@ func TestChecksumErrors(t *testing.T) {
 	var moved *base.RangeMoved
 	for from, r := range c.replicas {
 		if _, err := r.ChecksumAt(c.Context(), 2, base.RangeDefault,
-			&rangepb.ChecksumRequest{}); !errors.As(err, &moved) {
+			&kvpb.ChecksumRequest{}); !errors.As(err, &moved) {
 			t.Errorf("%s asks a node without a replica: %v, want a RangeMoved", from, err)
 		}
 	}
 	c.Disconnect(1)
 	var notLeader *base.NotLeader
 	if _, err := c.replicas[2].ChecksumAt(c.Context(), 1, base.RangeDefault,
-		&rangepb.ChecksumRequest{}); !errors.As(err, &notLeader) {
+		&kvpb.ChecksumRequest{}); !errors.As(err, &notLeader) {
 		t.Errorf("checksum of an unreachable node = %v, want a NotLeader", err)
 	}
 }
@@ -252,32 +249,32 @@ func TestHashKVOfSeveralRanges(t *testing.T) {
 func TestHashKVRestartsOnlyAfterCompaction(t *testing.T) {
 	c := newCluster(t, 1)
 	h := &keyspaceHash{replicas: c.replicas[1], keyspace: base.KeyspaceDefault}
-	take := func(resp *rangepb.ChecksumResponse) {
+	take := func(resp *kvpb.ChecksumResponse) {
 		t.Helper()
 		resp.Descriptor_ = routertest.FirstRange(base.RangeDefault)
 		must(t, h.onResponse(resp))
 	}
-	take(&rangepb.ChecksumResponse{Revision: 9})
-	take(&rangepb.ChecksumResponse{
+	take(&kvpb.ChecksumResponse{Revision: 9})
+	take(&kvpb.ChecksumResponse{
 		Revision: 10,
 		Hashed:   true,
 		State:    []byte("s"),
 		Sum:      5,
-		Reached:  &rangepb.VersionPosition{Key: []byte("k"), Revision: 3},
+		Reached:  &kvpb.VersionPosition{Key: []byte("k"), Revision: 3},
 	})
 	if h.revision != 9 || string(h.after.GetKey()) != "k" {
 		t.Fatalf("after a page: %+v, want revision 9 and key k", h)
 	}
-	take(&rangepb.ChecksumResponse{Revision: 10, Compacted: 8})
+	take(&kvpb.ChecksumResponse{Revision: 10, Compacted: 8})
 	if h.sum != 5 || string(h.after.GetKey()) != "k" {
 		t.Errorf("after a change of the generation: %+v, want it to continue after key k", h)
 	}
-	take(&rangepb.ChecksumResponse{Revision: 11, Compacted: 10})
+	take(&kvpb.ChecksumResponse{Revision: 11, Compacted: 10})
 	if h.after != nil || h.state != nil || h.compacted != 10 || h.revision != 11 {
 		t.Errorf("after a compaction above the revision: %+v, want a restart at revision 11", h)
 	}
 	h.requested, h.revision = 8, 8
-	err := h.onResponse(&rangepb.ChecksumResponse{
+	err := h.onResponse(&kvpb.ChecksumResponse{
 		Descriptor_: routertest.FirstRange(base.RangeDefault),
 		Revision:    11,
 		Compacted:   9,
@@ -292,11 +289,11 @@ func TestHashKVContinuesAfterMerge(t *testing.T) {
 	c := newCluster(t, 2)
 	c.fill()
 	whole := c.hash(1, base.KeyspaceDefault, 41)
-	left, err := c.replicas[1].ChecksumAt(c.Context(), 1, base.RangeDefault, &rangepb.ChecksumRequest{
+	left, err := c.replicas[1].ChecksumAt(c.Context(), 1, base.RangeDefault, &kvpb.ChecksumRequest{
 		Revision:   41,
 		Compacted:  41,
 		Generation: routertest.Generation,
-		Until:      &rangepb.VersionPosition{Key: []byte("k2")},
+		Until:      &kvpb.VersionPosition{Key: []byte("k2")},
 	})
 	must(t, err)
 	left.Descriptor_ = desc.Clone(left.Descriptor_)
@@ -327,9 +324,9 @@ func TestExport(t *testing.T) {
 		want++ // each export splits one
 		pin := c.Nodes[from].Store.Pin()
 		versions, ranges := uint64(0), 0
-		for after := new(rangepb.VersionPosition); after != nil; ranges++ {
+		for after := new(kvpb.VersionPosition); after != nil; ranges++ {
 			after.Revision = math.MaxInt64
-			resp, err := r.ExportPage(c.Context(), routertest.Sharded, pin, &archivepb.ExportRequest{
+			resp, err := r.ExportPage(c.Context(), routertest.Sharded, pin, &kvpb.ExportRequest{
 				Revision: revision,
 				After:    after,
 			})
@@ -348,7 +345,7 @@ func TestExport(t *testing.T) {
 	c.compact(routertest.Sharded, revision+1)
 	var compacted *Compacted
 	if _, err := c.replicas[1].ExportPage(c.Context(), routertest.Sharded, nil,
-		&archivepb.ExportRequest{Revision: revision}); !errors.As(err, &compacted) {
+		&kvpb.ExportRequest{Revision: revision}); !errors.As(err, &compacted) {
 		t.Errorf("export at a compacted revision = %v, want a Compacted", err)
 	}
 }

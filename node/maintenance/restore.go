@@ -15,10 +15,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
@@ -192,7 +191,7 @@ type restorer struct {
 	lastID uint64 // highest keyspace id
 
 	keyspaceID base.KeyspaceID
-	current    *archivepb.Keyspace
+	current    *kvpb.Keyspace
 	maxGrant   int64 // highest grant revision of a lease in this keyspace
 	batch      engine.Batch
 	key        []byte // scratch
@@ -205,7 +204,7 @@ type restorer struct {
 	ahead      []string // see Restored.Ahead
 }
 
-func (r *restorer) keyspace(k *archivepb.Keyspace) error {
+func (r *restorer) keyspace(k *kvpb.Keyspace) error {
 	r.current, r.keyspaceID = k, base.KeyspaceDefault
 	r.maxGrant, r.hasLastKey, r.lastLease = 0, false, 0
 	if k.Name == base.KeyspaceDefault.String() {
@@ -232,7 +231,7 @@ func (r *restorer) keyspace(k *archivepb.Keyspace) error {
 
 // checkID validates a keyspace's id. Keyspaces keep their ids, because clients that hash their data may depend on the
 // ids.
-func (r *restorer) checkID(k *archivepb.Keyspace) error {
+func (r *restorer) checkID(k *kvpb.Keyspace) error {
 	number := r.keyspaceID.Number()
 	if number < base.FirstFreeID || r.keyspaceID.Single() != k.Single ||
 		slices.ContainsFunc(r.keyspaces, func(m *metapb.KeyspaceRecord) bool { return m.KeyspaceId == k.KeyspaceId }) {
@@ -251,7 +250,7 @@ func (r *restorer) rangeID() base.RangeID {
 }
 
 // leases writes leases to the keyspace's only range. It clears their spans, because that range holds all their keys.
-func (r *restorer) leases(l *archivepb.Leases) error {
+func (r *restorer) leases(l *kvpb.Leases) error {
 	for _, rec := range l.Leases {
 		rec.Spans = nil
 		if err := r.writeLease(rec); err != nil {
@@ -329,7 +328,7 @@ func (r *restorer) commit() error {
 	return b.CommitNoSync()
 }
 
-func (r *restorer) endKeyspace(e *archivepb.KeyspaceEnd) error {
+func (r *restorer) endKeyspace(e *kvpb.KeyspaceEnd) error {
 	d := store.FirstDescriptor(r.rangeID(), r.keyspaceID, base.NodeID(r.id.NodeId))
 	d.Conversion = r.current.Conversion
 	c := eval.Counters{Revision: base.Revision(r.current.Revision), Compacted: base.Revision(e.Compacted)}

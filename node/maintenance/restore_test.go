@@ -9,9 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -29,9 +28,9 @@ func writeSnapshot(t *testing.T) string {
 	path := filepath.Join(t.TempDir(), "sample.snap")
 	f, err := os.Create(path)
 	must(t, err)
-	w, err := archive.NewWriter(f, &archivepb.Beginning{ClusterId: 7, ClusterCreatedUnixMicros: 1000})
+	w, err := archive.NewWriter(f, &kvpb.Beginning{ClusterId: 7, ClusterCreatedUnixMicros: 1000})
 	must(t, err)
-	must(t, w.Keyspace(&archivepb.Keyspace{
+	must(t, w.Keyspace(&kvpb.Keyspace{
 		Name:       "default",
 		Single:     true,
 		Revision:   12,
@@ -45,7 +44,7 @@ func writeSnapshot(t *testing.T) string {
 		put("a", 9, 0x10), put("a", 4, 0x11), // the newest version determines the lease
 		put("gone", 8, 0x12), gone("was", 7), put("was", 3, 0x11))
 	must(t, w.EndKeyspace(3))
-	must(t, w.Keyspace(&archivepb.Keyspace{Name: "shards", Revision: 5_000_000, KeyspaceId: shardsID}))
+	must(t, w.Keyspace(&kvpb.Keyspace{Name: "shards", Revision: 5_000_000, KeyspaceId: shardsID}))
 	must(t, w.Leases([]*kvpb.LeaseRecord{
 		{Id: 0x20, Ttl: 20, GrantedRevision: 3, Spans: []*kvpb.LeaseSpan{{Start: []byte("x")}}},
 	}))

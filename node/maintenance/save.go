@@ -9,10 +9,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -26,8 +25,8 @@ type BackupCluster interface {
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
 	// ExportPage reads a page after a position, and returns the start of the next page, or nil after the last.
 	ExportPage(
-		ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest,
-	) (*archivepb.ExportResponse, error)
+		ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *kvpb.ExportRequest,
+	) (*kvpb.ExportResponse, error)
 }
 
 // Source is the cluster to save.
@@ -35,7 +34,7 @@ type Source struct {
 	Cluster   BackupCluster
 	Keyspaces func(context.Context) ([]*metapb.KeyspaceRecord, error) // created by users
 	Pin       func() *store.Pin
-	Beginning *archivepb.Beginning
+	Beginning *kvpb.Beginning
 }
 
 // keyspaceAt is a keyspace with the revision at which it is saved.
@@ -129,7 +128,7 @@ func runStep(ctx context.Context, step func(context.Context) error) error {
 
 // save writes a keyspace.
 func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, out *archive.Writer) error {
-	err := out.Keyspace(&archivepb.Keyspace{
+	err := out.Keyspace(&kvpb.Keyspace{
 		Name:       k.name,
 		Single:     k.id.Single(),
 		Conversion: k.conversion,
@@ -160,11 +159,11 @@ type keyspaceSaver struct {
 
 // readPage reads the page after req.After, or the first page if req.After is nil.
 func (x *keyspaceSaver) readPage(
-	ctx context.Context, req *archivepb.ExportRequest,
-) (page *archivepb.ExportResponse, err error) {
+	ctx context.Context, req *kvpb.ExportRequest,
+) (page *kvpb.ExportResponse, err error) {
 	req.Revision = x.keyspace.revision
 	if req.After == nil {
-		req.After = &rangepb.VersionPosition{Revision: math.MaxInt64} // sorts before the first version of the first key
+		req.After = &kvpb.VersionPosition{Revision: math.MaxInt64} // sorts before the first version of the first key
 	}
 	err = runStep(ctx, func(ctx context.Context) (err error) {
 		page, err = x.cluster.ExportPage(ctx, x.keyspace.id, x.pin, req)
@@ -178,7 +177,7 @@ func (x *keyspaceSaver) readPage(
 // twice. A lease granted or revoked after the revision may or may not be included. Both are safe: a newer lease has no
 // keys in the snapshot, and restorer.attachKey handles the keys of a missing lease.
 func (x *keyspaceSaver) saveLeases(ctx context.Context) error {
-	req := &archivepb.ExportRequest{Leases: true}
+	req := &kvpb.ExportRequest{Leases: true}
 	for {
 		page, err := x.readPage(ctx, req)
 		if err != nil {
@@ -201,7 +200,7 @@ func (x *keyspaceSaver) saveLeases(ctx context.Context) error {
 
 // saveVersions writes the versions of all keys.
 func (x *keyspaceSaver) saveVersions(ctx context.Context) error {
-	req := &archivepb.ExportRequest{}
+	req := &kvpb.ExportRequest{}
 	for {
 		page, err := x.readPage(ctx, req)
 		if err != nil {

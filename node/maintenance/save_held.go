@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cairndb/cairn/api/archivepb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -23,7 +23,7 @@ import (
 // SaveLocal writes a snapshot of the clients' data in a single store, without a quorum. r must be a consistent
 // snapshot, and b.OnlyNode set. The file records the node, and how far each replica had applied. Each keyspace is saved
 // at the highest revision of its replicas.
-func SaveLocal(ctx context.Context, r engine.Reader, tails *store.Tails, b *archivepb.Beginning, w io.Writer) error {
+func SaveLocal(ctx context.Context, r engine.Reader, tails *store.Tails, b *kvpb.Beginning, w io.Writer) error {
 	local, err := NewLocalReader(r, tails, b.ClusterCreatedUnixMicros)
 	if err != nil {
 		return err
@@ -63,7 +63,7 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 	if err == nil { // a damaged log must not prevent saving the data: it only tells the time of the last write
 		defer tails.Close()
 	}
-	return SaveLocal(ctx, eng, tails, &archivepb.Beginning{
+	return SaveLocal(ctx, eng, tails, &kvpb.Beginning{
 		Writer: writer, ClusterId: id.ClusterId, ClusterCreatedUnixMicros: id.ClusterCreatedUnixMicros,
 		TakenUnixMicros: time.Now().UnixMicro(), OnlyNode: id.NodeId,
 	}, w)
@@ -72,8 +72,8 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 // localKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so
 // that the file shows them as missing. Names are stored in `sys`. If the store has no replica of `sys`, only keyspaces
 // with a replica are known, and get a name derived from their id.
-func localKeyspaces(ctx context.Context, local *LocalReader) ([]*archivepb.Keyspace, error) {
-	spaces := []*archivepb.Keyspace{
+func localKeyspaces(ctx context.Context, local *LocalReader) ([]*kvpb.Keyspace, error) {
+	spaces := []*kvpb.Keyspace{
 		{Name: base.KeyspaceDefault.String(), Single: true, KeyspaceId: uint64(base.KeyspaceDefault)},
 	}
 	records, err := sysrecords.Keyspaces(ctx, local)
@@ -100,7 +100,7 @@ func localKeyspaces(ctx context.Context, local *LocalReader) ([]*archivepb.Keysp
 		default:
 			name = fmt.Sprintf("keyspace-%d", ks.Number())
 		}
-		spaces = append(spaces, &archivepb.Keyspace{Name: name, Single: ks.Single(), KeyspaceId: uint64(ks)})
+		spaces = append(spaces, &kvpb.Keyspace{Name: name, Single: ks.Single(), KeyspaceId: uint64(ks)})
 	}
 	return spaces, nil
 }
@@ -109,7 +109,7 @@ func localKeyspaces(ctx context.Context, local *LocalReader) ([]*archivepb.Keysp
 const listedReplicas = 10_000
 
 func saveLocalKeyspace(
-	ctx context.Context, r engine.Reader, k *archivepb.Keyspace, replicas []*recoverypb.Replica, out *archive.Writer,
+	ctx context.Context, r engine.Reader, k *kvpb.Keyspace, replicas []*clusterpb.Replica, out *archive.Writer,
 ) error {
 	views := make([]apply.View, len(replicas))
 	first := eval.FirstCounters()
@@ -126,7 +126,7 @@ func saveLocalKeyspace(
 			k.MoreReplicas++
 			continue
 		}
-		k.Replicas = append(k.Replicas, &archivepb.ReplicaCopy{
+		k.Replicas = append(k.Replicas, &kvpb.ReplicaCopy{
 			RangeId:             d.RangeId,
 			Start:               d.Start,
 			End:                 d.End,

@@ -11,10 +11,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -37,7 +36,7 @@ func TestSnapshotOfOneStoreListsKeyspacesWithoutReplica(t *testing.T) {
 	}
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer
-	must(t, SaveLocal(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
+	must(t, SaveLocal(t.Context(), eng, nil, &kvpb.Beginning{OnlyNode: 1}, &file))
 	path, dir := filepath.Join(t.TempDir(), "n1.snap"), filepath.Join(t.TempDir(), "store")
 	must(t, os.WriteFile(path, file.Bytes(), 0o600))
 	restored, err := Restore(RestoreConfig{File: path, Dir: dir})
@@ -70,7 +69,7 @@ func TestSnapshotOfOneStoreHoldsLeasesWithManySpans(t *testing.T) {
 	}
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer
-	must(t, SaveLocal(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
+	must(t, SaveLocal(t.Context(), eng, nil, &kvpb.Beginning{OnlyNode: 1}, &file))
 	contents, err := inspect(&file)
 	must(t, err)
 	if got := contents.Keyspaces[1].Leases; got != leases {

@@ -17,10 +17,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/route"
@@ -111,7 +110,7 @@ func testBackupOfManyRanges(t *testing.T) {
 		{KeyspaceId: uint64(ks), Name: "wide", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE},
 	}
 	must(t, Save(ctx, &Source{
-		Cluster: c.replicas[2], Pin: c.Nodes[2].Store.Pin, Beginning: &archivepb.Beginning{ClusterId: 7},
+		Cluster: c.replicas[2], Pin: c.Nodes[2].Store.Pin, Beginning: &kvpb.Beginning{ClusterId: 7},
 		Keyspaces: func(context.Context) ([]*metapb.KeyspaceRecord, error) { return records, nil },
 	}, file))
 	stop()
@@ -141,8 +140,8 @@ type failingPages struct {
 }
 
 func (f *failingPages) ExportPage(
-	ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest,
-) (*archivepb.ExportResponse, error) {
+	ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *kvpb.ExportRequest,
+) (*kvpb.ExportResponse, error) {
 	if len(f.errs) == 0 {
 		return f.BackupCluster.ExportPage(ctx, ks, pin, req)
 	}
@@ -157,7 +156,7 @@ func TestBackupOutlastsFailureOfLeader(t *testing.T) {
 	save := func(errs ...error) error {
 		return Save(t.Context(), &Source{
 			Cluster: &failingPages{c.replicas[1], errs}, Pin: c.Nodes[1].Store.Pin,
-			Beginning: &archivepb.Beginning{ClusterId: 7},
+			Beginning: &kvpb.Beginning{ClusterId: 7},
 			Keyspaces: func(context.Context) ([]*metapb.KeyspaceRecord, error) { return nil, nil },
 		}, io.Discard)
 	}

@@ -8,10 +8,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
@@ -22,12 +22,12 @@ import (
 // the store's node knows.
 func TakeSurvey(
 	ctx context.Context, r engine.Reader, tails *store.Tails, id *metapb.StoreIdentity, nodes []*metapb.NodeRecord,
-) (*recoverypb.Survey, error) {
+) (*clusterpb.Survey, error) {
 	local, err := NewLocalReader(r, tails, id.ClusterCreatedUnixMicros)
 	if err != nil {
 		return nil, err
 	}
-	s := &recoverypb.Survey{ClusterId: id.ClusterId, NodeId: id.NodeId, StoreUuid: id.StoreUuid, Nodes: nodes}
+	s := &clusterpb.Survey{ClusterId: id.ClusterId, NodeId: id.NodeId, StoreUuid: id.StoreUuid, Nodes: nodes}
 	for _, replicas := range local.replicas {
 		s.Replicas = append(s.Replicas, replicas...)
 	}
@@ -64,7 +64,7 @@ func TakeSurvey(
 
 // addUnapplied adds the index entries and keyspace records that are in a Raft log but not applied yet, because a
 // recovery will apply them.
-func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) error {
+func addUnapplied(s *clusterpb.Survey, r engine.Reader, tails *store.Tails) error {
 	for _, replica := range s.Replicas {
 		if base.KeyspaceID(replica.Descriptor_.KeyspaceId) > base.KeyspaceSys {
 			continue
@@ -84,15 +84,15 @@ func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) err
 }
 
 // SplitSurvey cuts a survey into messages of a bounded size.
-func SplitSurvey(s *recoverypb.Survey) []*recoverypb.Survey {
-	parts := []*recoverypb.Survey{
+func SplitSurvey(s *clusterpb.Survey) []*clusterpb.Survey {
+	parts := []*clusterpb.Survey{
 		{ClusterId: s.ClusterId, NodeId: s.NodeId, StoreUuid: s.StoreUuid, Nodes: s.Nodes, Keyspaces: s.Keyspaces},
 	}
 	for c := range slices.Chunk(s.Replicas, partLen) {
-		parts = append(parts, &recoverypb.Survey{Replicas: c})
+		parts = append(parts, &clusterpb.Survey{Replicas: c})
 	}
 	for c := range slices.Chunk(s.Indexed, partLen) {
-		parts = append(parts, &recoverypb.Survey{Indexed: c})
+		parts = append(parts, &clusterpb.Survey{Indexed: c})
 	}
 	return parts
 }
@@ -125,7 +125,7 @@ func OpenStopped(dir string, readOnly bool, log *slog.Logger) (engine.Engine, *m
 }
 
 // SurveyStopped reports what the store of a stopped node holds.
-func SurveyStopped(ctx context.Context, dir string, log *slog.Logger) (*recoverypb.Survey, error) {
+func SurveyStopped(ctx context.Context, dir string, log *slog.Logger) (*clusterpb.Survey, error) {
 	eng, id, err := OpenStopped(dir, true /* readOnly */, log)
 	if err != nil {
 		return nil, err

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -12,7 +12,7 @@ import (
 // recordEvent records a change of a node's health. reason may be empty.
 func (m *Monitor) recordEvent(node uint64, what, reason string) {
 	message := strings.TrimSuffix(fmt.Sprintf("%s %s: %s", base.NodeID(node), what, reason), ": ")
-	m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, PeerNodeId: node, Message: message})
+	m.cfg.Events.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_HEALTH, PeerNodeId: node, Message: message})
 }
 
 // recordSlow records the nodes that have become slow or have recovered, and returns current.

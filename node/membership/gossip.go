@@ -13,8 +13,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/transport"
@@ -120,7 +120,7 @@ type Gossip struct {
 
 type received struct {
 	from  base.NodeID
-	frame *rangepb.Gossip
+	frame *kvpb.Gossip
 }
 
 // NewGossip returns the gossip of a node. Start runs it.
@@ -168,7 +168,7 @@ func (g *Gossip) Meet(id base.NodeID) {
 }
 
 // Handle receives a frame from another node. It returns an error if the frame is invalid.
-func (g *Gossip) Handle(from base.NodeID, frame *rangepb.Gossip) error {
+func (g *Gossip) Handle(from base.NodeID, frame *kvpb.Gossip) error {
 	if err := validateFrame(frame); err != nil {
 		return fmt.Errorf("gossip from %s: %w", from, err)
 	}
@@ -214,7 +214,7 @@ func (g *Gossip) refresh() (urgent bool) {
 			g.state.forget(base.NodeID(r.NodeId))
 		}
 	}
-	g.state.updateOwn(func(e *rangepb.GossipEntry) {
+	g.state.updateOwn(func(e *kvpb.GossipEntry) {
 		e.Address, e.Binary, e.Record = g.cfg.Address, g.cfg.Version, record
 		if proto.Size(e) > gossipEntryBytes-versionBytes {
 			e.Record = nil // the address matters more, and `sys` has the record
@@ -283,8 +283,8 @@ func (g *Gossip) startExchange(id base.NodeID, urgent bool) (reached bool) {
 	return true
 }
 
-func (g *Gossip) send(to base.NodeID, frame *rangepb.Gossip) (sent bool) {
-	b, err := proto.Marshal(&rangepb.SupportFrame{Gossip: frame})
+func (g *Gossip) send(to base.NodeID, frame *kvpb.Gossip) (sent bool) {
+	b, err := proto.Marshal(&kvpb.SupportFrame{Gossip: frame})
 	if err != nil {
 		g.cfg.Logger.Error("cannot encode gossip", "error", err)
 		return false

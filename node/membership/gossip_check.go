@@ -5,13 +5,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // validateFrame returns an error if a frame from another node is invalid. The whole frame is dropped: its sender has
 // another version, or is broken, and valid entries arrive by other paths.
-func validateFrame(g *rangepb.Gossip) error {
+func validateFrame(g *kvpb.Gossip) error {
 	if len(g.Digest) > gossipDigest || len(g.Wants) > gossipDigest {
 		return fmt.Errorf("%d versions and %d wanted nodes exceed the limit of %d",
 			len(g.Digest), len(g.Wants), gossipDigest)
@@ -40,7 +40,7 @@ func validateFrame(g *rangepb.Gossip) error {
 	return nil
 }
 
-func checkVersion(v *rangepb.GossipVersion) error {
+func checkVersion(v *kvpb.GossipVersion) error {
 	if v.GetNodeId() == 0 || v.GetIncarnation() == 0 || v.GetSeq() == 0 {
 		return fmt.Errorf("invalid version: node %d, incarnation %d, seq %d",
 			v.GetNodeId(), v.GetIncarnation(), v.GetSeq())
@@ -48,7 +48,7 @@ func checkVersion(v *rangepb.GossipVersion) error {
 	return nil
 }
 
-func checkEntry(e *rangepb.GossipEntry) error {
+func checkEntry(e *kvpb.GossipEntry) error {
 	if err := checkVersion(e.GetVersion()); err != nil {
 		return err
 	}

@@ -7,19 +7,19 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Whatever bytes arrive, a node accepts only valid entries, keeps its own entry, and answers with valid frames.
 func FuzzGossip(f *testing.F) {
-	version := func(id uint64) *rangepb.GossipVersion {
-		return &rangepb.GossipVersion{NodeId: id, Incarnation: 2, Seq: 3}
+	version := func(id uint64) *kvpb.GossipVersion {
+		return &kvpb.GossipVersion{NodeId: id, Incarnation: 2, Seq: 3}
 	}
-	for _, g := range []*rangepb.Gossip{
+	for _, g := range []*kvpb.Gossip{
 		{},
 		{Sum: 7},
 		{
-			Entries: []*rangepb.GossipEntry{
+			Entries: []*kvpb.GossipEntry{
 				{
 					Version: version(3),
 					Address: "c:1",
@@ -28,17 +28,17 @@ func FuzzGossip(f *testing.F) {
 				},
 			},
 		},
-		{Entries: []*rangepb.GossipEntry{{Version: version(3), Address: "c:1", Record: &metapb.NodeRecord{NodeId: 4}}}},
-		{Entries: []*rangepb.GossipEntry{{Version: version(3), Address: ":1"}}},
+		{Entries: []*kvpb.GossipEntry{{Version: version(3), Address: "c:1", Record: &metapb.NodeRecord{NodeId: 4}}}},
+		{Entries: []*kvpb.GossipEntry{{Version: version(3), Address: ":1"}}},
 		{
-			Entries: []*rangepb.GossipEntry{
+			Entries: []*kvpb.GossipEntry{
 				{Version: version(3), Address: "c:1", Load: &metapb.NodeLoad{RequestsPerSecond: math.NaN()}},
 			},
 		},
-		{Entries: []*rangepb.GossipEntry{{}, nil}},
-		{DigestTo: math.MaxUint64, Digest: []*rangepb.GossipVersion{version(1), version(2), version(9)}},
-		{DigestFrom: 5, DigestTo: 3, Digest: []*rangepb.GossipVersion{version(4)}},
-		{DigestTo: 9, Digest: []*rangepb.GossipVersion{version(2), version(2)}},
+		{Entries: []*kvpb.GossipEntry{{}, nil}},
+		{DigestTo: math.MaxUint64, Digest: []*kvpb.GossipVersion{version(1), version(2), version(9)}},
+		{DigestFrom: 5, DigestTo: 3, Digest: []*kvpb.GossipVersion{version(4)}},
+		{DigestTo: 9, Digest: []*kvpb.GossipVersion{version(2), version(2)}},
 		{Sum: 1, DigestTo: 9, Wants: []uint64{0, 1, 2, 2, 99}},
 	} {
 		b, err := proto.Marshal(g)
@@ -48,7 +48,7 @@ func FuzzGossip(f *testing.F) {
 		f.Add(b)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		g := &rangepb.Gossip{}
+		g := &kvpb.Gossip{}
 		if proto.Unmarshal(b, g) != nil || validateFrame(g) != nil {
 			return
 		}

@@ -9,18 +9,18 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // state holds the entries that a node has heard, and decides what the node sends. It is a pure state machine, without a
 // clock, I/O or randomness.
 type state struct {
 	self    base.NodeID
-	own     *rangepb.GossipEntry
-	entries map[base.NodeID]*rangepb.GossipEntry // including own
-	gone    map[base.NodeID]bool                 // nodes that can never return: their entries are dropped
-	news    map[base.NodeID]int                  // for each changed entry, how many more times to push it
+	own     *kvpb.GossipEntry
+	entries map[base.NodeID]*kvpb.GossipEntry // including own
+	gone    map[base.NodeID]bool              // nodes that can never return: their entries are dropped
+	news    map[base.NodeID]int               // for each changed entry, how many more times to push it
 	// urgentFrames is the number of frames that are still to be sent at the short interval, because a node is new, has
 	// moved or has changed.
 	urgentFrames int
@@ -31,16 +31,16 @@ type state struct {
 func newState(self base.NodeID, inc base.Incarnation) *state {
 	return &state{
 		self:    self,
-		entries: make(map[base.NodeID]*rangepb.GossipEntry),
+		entries: make(map[base.NodeID]*kvpb.GossipEntry),
 		gone:    make(map[base.NodeID]bool),
 		news:    make(map[base.NodeID]int),
-		own:     &rangepb.GossipEntry{Version: &rangepb.GossipVersion{NodeId: uint64(self), Incarnation: uint64(inc)}},
+		own:     &kvpb.GossipEntry{Version: &kvpb.GossipVersion{NodeId: uint64(self), Incarnation: uint64(inc)}},
 	}
 }
 
 // updateOwn changes this node's entry. It modifies a copy, because a frame that is being sent may still refer to the
 // old entry.
-func (s *state) updateOwn(change func(*rangepb.GossipEntry)) {
+func (s *state) updateOwn(change func(*kvpb.GossipEntry)) {
 	e := proto.CloneOf(s.own)
 	change(e)
 	if s.entries[s.self] != nil && proto.Equal(e, s.own) {
@@ -52,7 +52,7 @@ func (s *state) updateOwn(change func(*rangepb.GossipEntry)) {
 }
 
 // put stores an entry that is newer than the known one, and schedules it to be sent to others.
-func (s *state) put(e *rangepb.GossipEntry) {
+func (s *state) put(e *kvpb.GossipEntry) {
 	id := base.NodeID(e.Version.NodeId)
 	old := s.entries[id]
 	if old != nil {
@@ -83,8 +83,8 @@ func (s *state) forget(id base.NodeID) {
 
 // firstFrame returns the first frame of an exchange; call markSent if it was sent. If urgent is set, the frame has the
 // changed entries but no checksum, because the checksums of all nodes differ while a change spreads.
-func (s *state) firstFrame(urgent bool) *rangepb.Gossip {
-	g := &rangepb.Gossip{}
+func (s *state) firstFrame(urgent bool) *kvpb.Gossip {
+	g := &kvpb.Gossip{}
 	if !urgent {
 		g.Sum = s.sum
 	}
@@ -99,7 +99,7 @@ func (s *state) firstFrame(urgent bool) *rangepb.Gossip {
 }
 
 // markSent records that a frame from firstFrame was sent.
-func (s *state) markSent(g *rangepb.Gossip) {
+func (s *state) markSent(g *kvpb.Gossip) {
 	for _, e := range g.Entries {
 		id := base.NodeID(e.Version.NodeId)
 		if s.news[id]--; s.news[id] <= 0 {
@@ -109,14 +109,14 @@ func (s *state) markSent(g *rangepb.Gossip) {
 }
 
 // receive processes a frame. It returns the answer, or nil, and the entries that were new.
-func (s *state) receive(g *rangepb.Gossip) (answer *rangepb.Gossip, news []*rangepb.GossipEntry) {
+func (s *state) receive(g *kvpb.Gossip) (answer *kvpb.Gossip, news []*kvpb.GossipEntry) {
 	for _, e := range g.Entries {
 		if s.isNews(e) {
 			s.put(e)
 			news = append(news, e)
 		}
 	}
-	answer = &rangepb.Gossip{}
+	answer = &kvpb.Gossip{}
 	size := 0
 	s.answerDigest(g, answer, &size)
 	for _, id := range g.Wants {
@@ -134,7 +134,7 @@ func (s *state) receive(g *rangepb.Gossip) (answer *rangepb.Gossip, news []*rang
 }
 
 // isNews reports whether an entry is newer than the known one. Entries about this node itself never are.
-func (s *state) isNews(e *rangepb.GossipEntry) bool {
+func (s *state) isNews(e *kvpb.GossipEntry) bool {
 	id := base.NodeID(e.Version.NodeId)
 	if id == s.self || s.gone[id] {
 		return false
@@ -147,11 +147,11 @@ func (s *state) isNews(e *rangepb.GossipEntry) bool {
 }
 
 // answerDigest answers a digest with the entries that its sender lacks, and the IDs of those that are missing here.
-func (s *state) answerDigest(g, answer *rangepb.Gossip, size *int) {
+func (s *state) answerDigest(g, answer *kvpb.Gossip, size *int) {
 	if g.DigestTo == 0 {
 		return
 	}
-	theirs := make(map[base.NodeID]*rangepb.GossipVersion, len(g.Digest))
+	theirs := make(map[base.NodeID]*kvpb.GossipVersion, len(g.Digest))
 	for _, v := range g.Digest {
 		id := base.NodeID(v.NodeId)
 		theirs[id] = v
@@ -173,7 +173,7 @@ func (s *state) answerDigest(g, answer *rangepb.Gossip, size *int) {
 
 // addDigest adds a digest of the known versions to a frame. If not all fit, it covers a part of the IDs, and the next
 // digest continues there.
-func (s *state) addDigest(answer *rangepb.Gossip) {
+func (s *state) addDigest(answer *kvpb.Gossip) {
 	ids := s.ids()
 	from, _ := slices.BinarySearch(ids, s.page)
 	if from == len(ids) || len(ids) <= gossipDigest {
@@ -195,7 +195,7 @@ func (s *state) addDigest(answer *rangepb.Gossip) {
 func (s *state) ids() []base.NodeID { return slices.Sorted(maps.Keys(s.entries)) }
 
 // addIfFits adds an entry to a frame if there is room. The first entry always fits.
-func addIfFits(g *rangepb.Gossip, e *rangepb.GossipEntry, size *int) bool {
+func addIfFits(g *kvpb.Gossip, e *kvpb.GossipEntry, size *int) bool {
 	n := proto.Size(e)
 	if *size > 0 && *size+n > gossipFrameBytes {
 		return false
@@ -205,13 +205,13 @@ func addIfFits(g *rangepb.Gossip, e *rangepb.GossipEntry, size *int) bool {
 	return true
 }
 
-func compareVersions(a, b *rangepb.GossipVersion) int {
+func compareVersions(a, b *kvpb.GossipVersion) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Seq, b.Seq))
 }
 
 // hashVersion returns a hash that is almost certainly unique to a version. The XOR over a set of versions identifies
 // the set.
-func hashVersion(v *rangepb.GossipVersion) uint64 {
+func hashVersion(v *kvpb.GossipVersion) uint64 {
 	r := base.NewRand(v.NodeId)
 	r = base.NewRand(r.Uint64() ^ v.Incarnation)
 	r = base.NewRand(r.Uint64() ^ v.Seq)

@@ -11,14 +11,14 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // newAnnounced returns the state of a node that knows its address.
 func newAnnounced(id base.NodeID, inc base.Incarnation) *state {
 	s := newState(id, inc)
-	s.updateOwn(func(e *rangepb.GossipEntry) {
+	s.updateOwn(func(e *kvpb.GossipEntry) {
 		e.Address, e.Binary = fmt.Sprintf("n%d-%d:1", id, inc), "1.0.0"
 		e.Record = &metapb.NodeRecord{NodeId: uint64(id)}
 	})
@@ -40,7 +40,7 @@ func exchange(t interface{ Fatalf(string, ...any) }, a, b *state, hurry bool) (f
 }
 
 // checkFrame fails for a frame that another node would refuse.
-func checkFrame(t interface{ Fatalf(string, ...any) }, g *rangepb.Gossip) {
+func checkFrame(t interface{ Fatalf(string, ...any) }, g *kvpb.Gossip) {
 	if err := validateFrame(g); err != nil {
 		t.Fatalf("sent frame is invalid: %v", err)
 	}
@@ -87,14 +87,14 @@ func TestExchangeSizes(t *testing.T) {
 		t.Errorf("frame for equal states: got %d bytes, want at most 16", n)
 	}
 	// News is sent unasked, and not answered.
-	a.updateOwn(func(e *rangepb.GossipEntry) { e.Address = "elsewhere:1" })
+	a.updateOwn(func(e *kvpb.GossipEntry) { e.Address = "elsewhere:1" })
 	if n := exchange(t, a, b, true); n != 1 || b.entries[1].Address != "elsewhere:1" {
 		t.Errorf("exchange with news: got %d frames and address %q, want 1 and %q",
 			n, b.entries[1].Address, "elsewhere:1")
 	}
 	// Both sides notice a missed change by the checksum.
 	for _, begins := range []*state{a, b} {
-		a.updateOwn(func(e *rangepb.GossipEntry) { e.Address = "x" + e.Address })
+		a.updateOwn(func(e *kvpb.GossipEntry) { e.Address = "x" + e.Address })
 		a.quiet()
 		other := b
 		if begins == b {
@@ -111,7 +111,7 @@ func TestExchangeSizes(t *testing.T) {
 func TestLatestStartWins(t *testing.T) {
 	b, old := newAnnounced(2, 1), newAnnounced(1, 1)
 	for range 5 {
-		old.updateOwn(func(e *rangepb.GossipEntry) { e.Address = "x" + e.Address })
+		old.updateOwn(func(e *kvpb.GossipEntry) { e.Address = "x" + e.Address })
 	}
 	exchange(t, old, b, false)
 	again := newAnnounced(1, 2)
@@ -161,8 +161,8 @@ func TestGossipConverges(t *testing.T) {
 			nodes[i] = newAnnounced(base.NodeID(i+1), 1)
 		}
 		pick := rapid.IntRange(0, n-1)
-		var sent []*rangepb.Gossip
-		send := func(g *rangepb.Gossip) {
+		var sent []*kvpb.Gossip
+		send := func(g *kvpb.Gossip) {
 			if checkFrame(t, g); rapid.Bool().Draw(t, "delivered") {
 				sent = append(sent, g)
 			}
@@ -171,7 +171,7 @@ func TestGossipConverges(t *testing.T) {
 			i := pick.Draw(t, "node")
 			switch rapid.IntRange(0, 5).Draw(t, "step") {
 			case 0:
-				nodes[i].updateOwn(func(e *rangepb.GossipEntry) {
+				nodes[i].updateOwn(func(e *kvpb.GossipEntry) {
 					e.Address = fmt.Sprintf("a%d:1", rapid.IntRange(0, 9).Draw(t, "address"))
 				})
 			case 1: // a restart without entries
@@ -223,7 +223,7 @@ func others(n, but int) (ids []base.NodeID) {
 // Entries that do not fit into one frame take several exchanges.
 func TestGossipOfManyNodes(t *testing.T) {
 	a, b := newState(1, 1), newAnnounced(2, 1)
-	a.updateOwn(func(e *rangepb.GossipEntry) { e.Address = "a:1" })
+	a.updateOwn(func(e *kvpb.GossipEntry) { e.Address = "a:1" })
 	n := 2*gossipDigest + 100
 	for i := range n {
 		s := newAnnounced(base.NodeID(i+3), 1)

@@ -16,9 +16,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -149,7 +149,7 @@ func (m *member) Address(id base.NodeID) (string, bool) {
 
 // HandleFrame implements transport.Handler.
 func (m *member) HandleFrame(from base.NodeID, class transport.Class, frame []byte) {
-	f := &rangepb.SupportFrame{}
+	f := &kvpb.SupportFrame{}
 	if err := proto.Unmarshal(frame, f); err != nil || class != transport.Support {
 		m.t.Errorf("frame from %s: got class %d, error %v; want class %d", from, class, err, transport.Support)
 		return
@@ -247,12 +247,12 @@ func TestHandleDoesNotBlock(t *testing.T) {
 	})
 	must(t, err)
 	for range 3 * gossipInbox {
-		must(t, g.Handle(2, &rangepb.Gossip{Sum: 1}))
+		must(t, g.Handle(2, &kvpb.Gossip{Sum: 1}))
 		g.Meet(2)
 	}
-	bad := &rangepb.Gossip{
-		Entries: []*rangepb.GossipEntry{
-			{Version: &rangepb.GossipVersion{NodeId: 2, Incarnation: 1, Seq: 1}, Address: "nowhere"},
+	bad := &kvpb.Gossip{
+		Entries: []*kvpb.GossipEntry{
+			{Version: &kvpb.GossipVersion{NodeId: 2, Incarnation: 1, Seq: 1}, Address: "nowhere"},
 		},
 	}
 	if err := g.Handle(2, bad); err == nil || !strings.Contains(err.Error(), "gossip from n2") {

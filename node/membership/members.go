@@ -16,9 +16,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/lineage"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -218,7 +218,7 @@ func (m *Members) OnApplied(a store.Applied) {
 }
 
 // OnGossip implements store.GossipObserver.
-func (m *Members) OnGossip(from base.NodeID, g *rangepb.Gossip) error {
+func (m *Members) OnGossip(from base.NodeID, g *kvpb.Gossip) error {
 	return m.gossip.Handle(from, g)
 }
 

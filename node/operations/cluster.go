@@ -10,11 +10,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -29,7 +28,7 @@ type Cluster interface {
 	// NodeStatus requests the status of a node. If ranges is set, the status lists the node's replicas.
 	NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error)
 	// Report requests the sizes of the ranges that a node leads.
-	Report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error)
+	Report(ctx context.Context, node base.NodeID, req *kvpb.ReportRequest) (*kvpb.ReportResponse, error)
 	// MarkReplacement commits a command in the range of a shard, and returns the descriptor afterwards.
 	MarkReplacement(context.Context, *metapb.RangeDescriptor, *kvpb.MarkReplacement) (*metapb.RangeDescriptor, error)
 	// Replace asks a node's copy of a shard for a step of a restore or an upgrade.
@@ -63,8 +62,8 @@ type remoteCluster struct {
 
 // Report implements Cluster.
 func (c remoteCluster) Report(
-	ctx context.Context, node base.NodeID, req *rangepb.ReportRequest,
-) (*rangepb.ReportResponse, error) {
+	ctx context.Context, node base.NodeID, req *kvpb.ReportRequest,
+) (*kvpb.ReportResponse, error) {
 	return nodepb.NewRangesClient(c.Conn(node)).Report(ctx, req)
 }
 

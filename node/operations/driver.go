@@ -10,7 +10,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
@@ -160,8 +159,8 @@ func (m *Manager) countEnded(op *metapb.Operation) {
 // recordEvent records an event of an operation. Rollouts record their steps themselves.
 func (m *Manager) recordEvent(op *metapb.Operation, what string) {
 	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
-		e := &eventpb.Event{
-			Kind:    eventpb.Kind_KIND_OPERATION,
+		e := &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_OPERATION,
 			RangeId: op.RangeId,
 			Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what),
 		}

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
@@ -191,8 +190,8 @@ func (m *Manager) ChangeNode(
 	if err == nil {
 		if !req.DryRun {
 			what := strings.ToLower(strings.TrimPrefix(req.Change.String(), "NODE_CHANGE_"))
-			m.cfg.Events.Record(&eventpb.Event{
-				Kind:       eventpb.Kind_KIND_OPERATION,
+			m.cfg.Events.Record(&clusterpb.Event{
+				Kind:       clusterpb.Kind_KIND_OPERATION,
 				PeerNodeId: req.NodeId,
 				Message:    what + " " + base.NodeID(req.NodeId).String(),
 			})

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -179,8 +178,8 @@ func (m *Manager) SetPolicy(
 		updated = policy.Shard(updated, *s.shard, nil /* inherited */)
 	}
 	if !req.DryRun {
-		m.cfg.Events.Record(&eventpb.Event{
-			Kind:    eventpb.Kind_KIND_OPERATION,
+		m.cfg.Events.Record(&clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_OPERATION,
 			Group:   req.Keyspace,
 			Shard:   req.Shard,
 			Message: "policy set: " + cmp.Or(describe(updated), "defaults"),

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
@@ -197,8 +196,8 @@ func (m *Manager) commitStep(r *records, c *rollout.Change) error {
 		m.countEnded(c.Op)
 		m.trace(ctx, r, c.Op)
 		m.cfg.Logger.Info("rollout", "id", c.Op.OpId, "what", operation.Describe(c.Op), "step", c.What)
-		m.cfg.Events.Record(&eventpb.Event{
-			Kind:    eventpb.Kind_KIND_ROLLOUT,
+		m.cfg.Events.Record(&clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_ROLLOUT,
 			Message: fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What),
 		})
 	}

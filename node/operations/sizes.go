@@ -6,8 +6,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // sizes asks nodes for the approximate sizes of the ranges that they lead, and returns the sizes in bytes by range ID.
@@ -23,7 +23,7 @@ func (m *Manager) sizes(ctx context.Context, nodes []uint64, indexes ...base.Key
 			ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
 			defer cancel()
 			for _, index := range indexes {
-				req := &rangepb.ReportRequest{KeyspaceId: uint64(index)}
+				req := &kvpb.ReportRequest{KeyspaceId: uint64(index)}
 				for more := true; more; {
 					page, err := m.cfg.Cluster.Report(ctx, base.NodeID(id), req)
 					if err != nil {

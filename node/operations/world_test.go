@@ -11,16 +11,14 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/route"
@@ -172,14 +170,14 @@ func (w *world) Descriptor(_ context.Context, ks base.KeyspaceID, key []byte) (*
 
 // Report implements Cluster. A page has one range.
 func (w *world) Report(
-	_ context.Context, node base.NodeID, req *rangepb.ReportRequest,
-) (*rangepb.ReportResponse, error) {
+	_ context.Context, node base.NodeID, req *kvpb.ReportRequest,
+) (*kvpb.ReportResponse, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.down[uint64(node)] {
 		return nil, errors.New("connection refused")
 	}
-	out := &rangepb.ReportResponse{Version: req.After + 1}
+	out := &kvpb.ReportResponse{Version: req.After + 1}
 	for _, id := range slices.Sorted(maps.Keys(w.ranges)) {
 		index, ok := route.IndexKeyspace(base.KeyspaceID(w.ranges[id].KeyspaceId))
 		if !ok {
@@ -193,7 +191,7 @@ func (w *world) Report(
 			break
 		}
 		out.Version = uint64(id)
-		out.Ranges = append(out.Ranges, &rangepb.RangeReport{
+		out.Ranges = append(out.Ranges, &kvpb.RangeReport{
 			Descriptor_: &metapb.RangeDescriptor{RangeId: uint64(id)},
 			Bytes:       w.size[id],
 		})

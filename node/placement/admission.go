@@ -4,8 +4,8 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
@@ -30,7 +30,7 @@ func newAdmission(readCapacity func() capacity, now func() base.Instant) *admiss
 	return &admission{capacity: readCapacity, now: now, reservations: scheduler.NewReservations()}
 }
 
-func (a *admission) reserve(req *rangepb.ReserveRequest) *rangepb.ReserveResponse {
+func (a *admission) reserve(req *kvpb.ReserveRequest) *kvpb.ReserveResponse {
 	r := a.capacity() // before the lock, because it reads disk statistics
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
@@ -18,7 +18,7 @@ func TestReserve(t *testing.T) {
 	a := newAdmission(func() capacity { return state }, func() base.Instant { return now })
 	expect := func(when string, id uint64, urgent, accepted bool) {
 		t.Helper()
-		req := &rangepb.ReserveRequest{
+		req := &kvpb.ReserveRequest{
 			Scheduler:     1,
 			Seq:           id,
 			RangeId:       id,

@@ -6,9 +6,9 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/router/routertest"
 )
 
@@ -18,16 +18,16 @@ type ranges struct {
 	node *routertest.Node
 }
 
-func (s ranges) Assign(_ context.Context, req *nodepb.AssignRequest) (*rangepb.AssignResponse, error) {
+func (s ranges) Assign(_ context.Context, req *nodepb.AssignRequest) (*kvpb.AssignResponse, error) {
 	id := base.RangeID(req.RangeId)
 	if err := s.node.CheckLeads(id); err != nil {
 		return nil, err
 	}
-	return &rangepb.AssignResponse{Doing: fmt.Sprintf("%s: %s for %s", s.node.ID, req.Assignment.Reason, id)}, nil
+	return &kvpb.AssignResponse{Doing: fmt.Sprintf("%s: %s for %s", s.node.ID, req.Assignment.Reason, id)}, nil
 }
 
-func (s ranges) Report(_ context.Context, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
-	return &rangepb.ReportResponse{Version: req.After + uint64(s.node.ID), More: req.After == 40}, nil
+func (s ranges) Report(_ context.Context, req *kvpb.ReportRequest) (*kvpb.ReportResponse, error) {
+	return &kvpb.ReportResponse{Version: req.After + uint64(s.node.ID), More: req.After == 40}, nil
 }
 
 // newCluster returns two nodes, and a runner of a scheduler on each.
@@ -46,7 +46,7 @@ func TestAssignmentReachesLeader(t *testing.T) {
 	d := routertest.FirstRange(base.RangeDefault)
 	assign := func(from base.NodeID, reason string) {
 		t.Helper()
-		resp, by, err := runners[from].assign(c.Context(), d, &rangepb.Assignment{Reason: reason})
+		resp, by, err := runners[from].assign(c.Context(), d, &kvpb.Assignment{Reason: reason})
 		if want := "n1: " + reason + " for r4"; err != nil || resp.Doing != want || by != 1 {
 			t.Errorf("assignment through %s = %v by %s, %v; want %q by n1", from, resp, by, err, want)
 		}
@@ -80,7 +80,7 @@ func TestAssignmentForMergedRangeIsRefused(t *testing.T) {
 		Replicas:      routertest.FirstRange(base.RangeDefault).Replicas,
 		NextReplicaId: 2,
 	}
-	resp, _, err := runners[1].assign(c.Context(), merged, &rangepb.Assignment{})
+	resp, _, err := runners[1].assign(c.Context(), merged, &kvpb.Assignment{})
 	if err != nil || resp.Refused == "" || base.RangeID(resp.Descriptor_.GetRangeId()) != base.RangeDefault {
 		t.Errorf("assign() = %v, %v; want a refusal with the descriptor of %s", resp, err, base.RangeDefault)
 	}
@@ -90,7 +90,7 @@ func TestAssignmentForMergedRangeIsRefused(t *testing.T) {
 func TestReportOfNode(t *testing.T) {
 	c, runners := newCluster(t)
 	for node := base.NodeID(1); node <= 2; node++ {
-		resp, err := runners[1].report(c.Context(), node, &rangepb.ReportRequest{After: 40})
+		resp, err := runners[1].report(c.Context(), node, &kvpb.ReportRequest{After: 40})
 		if want := 40 + 2*uint64(node); err != nil || resp.Version != want {
 			t.Errorf("report of %s = %v, %v; want version %d", node, resp, err, want)
 		}

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/allocator"
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
@@ -38,8 +38,8 @@ func (r *runner) log(e *scheduler.Event) {
 
 // recordEvent records the outcome of a decision as an event.
 func (r *runner) recordEvent(e *scheduler.Event) {
-	out := &eventpb.Event{
-		Kind:    eventpb.Kind_KIND_PLACEMENT,
+	out := &clusterpb.Event{
+		Kind:    clusterpb.Kind_KIND_PLACEMENT,
 		RangeId: uint64(e.Range),
 		Message: e.Kind.String() + ": " + e.What,
 	}

@@ -8,8 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
@@ -133,7 +133,7 @@ func (x *index) read(s replicaReader, sink descriptorSink) error {
 			return err
 		}
 		page := &pb.RangeResponse{}
-		if err := s.Read(x.id, &rangepb.PageRequest{Range: raw, MostBytes: store.PageBytes}, page); err != nil {
+		if err := s.Read(x.id, &kvpb.PageRequest{Range: raw, MostBytes: store.PageBytes}, page); err != nil {
 			return err
 		}
 		for _, kv := range page.Kvs {

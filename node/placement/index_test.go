@@ -15,8 +15,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
@@ -42,7 +42,7 @@ func (l *fakeIndex) Read(_ base.RangeID, req, out proto.Message) error {
 	}
 	l.reads++
 	page := &pb.RangeRequest{}
-	if err := proto.Unmarshal(req.(*rangepb.PageRequest).Range, page); err != nil {
+	if err := proto.Unmarshal(req.(*kvpb.PageRequest).Range, page); err != nil {
 		return err
 	}
 	resp := out.(*pb.RangeResponse)

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/recorder"
@@ -122,9 +122,9 @@ func (p *Placement) Stop() {
 }
 
 // Reserve implements nodepb.SchedulerServer: it accepts or rejects a replica for this node.
-func (p *Placement) Reserve(_ context.Context, req *rangepb.ReserveRequest) (*rangepb.ReserveResponse, error) {
+func (p *Placement) Reserve(_ context.Context, req *kvpb.ReserveRequest) (*kvpb.ReserveResponse, error) {
 	if reason := p.shards.Refusal(base.RangeID(req.RangeId)); reason != "" && !req.Release {
-		return &rangepb.ReserveResponse{Refused: reason, Final: true}, nil
+		return &kvpb.ReserveResponse{Refused: reason, Final: true}, nil
 	}
 	return p.admission.reserve(req), nil
 }

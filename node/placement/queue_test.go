@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
@@ -41,18 +41,18 @@ func TestQueueIsBoundedWhileNodesDoNotAnswer(t *testing.T) {
 }
 
 func TestNewerActionReplacesQueuedOne(t *testing.T) {
-	assign, reserve := &rangepb.Assignment{}, &rangepb.ReserveRequest{}
+	assign, reserve := &kvpb.Assignment{}, &kvpb.ReserveRequest{}
 	older := []scheduler.Action{
 		{Node: 1, Range: 7, Assign: assign},
 		{Node: 1, Range: 7, Reserve: reserve},
 		{Node: 2, Range: 7, Reserve: reserve},
 		{Node: 1, Range: 8, Reserve: reserve},
 		{Node: 1, Range: 8, Assign: assign},
-		{Node: 1, Report: &rangepb.ReportRequest{}},
+		{Node: 1, Report: &kvpb.ReportRequest{}},
 	}
 	newer := []scheduler.Action{
-		{Node: 2, Range: 7, Assign: &rangepb.Assignment{Withdraw: true}},
-		{Node: 1, Range: 7, Reserve: &rangepb.ReserveRequest{Release: true}},
+		{Node: 2, Range: 7, Assign: &kvpb.Assignment{Withdraw: true}},
+		{Node: 1, Range: 7, Reserve: &kvpb.ReserveRequest{Release: true}},
 	}
 	var q actionQueue
 	q.push(older)

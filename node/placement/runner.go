@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -217,14 +217,14 @@ func (r *runner) carryOut(a scheduler.Action) {
 // assign gives an assignment to the leader of a range, or renews it. It returns the progress, and the node that leads
 // the range.
 func (r *runner) assign(
-	ctx context.Context, d *metapb.RangeDescriptor, a *rangepb.Assignment,
-) (resp *rangepb.AssignResponse, leader base.NodeID, err error) {
+	ctx context.Context, d *metapb.RangeDescriptor, a *kvpb.Assignment,
+) (resp *kvpb.AssignResponse, leader base.NodeID, err error) {
 	r.placement.router.Learn(d) // the descriptor comes from the index, and is current
 	keyspace := base.KeyspaceID(d.KeyspaceId)
 	err = r.placement.router.OnLeader(ctx, keyspace, d.Start, func(ctx context.Context, l router.Leader) (err error) {
 		leader = l.Node
 		if l.Range.RangeId != d.RangeId {
-			resp = &rangepb.AssignResponse{
+			resp = &kvpb.AssignResponse{
 				Refused:     "the range was merged into " + base.RangeID(l.Range.RangeId).String(),
 				Descriptor_: l.Range,
 			}
@@ -245,12 +245,12 @@ func (r *runner) assign(
 // report requests a node's report, page by page, until ctx ends. If a later page fails, it returns the pages so far,
 // and the next request continues after them.
 func (r *runner) report(
-	ctx context.Context, node base.NodeID, req *rangepb.ReportRequest,
-) (*rangepb.ReportResponse, error) {
+	ctx context.Context, node base.NodeID, req *kvpb.ReportRequest,
+) (*kvpb.ReportResponse, error) {
 	client := nodepb.NewRangesClient(r.placement.router.Conn(node))
 	whole, err := client.Report(ctx, req)
 	for err == nil && whole.More {
-		page, err := client.Report(ctx, &rangepb.ReportRequest{
+		page, err := client.Report(ctx, &kvpb.ReportRequest{
 			After:       whole.Version,
 			Incarnation: whole.Incarnation,
 			KeyspaceId:  req.KeyspaceId,
@@ -269,12 +269,12 @@ func (r *runner) report(
 
 // mergePage appends the next page to a report. It removes the ranges that the node has stopped leading since the
 // earlier pages.
-func mergePage(whole, page *rangepb.ReportResponse) {
+func mergePage(whole, page *kvpb.ReportResponse) {
 	ended := make(map[uint64]bool, len(page.Ended))
 	for _, id := range page.Ended {
 		ended[id] = true
 	}
-	whole.Ranges = slices.DeleteFunc(whole.Ranges, func(x *rangepb.RangeReport) bool {
+	whole.Ranges = slices.DeleteFunc(whole.Ranges, func(x *kvpb.RangeReport) bool {
 		return ended[x.Descriptor_.GetRangeId()]
 	})
 	whole.Ranges, whole.Ended = append(whole.Ranges, page.Ranges...), append(whole.Ended, page.Ended...)

@@ -7,23 +7,23 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
 // A later page overrides an earlier one: r2 and r3 end, and r3 is led again.
 func TestMergePages(t *testing.T) {
-	of := func(ids ...uint64) (out []*rangepb.RangeReport) {
+	of := func(ids ...uint64) (out []*kvpb.RangeReport) {
 		for _, id := range ids {
-			out = append(out, &rangepb.RangeReport{Descriptor_: &metapb.RangeDescriptor{RangeId: id}})
+			out = append(out, &kvpb.RangeReport{Descriptor_: &metapb.RangeDescriptor{RangeId: id}})
 		}
 		return out
 	}
-	whole := &rangepb.ReportResponse{All: true, Version: 3, More: true, Ranges: of(1, 2, 3)}
-	mergePage(whole, &rangepb.ReportResponse{Version: 5, More: true, Ranges: of(4), Ended: []uint64{2, 3}})
-	mergePage(whole, &rangepb.ReportResponse{Version: 7, Ranges: of(3)})
-	want := &rangepb.ReportResponse{All: true, Version: 7, Ranges: of(1, 4, 3), Ended: []uint64{2, 3}}
+	whole := &kvpb.ReportResponse{All: true, Version: 3, More: true, Ranges: of(1, 2, 3)}
+	mergePage(whole, &kvpb.ReportResponse{Version: 5, More: true, Ranges: of(4), Ended: []uint64{2, 3}})
+	mergePage(whole, &kvpb.ReportResponse{Version: 7, Ranges: of(3)})
+	want := &kvpb.ReportResponse{All: true, Version: 7, Ranges: of(1, 4, 3), Ended: []uint64{2, 3}}
 	if !proto.Equal(whole, want) {
 		t.Errorf("got %v, want %v", whole, want)
 	}

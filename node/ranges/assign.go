@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/raftgroup"
@@ -13,16 +13,16 @@ import (
 
 // assign accepts a scheduler's assignment for a range that this node leads, and returns its progress. The scheduler
 // repeats the call to renew the assignment, and a renewal is cheap.
-func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.AssignResponse {
+func (c *Controller) assign(id base.RangeID, req *kvpb.Assignment) *kvpb.AssignResponse {
 	view := c.store.View(id)
 	if view == nil {
-		return &rangepb.AssignResponse{Refused: "this node has no replica of the range"}
+		return &kvpb.AssignResponse{Refused: "this node has no replica of the range"}
 	}
 	// Do not give leadership back to a node that has just lost it in a failover: the scheduler may have decided before
 	// it heard of the failover. An operator's request (OpId != 0) is followed anyway.
 	if to := base.NodeID(req.Leader); req.OpId == 0 && !req.Withdraw && slices.Contains(c.recentlyFailedOver(), to) {
 		refused := fmt.Sprintf("%s has just lost its leaders", to)
-		return &rangepb.AssignResponse{Refused: refused, Descriptor_: view.Descriptor}
+		return &kvpb.AssignResponse{Refused: refused, Descriptor_: view.Descriptor}
 	}
 	c.mu.Lock()
 	a := c.assignments[id]

@@ -6,15 +6,15 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
 // assign assigns voters to the default range, at its current generation.
-func (w *world) assign(scheduler, seq uint64, timeout time.Duration, voters ...uint64) *rangepb.AssignResponse {
-	return w.controller.assign(base.RangeDefault, &rangepb.Assignment{
+func (w *world) assign(scheduler, seq uint64, timeout time.Duration, voters ...uint64) *kvpb.AssignResponse {
+	return w.controller.assign(base.RangeDefault, &kvpb.Assignment{
 		Scheduler:          scheduler,
 		Seq:                seq,
 		ExpectedGeneration: w.descriptor(base.RangeDefault).Generation,
@@ -24,8 +24,8 @@ func (w *world) assign(scheduler, seq uint64, timeout time.Duration, voters ...u
 }
 
 // renew renews an assignment, and returns its progress.
-func (w *world) renew(seq uint64, timeout time.Duration) *rangepb.AssignResponse {
-	return w.controller.assign(base.RangeDefault, &rangepb.Assignment{
+func (w *world) renew(seq uint64, timeout time.Duration) *kvpb.AssignResponse {
+	return w.controller.assign(base.RangeDefault, &kvpb.Assignment{
 		Scheduler:     1,
 		Seq:           seq,
 		TimeoutMicros: uint64(timeout.Microseconds()),
@@ -42,7 +42,7 @@ func TestAssign(t *testing.T) {
 	w := newWorld(t)
 	first := w.descriptor(base.RangeDefault)
 
-	stale := w.controller.assign(base.RangeDefault, &rangepb.Assignment{
+	stale := w.controller.assign(base.RangeDefault, &kvpb.Assignment{
 		Scheduler:          1,
 		Seq:                1,
 		ExpectedGeneration: 9,
@@ -53,7 +53,7 @@ func TestAssign(t *testing.T) {
 		t.Errorf("assignment for another generation: got %v, want a refusal with the descriptor %s",
 			stale, desc.Format(first))
 	}
-	if resp := w.controller.assign(77, &rangepb.Assignment{}); resp.Refused == "" {
+	if resp := w.controller.assign(77, &kvpb.Assignment{}); resp.Refused == "" {
 		t.Errorf("assignment for a range without a local replica: got %v, want a refusal", resp)
 	}
 
@@ -87,8 +87,8 @@ func TestAssign(t *testing.T) {
 func TestWithdrawAssignment(t *testing.T) {
 	w := newWorld(t)
 	generation := w.descriptor(base.RangeDefault).Generation
-	assignment := func(timeout time.Duration) *rangepb.Assignment {
-		return &rangepb.Assignment{
+	assignment := func(timeout time.Duration) *kvpb.Assignment {
+		return &kvpb.Assignment{
 			Scheduler:          1,
 			Seq:                1,
 			ExpectedGeneration: generation,

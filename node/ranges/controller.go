@@ -20,8 +20,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"

@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/sysrecords"
 )

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -25,7 +25,7 @@ func (c *Controller) isQuarantined(ctx context.Context, d *metapb.RangeDescripto
 	ctx, cancel := context.WithTimeout(ctx, quarantineProbeTime)
 	defer cancel()
 	follower := nodepb.NewReplicasClient(c.router.Conn(base.NodeID(replica.NodeId)))
-	_, err := follower.Export(ctx, &archivepb.ExportRequest{RangeId: d.RangeId}) // without a revision, it reads no keys
+	_, err := follower.Export(ctx, &kvpb.ExportRequest{RangeId: d.RangeId}) // without a revision, it reads no keys
 	referral, ok := errors.AsType[*base.NotLeader](err)
 	return ok && referral.HintNode == c.cfg.Node
 }

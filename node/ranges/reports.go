@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/raftgroup"
@@ -230,7 +230,7 @@ func (r *Reports) isLatest(e logEntry) bool {
 
 // Report returns the changes since the requested version. It returns at most one page, and sets More if there are
 // others.
-func (r *Reports) Report(req *rangepb.ReportRequest) *rangepb.ReportResponse {
+func (r *Reports) Report(req *kvpb.ReportRequest) *kvpb.ReportResponse {
 	after, all := req.After, false
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -241,7 +241,7 @@ func (r *Reports) Report(req *rangepb.ReportRequest) *rangepb.ReportResponse {
 	r.mu.Unlock()
 	fresh := r.measureAll(page)
 	r.mu.Lock()
-	out := &rangepb.ReportResponse{Version: upTo, Incarnation: uint64(r.incarnation), All: all, More: more}
+	out := &kvpb.ReportResponse{Version: upTo, Incarnation: uint64(r.incarnation), All: all, More: more}
 	for _, id := range page {
 		l, isLeader := r.led[id]
 		current, wasMeasured := fresh[id]
@@ -307,7 +307,7 @@ func (r *Reports) measureAll(page []base.RangeID) map[base.RangeID]measurement {
 
 // report builds the report on a range. If d is nil, the report has only the IDs and the generation of the descriptor,
 // and the scheduler finds the rest in the index.
-func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *rangepb.RangeReport {
+func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *kvpb.RangeReport {
 	if d == nil {
 		d = &metapb.RangeDescriptor{
 			RangeId:    uint64(id),
@@ -315,7 +315,7 @@ func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *rangepb.R
 			Generation: uint64(l.generation),
 		}
 	}
-	out := &rangepb.RangeReport{
+	out := &kvpb.RangeReport{
 		Descriptor_:       d,
 		Bytes:             uint64(max(0, l.bytes)),
 		RequestsPerSecond: l.rate,

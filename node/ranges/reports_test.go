@@ -9,8 +9,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -20,18 +20,18 @@ type subscriber struct {
 	index    base.KeyspaceID
 	version  uint64
 	inc      uint64
-	known    map[uint64]*rangepb.RangeReport
+	known    map[uint64]*kvpb.RangeReport
 	received int // reports on ranges, in all responses
 }
 
 func (a *subscriber) update(r *Reports) {
 	for more := true; more; {
-		out := r.Report(&rangepb.ReportRequest{After: a.version, Incarnation: a.inc, KeyspaceId: uint64(a.index)})
+		out := r.Report(&kvpb.ReportRequest{After: a.version, Incarnation: a.inc, KeyspaceId: uint64(a.index)})
 		if a.version == 0 && !out.All {
 			panic("the response to a first request is not complete")
 		}
 		if out.All {
-			a.known = map[uint64]*rangepb.RangeReport{}
+			a.known = map[uint64]*kvpb.RangeReport{}
 		}
 		for _, x := range out.Ranges {
 			a.known[x.Descriptor_.RangeId] = x
@@ -194,7 +194,7 @@ func TestReportableChanges(t *testing.T) {
 	}
 	r.SetReplicaStates(7, []base.NodeID{3}, nil, "a merge")
 	a.update(r)
-	want := &rangepb.RangeReport{
+	want := &kvpb.RangeReport{
 		Descriptor_: &metapb.RangeDescriptor{RangeId: 7, KeyspaceId: uint64(base.FirstFreeID), Generation: 1},
 		Bytes:       100 << 20, RequestsPerSecond: 100, Behind: []uint64{3}, Busy: "a merge",
 	}
@@ -206,12 +206,12 @@ func TestReportableChanges(t *testing.T) {
 // The subscriber can tell a node that leads no range from one that it has not heard from.
 func TestReportWithoutRanges(t *testing.T) {
 	r := newReports()
-	first := r.Report(&rangepb.ReportRequest{KeyspaceId: uint64(base.KeyspaceMeta)})
+	first := r.Report(&kvpb.ReportRequest{KeyspaceId: uint64(base.KeyspaceMeta)})
 	if !first.All || first.Version == 0 {
 		t.Errorf("first response: got %v, want a complete one with a version", first)
 	}
 	r.OnReplicaChanged(stateChange(7, base.FirstFreeID, 1, raftgroup.Leader))
-	then := r.Report(&rangepb.ReportRequest{
+	then := r.Report(&kvpb.ReportRequest{
 		After:       first.Version,
 		Incarnation: first.Incarnation,
 		KeyspaceId:  uint64(base.KeyspaceMeta),

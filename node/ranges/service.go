@@ -8,9 +8,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
@@ -94,7 +94,7 @@ func (c *Controller) Align(_ context.Context, req *nodepb.AlignRequest) (*nodepb
 }
 
 // Assign implements nodepb.RangesServer.
-func (c *Controller) Assign(_ context.Context, req *nodepb.AssignRequest) (*rangepb.AssignResponse, error) {
+func (c *Controller) Assign(_ context.Context, req *nodepb.AssignRequest) (*kvpb.AssignResponse, error) {
 	id := base.RangeID(req.RangeId)
 	if err := c.router.CheckLeads(id); err != nil {
 		return nil, err
@@ -106,6 +106,6 @@ func (c *Controller) Assign(_ context.Context, req *nodepb.AssignRequest) (*rang
 }
 
 // Report implements nodepb.RangesServer.
-func (c *Controller) Report(_ context.Context, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
+func (c *Controller) Report(_ context.Context, req *kvpb.ReportRequest) (*kvpb.ReportResponse, error) {
 	return c.reports.Report(req), nil
 }

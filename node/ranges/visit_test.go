@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
@@ -131,7 +131,7 @@ func TestSysIsRepairedWhileOtherVisitsHang(t *testing.T) {
 
 	assign := func(id base.RangeID) {
 		t.Helper()
-		resp := w.controller.assign(id, &rangepb.Assignment{
+		resp := w.controller.assign(id, &kvpb.Assignment{
 			Scheduler:          1,
 			Seq:                1,
 			ExpectedGeneration: w.descriptor(id).Generation,

@@ -6,15 +6,13 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/router"
@@ -138,7 +136,7 @@ func (w *world) descriptor(id base.RangeID) *metapb.RangeDescriptor {
 // lagging returns the nodes whose replica of a range is reported as lagging.
 func (w *world) lagging(id base.RangeID) []uint64 {
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
-		for _, r := range w.controller.reports.Report(&rangepb.ReportRequest{KeyspaceId: uint64(index)}).Ranges {
+		for _, r := range w.controller.reports.Report(&kvpb.ReportRequest{KeyspaceId: uint64(index)}).Ranges {
 			if r.Descriptor_.RangeId == uint64(id) {
 				return r.Behind
 			}

@@ -16,9 +16,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	_ "github.com/cairndb/cairn/api/trustpb" // registers its descriptors, like the other services of api/rest.yaml
+	_ "github.com/cairndb/cairn/api/clusterpb" // registers its descriptors, like the other services of api/rest.yaml
 )
 
 var (
@@ -101,8 +100,8 @@ func describe() (doc object, routes []Route, err error) {
 
 // complete adds the route's role, its errors and the format of its stream to its description.
 func (r Route) complete(op object) {
-	for _, p := range proto.GetExtension(r.RPC.Options(), accesspb.E_Permission).([]accesspb.Permission) {
-		if p != accesspb.Permission_PERMISSION_JOINER {
+	for _, p := range proto.GetExtension(r.RPC.Options(), clusterpb.E_Permission).([]clusterpb.Permission) {
+		if p != clusterpb.Permission_PERMISSION_JOINER {
 			op["x-role"] = strings.ToLower(strings.TrimPrefix(p.String(), "PERMISSION_"))
 		}
 	}

@@ -20,7 +20,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 )
 
 func allRoutes(t *testing.T) []Route {
@@ -108,7 +107,7 @@ func TestDecode(t *testing.T) {
 			&clusterpb.ChangeNodeRequest{NodeId: 7, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true}},
 		{"GET", "events", "filter.kinds=KIND_CALLED&filter.kinds=KIND_DENIED&after[2]=5", "",
 			&clusterpb.ListEventsRequest{
-				Filter: &eventpb.Filter{Kinds: []eventpb.Kind{eventpb.Kind_KIND_CALLED, eventpb.Kind_KIND_DENIED}},
+				Filter: &clusterpb.Filter{Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_CALLED, clusterpb.Kind_KIND_DENIED}},
 				After:  map[uint64]uint64{2: 5},
 			}},
 		{"POST", "nodes/{node_id}/change", "", `{"dryrun":true}`, nil},

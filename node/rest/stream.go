@@ -10,15 +10,13 @@ import (
 	"slices"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/recoverypb"
 )
 
 // Content types of streams.
@@ -30,8 +28,8 @@ const (
 // downloads lists the streams that carry a file, with the field that holds its parts. All other streams become
 // server-sent events.
 var downloads = map[string]protoreflect.Name{
-	pb.Maintenance_Snapshot_FullMethodName:      "blob",
-	recoverypb.Recovery_Snapshot_FullMethodName: "chunk",
+	pb.Maintenance_Snapshot_FullMethodName:     "blob",
+	clusterpb.Recovery_Snapshot_FullMethodName: "chunk",
 }
 
 // stream answers with a server stream. It waits for the first message, so that a refusal gets its HTTP status.

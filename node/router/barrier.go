@@ -8,9 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -27,11 +26,11 @@ var errRefused = errors.New("barrier refused")
 func (r *Router) blockWrites(
 	ctx context.Context, ks base.KeyspaceID, a *multirange.ReadRequest,
 ) (*multirange.BarrierGrant, error) {
-	body, err := proto.Marshal(&rangepb.BlockWritesRequest{Id: encodeBarrier(a.ID), KeyspaceId: uint64(ks), Key: a.Key})
+	body, err := proto.Marshal(&kvpb.BlockWritesRequest{Id: encodeBarrier(a.ID), KeyspaceId: uint64(ks), Key: a.Key})
 	if err != nil {
 		return nil, err
 	}
-	granted, node := &rangepb.BlockWritesResponse{}, base.NodeID(0)
+	granted, node := &kvpb.BlockWritesResponse{}, base.NodeID(0)
 	var refused *base.Throttled
 	repeated := false
 	err = r.withRetries(ctx, ks, a.Key, func(to target) error {
@@ -39,7 +38,7 @@ func (r *Router) blockWrites(
 		if node = to.node; node != r.cfg.Node {
 			var unanswered bool
 			unanswered, err = r.stream(node).exchange(ctx, to.id,
-				rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)
+				kvpb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)
 			repeated = repeated || unanswered
 		} else {
 			var m proto.Message
@@ -47,7 +46,7 @@ func (r *Router) blockWrites(
 				r.store.BlockWrites(to.id, a.ID, ks, a.Key, until, done)
 			})
 			if err == nil {
-				granted = m.(*rangepb.BlockWritesResponse)
+				granted = m.(*kvpb.BlockWritesResponse)
 			}
 		}
 		if errors.As(err, &refused) {
@@ -82,11 +81,11 @@ func (r *Router) bumpBlocked(ctx context.Context, a *multirange.ReadRequest) err
 		_, err := r.store.Propose(ctx, raftgroup.Proposal{Range: id, Data: cmd, Barrier: &a.ID})
 		return err
 	}
-	body, err := proto.Marshal(&rangepb.UnblockWritesRequest{Id: encodeBarrier(a.ID), Command: cmd})
+	body, err := proto.Marshal(&kvpb.UnblockWritesRequest{Id: encodeBarrier(a.ID), Command: cmd})
 	if err != nil {
 		return err
 	}
-	return r.stream(a.Grant.Node).call(ctx, id, rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES,
+	return r.stream(a.Grant.Node).call(ctx, id, kvpb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES,
 		body, &kvpb.BumpRevisionResponse{})
 }
 
@@ -97,22 +96,22 @@ func (r *Router) unblockWrites(a *multirange.ReadRequest) {
 		r.store.UnblockWrites(id, a.ID)
 		return
 	}
-	if body, err := proto.Marshal(&rangepb.UnblockWritesRequest{Id: encodeBarrier(a.ID)}); err == nil {
-		r.stream(a.Grant.Node).post(id, rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES, body)
+	if body, err := proto.Marshal(&kvpb.UnblockWritesRequest{Id: encodeBarrier(a.ID)}); err == nil {
+		r.stream(a.Grant.Node).post(id, kvpb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES, body)
 	}
 }
 
-func encodeBarrier(id raftgroup.BarrierID) *rangepb.BarrierID {
-	return &rangepb.BarrierID{BeganMicros: id.Began, Seq: id.Seq, Try: id.Try}
+func encodeBarrier(id raftgroup.BarrierID) *kvpb.BarrierID {
+	return &kvpb.BarrierID{BeganMicros: id.Began, Seq: id.Seq, Try: id.Try}
 }
 
-func decodeBarrier(from base.NodeID, id *rangepb.BarrierID) raftgroup.BarrierID {
+func decodeBarrier(from base.NodeID, id *kvpb.BarrierID) raftgroup.BarrierID {
 	return raftgroup.BarrierID{Began: id.GetBeganMicros(), Node: from, Seq: id.GetSeq(), Try: id.GetTry()}
 }
 
 // blockWrites serves a request for a barrier.
-func (s *servedStream) blockWrites(id base.RangeID, until base.Instant, q *rangepb.Request, done store.Done) {
-	req := &rangepb.BlockWritesRequest{}
+func (s *servedStream) blockWrites(id base.RangeID, until base.Instant, q *kvpb.Request, done store.Done) {
+	req := &kvpb.BlockWritesRequest{}
 	if err := proto.Unmarshal(q.Body, req); err != nil {
 		done(nil, decodeError(err))
 		return
@@ -121,8 +120,8 @@ func (s *servedStream) blockWrites(id base.RangeID, until base.Instant, q *range
 }
 
 // unblockWrites removes a barrier of the other node. The request may contain a command, which must be a BumpRevision.
-func (s *servedStream) unblockWrites(id base.RangeID, until base.Instant, q *rangepb.Request, done store.Done) {
-	req, cmd := &rangepb.UnblockWritesRequest{}, &kvpb.Command{}
+func (s *servedStream) unblockWrites(id base.RangeID, until base.Instant, q *kvpb.Request, done store.Done) {
+	req, cmd := &kvpb.UnblockWritesRequest{}, &kvpb.Command{}
 	if err := proto.Unmarshal(q.Body, req); err != nil {
 		done(nil, decodeError(err))
 		return

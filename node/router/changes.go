@@ -11,8 +11,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/meta/watchhub"
@@ -28,12 +28,12 @@ import (
 // Changes returns a page of the changes in that part of the request's span which lies in one range. It reads from the
 // local replica, or else from another one. Unless the request permits pages that end within a revision, it joins the
 // pieces of a large revision, up to watchRevisionBytes.
-func (r *Router) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
+func (r *Router) Changes(ctx context.Context, req *kvpb.ChangesRequest) (*kvpb.ChangesResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(req.WaitMicros)*time.Microsecond+base.RequestTimeout)
 	defer cancel()
 	pageReq := proto.CloneOf(req)
 	pageReq.Cut = true
-	var whole *rangepb.ChangesResponse
+	var whole *kvpb.ChangesResponse
 	for size := 0; ; {
 		page, err := r.changesPage(ctx, pageReq)
 		if err != nil {
@@ -61,8 +61,8 @@ func (r *Router) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*ran
 
 // changesPage returns one page, which fits into one response.
 func (r *Router) changesPage(
-	ctx context.Context, req *rangepb.ChangesRequest,
-) (out *rangepb.ChangesResponse, err error) {
+	ctx context.Context, req *kvpb.ChangesRequest,
+) (out *kvpb.ChangesResponse, err error) {
 	err = r.withRetries(ctx, base.KeyspaceID(req.KeyspaceId), req.Start, func(to target) (err error) {
 		if r.readsLocally(to.id) {
 			out, err = r.changesHere(ctx, to.id, req)
@@ -74,8 +74,8 @@ func (r *Router) changesPage(
 		if err != nil {
 			return err
 		}
-		out = &rangepb.ChangesResponse{}
-		err = r.stream(node).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_CHANGES, body, out)
+		out = &kvpb.ChangesResponse{}
+		err = r.stream(node).call(ctx, to.id, kvpb.RequestKind_REQUEST_KIND_CHANGES, body, out)
 		if err != nil || out.Revision < req.From {
 			r.nextReplica.Add(1) // the replica may have been removed without knowing it
 		}
@@ -85,8 +85,8 @@ func (r *Router) changesPage(
 }
 
 func (r *Router) changesHere(
-	ctx context.Context, id base.RangeID, req *rangepb.ChangesRequest,
-) (*rangepb.ChangesResponse, error) {
+	ctx context.Context, id base.RangeID, req *kvpb.ChangesRequest,
+) (*kvpb.ChangesResponse, error) {
 	if req.WaitMicros > 0 {
 		_, err := r.store.Wait(ctx, func(_ base.Instant, done store.Done) {
 			r.store.AwaitChanges(id, req, r.pollUntil(req), done)
@@ -107,7 +107,7 @@ func (r *Router) changesHere(
 	return r.store.Changes(id, req)
 }
 
-func (r *Router) pollUntil(req *rangepb.ChangesRequest) base.Instant {
+func (r *Router) pollUntil(req *kvpb.ChangesRequest) base.Instant {
 	return r.store.Now().Add(min(time.Duration(req.WaitMicros)*time.Microsecond, watchhub.WatchPollTime))
 }
 
@@ -115,7 +115,7 @@ func (r *Router) pollUntil(req *rangepb.ChangesRequest) base.Instant {
 func (s *servedStream) serveChanges(
 	id base.RangeID, until base.Instant, timeout time.Duration, raw []byte, done func(proto.Message, error),
 ) {
-	req := &rangepb.ChangesRequest{}
+	req := &kvpb.ChangesRequest{}
 	if err := proto.Unmarshal(raw, req); err != nil {
 		done(nil, decodeError(err))
 		return

@@ -10,14 +10,12 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -25,8 +23,8 @@ import (
 
 // readChanges reads a page of changes through a node, and also returns its keys.
 func readChanges(
-	t *testing.T, c *routertest.Cluster, n *routertest.Node, req *rangepb.ChangesRequest,
-) (*rangepb.ChangesResponse, string) {
+	t *testing.T, c *routertest.Cluster, n *routertest.Node, req *kvpb.ChangesRequest,
+) (*kvpb.ChangesResponse, string) {
 	t.Helper()
 	resp, err := n.Changes(c.Context(), req)
 	must(t, err)
@@ -59,7 +57,7 @@ func TestChangesOfOneRange(t *testing.T) {
 			{"1", "", second + 1, "1a", "2", third + 1},
 			{"1", "", 1, "1a", "2", third + 1},
 		} {
-			resp, keys := readChanges(t, c, n, &rangepb.ChangesRequest{
+			resp, keys := readChanges(t, c, n, &kvpb.ChangesRequest{
 				KeyspaceId: uint64(sharded), Start: []byte(test.start), End: []byte(test.end), From: test.from})
 			if keys != test.keys || string(resp.End) != test.wantEnd || resp.Next != test.next {
 				t.Errorf("changes of [%q, %q) from %d through %s = %q up to %q, next %d; want %q up to %q, next %d",
@@ -89,14 +87,14 @@ func TestChangesOfDroppedKeyspace(t *testing.T) {
 		return routertest.Deliver
 	})
 	const dropped = sharded + 1
-	_, err := n.Changes(c.Context(), &rangepb.ChangesRequest{KeyspaceId: uint64(dropped), Start: []byte("a")})
+	_, err := n.Changes(c.Context(), &kvpb.ChangesRequest{KeyspaceId: uint64(dropped), Start: []byte("a")})
 	var gone *base.KeyspaceDropped
 	if !errors.As(err, &gone) || gone.Keyspace != dropped {
 		t.Errorf("changes of a dropped keyspace = %v, want a KeyspaceDropped", err)
 	}
 	ctx, cancel := context.WithTimeout(c.Context(), 3*base.RetryMax)
 	defer cancel()
-	_, err = n.Changes(ctx, &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte("a")})
+	_, err = n.Changes(ctx, &kvpb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte("a")})
 	var noRange *route.NoRange
 	if !errors.As(err, &noRange) {
 		t.Errorf("changes of a keyspace whose range is not published = %v, want a NoRange", err)
@@ -113,8 +111,8 @@ func TestChangesAreAwaited(t *testing.T) {
 	c.Shard(1)
 	revision := put(t, c, c.Nodes[1], sharded, "a", "x")
 	for id, n := range c.Nodes {
-		request := func(from, known int64, wait time.Duration) *rangepb.ChangesRequest {
-			return &rangepb.ChangesRequest{
+		request := func(from, known int64, wait time.Duration) *kvpb.ChangesRequest {
+			return &kvpb.ChangesRequest{
 				KeyspaceId: uint64(sharded),
 				From:       from,
 				Known:      known,
@@ -122,7 +120,7 @@ func TestChangesAreAwaited(t *testing.T) {
 			}
 		}
 		type result struct {
-			resp *rangepb.ChangesResponse
+			resp *kvpb.ChangesResponse
 			keys string
 		}
 		results := make(chan result, 1)
@@ -162,8 +160,8 @@ func TestChangesAfterSplit(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Shard(1)
 	first := put(t, c, c.Nodes[1], sharded, "a", "x")
-	request := func(start string) *rangepb.ChangesRequest {
-		return &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte(start), From: first}
+	request := func(start string) *kvpb.ChangesRequest {
+		return &kvpb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte(start), From: first}
 	}
 	if _, keys := readChanges(t, c, c.Nodes[2], request("")); keys != "a" {
 		t.Errorf("changes = %q, want %q", keys, "a")
@@ -193,7 +191,7 @@ func TestChangesOfAnotherReplica(t *testing.T) {
 	c.Disconnect(3)
 	c.Nodes[4].Learn(d)
 	for range 4 {
-		if _, keys := readChanges(t, c, c.Nodes[4], &rangepb.ChangesRequest{
+		if _, keys := readChanges(t, c, c.Nodes[4], &kvpb.ChangesRequest{
 			KeyspaceId: uint64(sharded),
 			From:       revision,
 		}); keys != "a" {
@@ -214,8 +212,8 @@ func TestChangesAreCompacted(t *testing.T) {
 		put(t, c, c.Nodes[1], base.KeyspaceDefault, "k", fmt.Sprint(i))
 	}
 	compact(t, c, base.KeyspaceDefault, 4)
-	request := func(from int64) *rangepb.ChangesRequest {
-		return &rangepb.ChangesRequest{KeyspaceId: uint64(base.KeyspaceDefault), From: from}
+	request := func(from int64) *kvpb.ChangesRequest {
+		return &kvpb.ChangesRequest{KeyspaceId: uint64(base.KeyspaceDefault), From: from}
 	}
 	for id, n := range c.Nodes {
 		if resp, keys := readChanges(t, c, n, request(3)); keys != "" || resp.Compacted != 4 {
@@ -238,7 +236,7 @@ func TestChangesOfLargeRevision(t *testing.T) {
 			DeleteRange: routertest.Encode(&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})},
 	})
 	must(t, err)
-	req := &rangepb.ChangesRequest{KeyspaceId: uint64(base.KeyspaceDefault), From: 14, PrevKv: true}
+	req := &kvpb.ChangesRequest{KeyspaceId: uint64(base.KeyspaceDefault), From: 14, PrevKv: true}
 	for id, n := range c.Nodes {
 		if resp, _ := readChanges(t, c, n, req); len(resp.Events) != 12 || resp.Next != 15 || resp.NextSub != 0 {
 			t.Errorf("%s: %d events, next %d.%d; want 12, 15.0", id, len(resp.Events), resp.Next, resp.NextSub)
@@ -273,7 +271,7 @@ func TestClose(t *testing.T) {
 	began := n.SinceCreation()
 	must(t, n.CloseRevisions(c.Context(), sharded, idle("0", "0a", "1", "2", "2")))
 	for i := range before {
-		resp, _ := readChanges(t, c, n, &rangepb.ChangesRequest{
+		resp, _ := readChanges(t, c, n, &kvpb.ChangesRequest{
 			KeyspaceId: uint64(sharded),
 			Start:      fmt.Append(nil, i),
 			From:       1,
@@ -356,7 +354,7 @@ func TestChangesAreSeenOnce(t *testing.T) {
 	next := map[string]int64{"": 1} // revisions, by the start of each range
 	for len(seen) < writes && ctx.Err() == nil {
 		for start, from := range next {
-			resp, err := c.Nodes[2].Changes(ctx, &rangepb.ChangesRequest{
+			resp, err := c.Nodes[2].Changes(ctx, &kvpb.ChangesRequest{
 				KeyspaceId: uint64(sharded),
 				Start:      []byte(start),
 				End:        []byte{},
@@ -388,7 +386,7 @@ func TestCancelledChangesFail(t *testing.T) {
 	revision := put(t, c, c.Nodes[1], sharded, "a", "x")
 	ctx, cancel := context.WithCancel(c.Context())
 	cancel()
-	req := &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), From: revision, WaitMicros: 1000, Known: revision - 1}
+	req := &kvpb.ChangesRequest{KeyspaceId: uint64(sharded), From: revision, WaitMicros: 1000, Known: revision - 1}
 	for range 100 { // which of the two events is seen first is random
 		if resp, err := c.Nodes[1].ChangesHere(ctx, routertest.ShardedRange, req); resp == nil && err == nil {
 			t.Fatal("got neither a response nor an error")

@@ -6,8 +6,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/router/routertest"
 )
 
@@ -18,7 +18,7 @@ func TestCompactCoversRangeThatSplitsMeanwhile(t *testing.T) {
 	var split atomic.Bool
 	c.Intercept(func(m routertest.Message) routertest.Fate {
 		for _, req := range m.Requests {
-			if req.Kind == rangepb.RequestKind_REQUEST_KIND_PROPOSE && !split.Swap(true) {
+			if req.Kind == kvpb.RequestKind_REQUEST_KIND_PROPOSE && !split.Swap(true) {
 				c.Split(sharded, "m", routertest.ShardedRange+1)
 			}
 		}

@@ -11,9 +11,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/router/routertest"
 )
@@ -24,12 +24,12 @@ type ranges struct {
 	node *routertest.Node
 }
 
-func (s ranges) Report(context.Context, *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
-	return &rangepb.ReportResponse{Version: uint64(s.node.ID)}, nil
+func (s ranges) Report(context.Context, *kvpb.ReportRequest) (*kvpb.ReportResponse, error) {
+	return &kvpb.ReportResponse{Version: uint64(s.node.ID)}, nil
 }
 
-func (s ranges) Assign(_ context.Context, req *nodepb.AssignRequest) (*rangepb.AssignResponse, error) {
-	return &rangepb.AssignResponse{}, s.node.CheckLeads(base.RangeID(req.RangeId))
+func (s ranges) Assign(_ context.Context, req *nodepb.AssignRequest) (*kvpb.AssignResponse, error) {
+	return &kvpb.AssignResponse{}, s.node.CheckLeads(base.RangeID(req.RangeId))
 }
 
 func newRangesCluster(t *testing.T, nodes int) *routertest.Cluster {
@@ -53,7 +53,7 @@ func TestConn(t *testing.T) {
 	c := newRangesCluster(t, 2)
 	for to := range c.Nodes {
 		client := nodepb.NewRangesClient(c.Nodes[1].Conn(to))
-		if resp, err := client.Report(c.Context(), &rangepb.ReportRequest{}); err != nil || resp.Version != uint64(to) {
+		if resp, err := client.Report(c.Context(), &kvpb.ReportRequest{}); err != nil || resp.Version != uint64(to) {
 			t.Errorf("report of %s = %v, %v; want version %d", to, resp, err, to)
 		}
 		if _, err := client.Align(c.Context(), &nodepb.AlignRequest{}); status.Code(err) != codes.Unimplemented {
@@ -62,7 +62,7 @@ func TestConn(t *testing.T) {
 	}
 	c.Disconnect(2)
 	var notLeader *base.NotLeader
-	_, err := nodepb.NewRangesClient(c.Nodes[1].Conn(2)).Report(c.Context(), &rangepb.ReportRequest{})
+	_, err := nodepb.NewRangesClient(c.Nodes[1].Conn(2)).Report(c.Context(), &kvpb.ReportRequest{})
 	if !errors.As(err, &notLeader) {
 		t.Errorf("call to an unreachable node = %v, want a NotLeader", err)
 	}
@@ -136,7 +136,7 @@ func TestCallFollowsLeaderChange(t *testing.T) {
 			handOver.Go(func() { leader.Store.HandOver(c.Context()) })
 			return routertest.Lose
 		})
-		_, err := nodepb.NewRangesClient(l.Conn).Report(ctx, &rangepb.ReportRequest{})
+		_, err := nodepb.NewRangesClient(l.Conn).Report(ctx, &kvpb.ReportRequest{})
 		return err
 	})
 	handOver.Wait()

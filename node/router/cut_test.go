@@ -9,14 +9,12 @@ import (
 	"sync/atomic"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/router/routertest"
 	"github.com/cairndb/cairn/transport"
 )
@@ -235,7 +233,7 @@ func TestDrainAnswersAcceptedWrites(t *testing.T) {
 	s, err := c.Nodes[3].OpenRequests(c.Context(), 1)
 	must(t, err)
 	write := func(id uint64) {
-		must(t, s.Send(routertest.Encode(&rangepb.RequestFrame{Requests: []*rangepb.Request{{
+		must(t, s.Send(routertest.Encode(&kvpb.RequestFrame{Requests: []*kvpb.Request{{
 			Id:            id,
 			RangeId:       uint64(routertest.ShardedRange),
 			Kind:          propose,
@@ -243,16 +241,16 @@ func TestDrainAnswersAcceptedWrites(t *testing.T) {
 			TimeoutMicros: 5e6,
 		}}})))
 	}
-	receive := func(s transport.Stream) *rangepb.ResponseFrame {
+	receive := func(s transport.Stream) *kvpb.ResponseFrame {
 		t.Helper()
 		raw, err := s.Recv()
 		must(t, err)
-		f := &rangepb.ResponseFrame{}
+		f := &kvpb.ResponseFrame{}
 		must(t, proto.Unmarshal(raw, f))
 		return f
 	}
 	write(1)
-	must(t, s.Send(routertest.Encode(&rangepb.RequestFrame{Requests: []*rangepb.Request{{Id: 2, Kind: ping}}})))
+	must(t, s.Send(routertest.Encode(&kvpb.RequestFrame{Requests: []*kvpb.Request{{Id: 2, Kind: ping}}})))
 	if f := receive(s); len(f.Responses) != 1 || f.Responses[0].Id != 2 {
 		t.Fatalf("response to a ping = %v, want one with ID 2", f) // so the write was accepted
 	}

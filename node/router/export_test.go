@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/multirange"
 )
 
@@ -18,7 +18,7 @@ const (
 
 // Call sends a single request to a node.
 func (r *Router) Call(
-	ctx context.Context, to base.NodeID, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
+	ctx context.Context, to base.NodeID, id base.RangeID, kind kvpb.RequestKind, body []byte, out proto.Message,
 ) error {
 	return r.stream(to).call(ctx, id, kind, body, out)
 }
@@ -30,7 +30,7 @@ func (r *Router) Pending(to base.NodeID) (requests, queuedBytes int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.pending {
-		if c.kind != rangepb.RequestKind_REQUEST_KIND_PING {
+		if c.kind != kvpb.RequestKind_REQUEST_KIND_PING {
 			requests++
 		}
 	}
@@ -45,8 +45,8 @@ func (r *Router) MarkSilent(node base.NodeID) {
 }
 
 func (r *Router) ChangesHere(
-	ctx context.Context, id base.RangeID, req *rangepb.ChangesRequest,
-) (*rangepb.ChangesResponse, error) {
+	ctx context.Context, id base.RangeID, req *kvpb.ChangesRequest,
+) (*kvpb.ChangesResponse, error) {
 	return r.changesHere(ctx, id, req)
 }
 

@@ -10,8 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -139,7 +139,7 @@ func (r *Router) accountFor(ctx context.Context, to target) *memory.Account {
 
 // readCharged sends a read to the other node, and charges the response to an account.
 func (s *requestStream) readCharged(
-	ctx context.Context, req *rangepb.Request, out proto.Message, account *memory.Account,
+	ctx context.Context, req *kvpb.Request, out proto.Message, account *memory.Account,
 ) error {
 	req.MaxResponseBytes = uint64(account.Allowance())
 	switch _, err := s.roundTrip(ctx, req, out); {

@@ -10,15 +10,13 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -239,15 +237,15 @@ func TestRemovedBarrierDelaysNoWrite(t *testing.T) {
 
 // Only a BumpRevision passes through a barrier, and only if it comes from the node that set the barrier.
 func TestOnlyOwnBumpPassesBarrier(t *testing.T) {
-	const unblock = rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES
+	const unblock = kvpb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES
 	c := routertest.New(t, 3, nil)
 	c.Shard(3)
 	ask := blockRequest(1, "0")
 	grant, err := c.Nodes[2].BlockWrites(c.Context(), sharded, ask)
 	must(t, err)
 	pass := func(from base.NodeID, command []byte) error {
-		id := &rangepb.BarrierID{BeganMicros: ask.ID.Began, Seq: ask.ID.Seq, Try: ask.ID.Try}
-		body := routertest.Encode(&rangepb.UnblockWritesRequest{Id: id, Command: command})
+		id := &kvpb.BarrierID{BeganMicros: ask.ID.Began, Seq: ask.ID.Seq, Try: ask.ID.Try}
+		body := routertest.Encode(&kvpb.UnblockWritesRequest{Id: id, Command: command})
 		return c.Nodes[from].Call(c.Context(), 1, routertest.ShardedRange, unblock, body, &kvpb.BumpRevisionResponse{})
 	}
 	for _, command := range [][]byte{routertest.Encode(routertest.Put("0/a", "x")), {0xff}} {
@@ -261,7 +259,7 @@ func TestOnlyOwnBumpPassesBarrier(t *testing.T) {
 		t.Errorf("bump of n3 at a barrier of n2 = %v, want a Throttled", err)
 	}
 	must(t, pass(2, routertest.Encode(bump.Command(1))))
-	for _, kind := range []rangepb.RequestKind{rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, unblock} {
+	for _, kind := range []kvpb.RequestKind{kvpb.RequestKind_REQUEST_KIND_BLOCK_WRITES, unblock} {
 		err := c.Nodes[2].Call(c.Context(), 1, routertest.ShardedRange, kind,
 			[]byte{0xff}, &kvpb.BumpRevisionResponse{})
 		if status.Code(err) != codes.InvalidArgument {
@@ -303,16 +301,16 @@ func TestSeveralRangesAreReadInSpiteOfFailures(t *testing.T) {
 func TestUnansweredBarrierIsNotUsed(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Shard(2)
-	var unanswered atomic.Pointer[rangepb.BarrierID]
+	var unanswered atomic.Pointer[kvpb.BarrierID]
 	c.Intercept(func(m routertest.Message) routertest.Fate {
 		for _, q := range m.Requests {
-			block, bump := &rangepb.BlockWritesRequest{}, &rangepb.UnblockWritesRequest{}
+			block, bump := &kvpb.BlockWritesRequest{}, &kvpb.UnblockWritesRequest{}
 			switch {
-			case q.Kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES && proto.Unmarshal(q.Body, block) == nil:
+			case q.Kind == kvpb.RequestKind_REQUEST_KIND_BLOCK_WRITES && proto.Unmarshal(q.Body, block) == nil:
 				if unanswered.CompareAndSwap(nil, block.Id) {
 					return routertest.Break
 				}
-			case q.Kind == rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES && proto.Unmarshal(q.Body, bump) == nil:
+			case q.Kind == kvpb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES && proto.Unmarshal(q.Body, bump) == nil:
 				if len(bump.Command) > 0 && proto.Equal(bump.Id, unanswered.Load()) {
 					t.Errorf("a bump uses barrier %v, for which a request was not answered", bump.Id)
 				}

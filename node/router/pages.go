@@ -10,8 +10,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/node/store"
@@ -110,7 +110,7 @@ func (p *onePage) readLocal(ctx context.Context, id base.RangeID) (bool, error) 
 }
 
 // requestFor returns the request for that part of the span which lies in the range.
-func (p *onePage) requestFor(desc *metapb.RangeDescriptor) (*rangepb.PageRequest, error) {
+func (p *onePage) requestFor(desc *metapb.RangeDescriptor) (*kvpb.PageRequest, error) {
 	part := proto.CloneOf(p.req)
 	p.out, p.nextRangeStart = &pb.RangeResponse{}, nil
 	if endsWithin(desc, part.RangeEnd) {
@@ -127,9 +127,9 @@ func endsWithin(desc *metapb.RangeDescriptor, end []byte) bool {
 	return len(desc.End) > 0 && len(end) > 0 && (multirange.IsToEnd(end) || bytes.Compare(desc.End, end) < 0)
 }
 
-func pageRequest(req *pb.RangeRequest, maxBytes uint64) (*rangepb.PageRequest, error) {
+func pageRequest(req *pb.RangeRequest, maxBytes uint64) (*kvpb.PageRequest, error) {
 	raw, err := proto.Marshal(req)
-	return &rangepb.PageRequest{Range: raw, MostBytes: maxBytes}, err
+	return &kvpb.PageRequest{Range: raw, MostBytes: maxBytes}, err
 }
 
 // next returns the start of the next page.

@@ -4,8 +4,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // pings detects peers that do not answer. Peers that share a range with this node are covered by store-level support;
@@ -50,7 +50,7 @@ func (r *Router) ping(node base.NodeID) {
 	}
 	r.pings.mu.Unlock()
 	if due {
-		r.stream(node).post(noRange, rangepb.RequestKind_REQUEST_KIND_PING, nil)
+		r.stream(node).post(noRange, kvpb.RequestKind_REQUEST_KIND_PING, nil)
 	}
 }
 

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
@@ -31,8 +31,8 @@ type requestStream struct {
 	node   base.NodeID
 
 	mu      sync.Mutex
-	queue   []*rangepb.Request // not sent yet
-	bytes   int                // total size of the queued requests
+	queue   []*kvpb.Request // not sent yet
+	bytes   int             // total size of the queued requests
 	lastID  uint64
 	pending map[uint64]*call // queued, or sent and not answered
 	running bool
@@ -45,7 +45,7 @@ const noRange base.RangeID = 0
 // call is a request that waits for its response.
 type call struct {
 	id      uint64
-	kind    rangepb.RequestKind
+	kind    kvpb.RequestKind
 	rangeID base.RangeID
 	sent    bool // guarded by requestStream.mu
 	done    chan answer
@@ -54,7 +54,7 @@ type call struct {
 }
 
 type answer struct {
-	resp *rangepb.Response
+	resp *kvpb.Response
 	err  error
 }
 
@@ -71,17 +71,17 @@ func (r *Router) stream(to base.NodeID) *requestStream {
 }
 
 // repeatable reports whether a request may be sent again if its outcome is unknown.
-func repeatable(kind rangepb.RequestKind) bool {
-	return kind != rangepb.RequestKind_REQUEST_KIND_PROPOSE && kind != rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES
+func repeatable(kind kvpb.RequestKind) bool {
+	return kind != kvpb.RequestKind_REQUEST_KIND_PROPOSE && kind != kvpb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES
 }
 
 // silenceLimit returns how long a node may be silent while it serves a request. A large response delays the answers to
 // pings.
-func silenceLimit(kind rangepb.RequestKind) time.Duration {
+func silenceLimit(kind kvpb.RequestKind) time.Duration {
 	switch kind {
-	case rangepb.RequestKind_REQUEST_KIND_READ, rangepb.RequestKind_REQUEST_KIND_READ_TXN,
-		rangepb.RequestKind_REQUEST_KIND_PAGE,
-		rangepb.RequestKind_REQUEST_KIND_CHANGES:
+	case kvpb.RequestKind_REQUEST_KIND_READ, kvpb.RequestKind_REQUEST_KIND_READ_TXN,
+		kvpb.RequestKind_REQUEST_KIND_PAGE,
+		kvpb.RequestKind_REQUEST_KIND_CHANGES:
 		return largeAnswerTimeout
 	}
 	return pingTimeout
@@ -90,7 +90,7 @@ func silenceLimit(kind rangepb.RequestKind) time.Duration {
 // call sends a request, waits for the response and decodes it into out. If the node does not answer, and the request
 // certainly had no effect or may be repeated, call returns a *base.NotLeader, so that the caller tries another node.
 func (s *requestStream) call(
-	ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
+	ctx context.Context, id base.RangeID, kind kvpb.RequestKind, body []byte, out proto.Message,
 ) error {
 	_, err := s.exchange(ctx, id, kind, body, out)
 	return err
@@ -99,13 +99,13 @@ func (s *requestStream) call(
 // exchange is like call, and also reports whether the request was sent but not answered. The node may still serve it
 // then.
 func (s *requestStream) exchange(
-	ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
+	ctx context.Context, id base.RangeID, kind kvpb.RequestKind, body []byte, out proto.Message,
 ) (unanswered bool, err error) {
-	return s.roundTrip(ctx, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body}, out)
+	return s.roundTrip(ctx, &kvpb.Request{RangeId: uint64(id), Kind: kind, Body: body}, out)
 }
 
 func (s *requestStream) roundTrip(
-	ctx context.Context, req *rangepb.Request, out proto.Message,
+	ctx context.Context, req *kvpb.Request, out proto.Message,
 ) (unanswered bool, err error) {
 	_, span := tracing.Start(ctx, "router.forward")
 	span.SetPeer(s.node)
@@ -124,7 +124,7 @@ func (s *requestStream) roundTrip(
 }
 
 // start sends a request. After an error, nothing was sent.
-func (s *requestStream) start(req *rangepb.Request, timeout time.Duration) (*call, error) {
+func (s *requestStream) start(req *kvpb.Request, timeout time.Duration) (*call, error) {
 	id := base.RangeID(req.RangeId)
 	if s.node == s.router.cfg.Node {
 		return nil, &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
@@ -168,9 +168,9 @@ func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) 
 }
 
 // post sends a request without waiting for a response.
-func (s *requestStream) post(id base.RangeID, kind rangepb.RequestKind, body []byte) {
+func (s *requestStream) post(id base.RangeID, kind kvpb.RequestKind, body []byte) {
 	c := &call{rangeID: id, kind: kind, done: make(chan answer, 1)}
-	_ = s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body}) // the request may be lost anyway
+	_ = s.send(c, &kvpb.Request{RangeId: uint64(id), Kind: kind, Body: body}) // the request may be lost anyway
 }
 
 // await waits for the response, and pings the node meanwhile.
@@ -182,7 +182,7 @@ func (s *requestStream) await(ctx context.Context, c *call) answer {
 		if repeatable(c.kind) {
 			changed = s.router.routeChanged()
 		}
-		needsLeader := c.kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES
+		needsLeader := c.kind == kvpb.RequestKind_REQUEST_KIND_BLOCK_WRITES
 		err := s.router.checkReroute(s.node, c.rangeID, needsLeader, silenceLimit(c.kind))
 		if err != nil && s.withdraw(c) {
 			return answer{err: err}
@@ -229,7 +229,7 @@ func (s *requestStream) remove(c *call) {
 	if c.sent {
 		return
 	}
-	s.queue = slices.DeleteFunc(s.queue, func(q *rangepb.Request) bool {
+	s.queue = slices.DeleteFunc(s.queue, func(q *kvpb.Request) bool {
 		if q.Id == c.id {
 			s.bytes -= len(q.Body)
 		}
@@ -238,7 +238,7 @@ func (s *requestStream) remove(c *call) {
 }
 
 // send queues a request. If it returns an error, the request will not be sent.
-func (s *requestStream) send(c *call, req *rangepb.Request) error {
+func (s *requestStream) send(c *call, req *kvpb.Request) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.bytes > transport.FrameQueueBytes {
@@ -273,8 +273,8 @@ func (s *requestStream) run() {
 	}
 	ended, accepted := make(chan streamEnd, 1), make(chan struct{})
 	s.router.wg.Go(func() { ended <- s.receive(stream, sync.OnceFunc(func() { close(accepted) })) })
-	err = sendFrame(stream, &rangepb.RequestFrame{
-		Requests: []*rangepb.Request{{Kind: rangepb.RequestKind_REQUEST_KIND_PING}},
+	err = sendFrame(stream, &kvpb.RequestFrame{
+		Requests: []*kvpb.Request{{Kind: kvpb.RequestKind_REQUEST_KIND_PING}},
 	})
 	for ready := accepted; err == nil; ready = s.wake {
 		select {
@@ -297,7 +297,7 @@ func (s *requestStream) sendQueued(stream transport.Stream) error {
 		if len(batch) == 0 {
 			return nil
 		}
-		if err := sendFrame(stream, &rangepb.RequestFrame{Requests: batch}); err != nil {
+		if err := sendFrame(stream, &kvpb.RequestFrame{Requests: batch}); err != nil {
 			return err
 		}
 	}
@@ -320,7 +320,7 @@ func sendFrame(s transport.Stream, m proto.Message) error {
 }
 
 // take returns the requests of the next batch.
-func (s *requestStream) take() []*rangepb.Request {
+func (s *requestStream) take() []*kvpb.Request {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	n := frameLen(s.queue)
@@ -353,7 +353,7 @@ func (s *requestStream) receive(stream transport.Stream, accepted func()) stream
 		if err != nil {
 			return streamEnd{cause: err}
 		}
-		f := &rangepb.ResponseFrame{}
+		f := &kvpb.ResponseFrame{}
 		if err := proto.Unmarshal(raw, f); err != nil {
 			return streamEnd{cause: fmt.Errorf("cannot decode responses: %w", err)}
 		}

@@ -17,20 +17,20 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/router/routertest"
 	"github.com/cairndb/cairn/transport"
 )
 
 // has reports whether a message carries requests of a kind.
-func has(m routertest.Message, kind rangepb.RequestKind) bool {
-	return slices.ContainsFunc(m.Requests, func(q *rangepb.Request) bool { return q.Kind == kind })
+func has(m routertest.Message, kind kvpb.RequestKind) bool {
+	return slices.ContainsFunc(m.Requests, func(q *kvpb.Request) bool { return q.Kind == kind })
 }
 
 // loseRequests makes the network lose requests of a kind. The channel signals the first one.
-func loseRequests(c *routertest.Cluster, kind rangepb.RequestKind) (lost <-chan struct{}) {
+func loseRequests(c *routertest.Cluster, kind kvpb.RequestKind) (lost <-chan struct{}) {
 	signal := make(chan struct{}, 1)
 	c.Intercept(func(m routertest.Message) routertest.Fate {
 		if !has(m, kind) {
@@ -201,7 +201,7 @@ func TestQueueIsLimited(t *testing.T) {
 			close(sending)
 			<-release.opened
 		})
-		largest = max(largest, proto.Size(&rangepb.RequestFrame{Requests: m.Requests}))
+		largest = max(largest, proto.Size(&kvpb.RequestFrame{Requests: m.Requests}))
 		return routertest.Deliver
 	})
 	ctx, cancel := context.WithCancel(c.Context())
@@ -291,7 +291,7 @@ func TestSilentNodeErrorNamesRange(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Intercept(func(routertest.Message) routertest.Fate { return routertest.Lose })
 	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault,
-		rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, &metapb.RangeDescriptor{})
+		kvpb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, &metapb.RangeDescriptor{})
 	var notLeader *base.NotLeader
 	if !errors.As(err, &notLeader) || notLeader.Range != base.RangeDefault {
 		t.Errorf("Call() = %v, want a NotLeader for %s", err, base.RangeDefault)
@@ -361,9 +361,9 @@ func TestWrongResponsesAreIgnored(t *testing.T) {
 		if m.Responses == nil {
 			return routertest.Deliver
 		}
-		wrong := []*rangepb.Response{{}, {Id: 1}, {Id: 1 << 63}, {Id: ^uint64(0), Error: &rangepb.Error{Code: 99}}}
+		wrong := []*kvpb.Response{{}, {Id: 1}, {Id: 1 << 63}, {Id: ^uint64(0), Error: &kvpb.Error{Code: 99}}}
 		for _, r := range m.Responses.Responses {
-			wrong = append(wrong, &rangepb.Response{Id: r.Id + 1, Body: []byte{0xff}}, r, r)
+			wrong = append(wrong, &kvpb.Response{Id: r.Id + 1, Body: []byte{0xff}}, r, r)
 		}
 		m.Responses.Responses = wrong
 		return routertest.Deliver
@@ -392,7 +392,7 @@ func TestResponseToUnsentRequestIsIgnored(t *testing.T) {
 			close(answering)
 			<-answered.opened
 			// The early response comes first, so that it has been handled when the read is answered.
-			m.Responses.Responses = slices.Insert(m.Responses.Responses, 0, &rangepb.Response{
+			m.Responses.Responses = slices.Insert(m.Responses.Responses, 0, &kvpb.Response{
 				Id:   second + 1,
 				Body: []byte{0xff},
 			})

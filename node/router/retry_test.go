@@ -9,8 +9,8 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router/routertest"
 )
@@ -19,7 +19,7 @@ import (
 // can reach its leader.
 func addUninitialized(t *testing.T, c *routertest.Cluster, n *routertest.Node, id base.RangeID, leader base.NodeID) {
 	t.Helper()
-	frame := routertest.Encode(&rangepb.RaftFrame{Messages: []*rangepb.RaftMessage{{
+	frame := routertest.Encode(&kvpb.RaftFrame{Messages: []*kvpb.RaftMessage{{
 		RangeId: uint64(id), FromReplica: 8, ToReplica: 9, Raft: routertest.Encode(&raftpb.Message{
 			Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(8)), To: new(uint64(9)), Term: new(uint64(3)),
 		}),

@@ -8,16 +8,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
@@ -212,7 +210,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 			}
 			resp, err = r.store.Propose(ctx, raftgroup.Proposal{Range: to.id, Data: data})
 		} else if resp, err = newResponse(cmd); err == nil {
-			err = r.stream(to.node).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_PROPOSE, data, resp)
+			err = r.stream(to.node).call(ctx, to.id, kvpb.RequestKind_REQUEST_KIND_PROPOSE, data, resp)
 		}
 		if err == nil {
 			r.recordSuccess(q, to)
@@ -295,19 +293,19 @@ func (r *Router) readAt(ctx context.Context, to target, req, out proto.Message) 
 	if to.node == r.cfg.Node {
 		return r.readHere(ctx, to.id, req, out, account)
 	}
-	kind := rangepb.RequestKind_REQUEST_KIND_READ
+	kind := kvpb.RequestKind_REQUEST_KIND_READ
 	switch req.(type) {
 	case *pb.TxnRequest:
-		kind = rangepb.RequestKind_REQUEST_KIND_READ_TXN
-	case *rangepb.PageRequest:
-		kind = rangepb.RequestKind_REQUEST_KIND_PAGE
+		kind = kvpb.RequestKind_REQUEST_KIND_READ_TXN
+	case *kvpb.PageRequest:
+		kind = kvpb.RequestKind_REQUEST_KIND_PAGE
 	}
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return err
 	}
 	if account != nil {
-		remote := &rangepb.Request{RangeId: uint64(to.id), Kind: kind, Body: body}
+		remote := &kvpb.Request{RangeId: uint64(to.id), Kind: kind, Body: body}
 		return r.stream(to.node).readCharged(ctx, remote, out, account)
 	}
 	return r.stream(to.node).call(ctx, to.id, kind, body, out)

@@ -7,19 +7,18 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/router/routertest"
 )
 
 const (
-	propose = rangepb.RequestKind_REQUEST_KIND_PROPOSE
-	read    = rangepb.RequestKind_REQUEST_KIND_READ
-	page    = rangepb.RequestKind_REQUEST_KIND_PAGE
-	changes = rangepb.RequestKind_REQUEST_KIND_CHANGES
-	ping    = rangepb.RequestKind_REQUEST_KIND_PING
+	propose = kvpb.RequestKind_REQUEST_KIND_PROPOSE
+	read    = kvpb.RequestKind_REQUEST_KIND_READ
+	page    = kvpb.RequestKind_REQUEST_KIND_PAGE
+	changes = kvpb.RequestKind_REQUEST_KIND_CHANGES
+	ping    = kvpb.RequestKind_REQUEST_KIND_PING
 
 	sharded = routertest.Sharded
 )

@@ -11,8 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/route"
@@ -251,7 +251,7 @@ func (r *Router) askRoot(ctx context.Context) ([]*metapb.RangeDescriptor, error)
 		r.nextForRoot.Store(int64(at + 1))
 		root := &metapb.RangeDescriptor{}
 		err := r.stream(base.NodeID(n.NodeId)).call(ctx, base.RangeRoot,
-			rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, root)
+			kvpb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, root)
 		var moved *base.RangeMoved
 		switch {
 		case err == nil:
@@ -316,7 +316,7 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 			}
 			out = found.(*metapb.RangeDescriptor)
 		} else {
-			err := r.stream(to.node).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, out)
+			err := r.stream(to.node).call(ctx, to.id, kvpb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, out)
 			if err != nil {
 				return err
 			}

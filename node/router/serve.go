@@ -14,8 +14,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -31,7 +31,7 @@ type servedStream struct {
 	spans sync.Map // the tracing spans of unanswered requests, by request
 
 	mu        sync.Mutex
-	responses []*rangepb.Response
+	responses []*kvpb.Response
 	writes    int    // number of writes that were accepted and not answered yet
 	lastID    uint64 // ID of the last accepted request
 	closing   bool   // no further request is accepted
@@ -64,7 +64,7 @@ func (r *Router) ServeRequests(ctx context.Context, from base.NodeID, stream tra
 		responses, closing, err := s.take()
 		for len(responses) > 0 {
 			n := frameLen(responses)
-			if err := sendFrame(stream, &rangepb.ResponseFrame{Responses: responses[:n]}); err != nil {
+			if err := sendFrame(stream, &kvpb.ResponseFrame{Responses: responses[:n]}); err != nil {
 				return err
 			}
 			for _, resp := range responses[:n] {
@@ -90,12 +90,12 @@ func (r *Router) ServeRequests(ctx context.Context, from base.NodeID, stream tra
 }
 
 // take returns the responses to send, and the last frame if the stream is closing and all writes are answered.
-func (s *servedStream) take() (responses []*rangepb.Response, closing *rangepb.ResponseFrame, err error) {
+func (s *servedStream) take() (responses []*kvpb.Response, closing *kvpb.ResponseFrame, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	responses, s.responses = s.responses, nil
 	if s.closing && s.writes == 0 {
-		closing = &rangepb.ResponseFrame{Closing: true, LastId: s.lastID}
+		closing = &kvpb.ResponseFrame{Closing: true, LastId: s.lastID}
 	}
 	return responses, closing, s.recvErr
 }
@@ -104,7 +104,7 @@ func (s *servedStream) take() (responses []*rangepb.Response, closing *rangepb.R
 func (s *servedStream) receive(stream transport.Stream) {
 	for {
 		raw, err := stream.Recv()
-		f := &rangepb.RequestFrame{}
+		f := &kvpb.RequestFrame{}
 		if err == nil {
 			err = proto.Unmarshal(raw, f)
 		}
@@ -124,7 +124,7 @@ func (s *servedStream) receive(stream transport.Stream) {
 	}
 }
 
-func (s *servedStream) accept(q *rangepb.Request) bool {
+func (s *servedStream) accept(q *kvpb.Request) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closing {
@@ -173,7 +173,7 @@ func (r *Router) Drain(ctx context.Context) {
 }
 
 // serve starts to serve a request, and does not block.
-func (s *servedStream) serve(q *rangepb.Request) {
+func (s *servedStream) serve(q *kvpb.Request) {
 	if q.Traceparent != "" {
 		s.startSpan(q)
 	}
@@ -182,13 +182,13 @@ func (s *servedStream) serve(q *rangepb.Request) {
 	until := r.store.Now().Add(timeout)
 	done := func(m proto.Message, err error) { s.respond(q, m, err) }
 	switch {
-	case q.Kind == rangepb.RequestKind_REQUEST_KIND_PING:
+	case q.Kind == kvpb.RequestKind_REQUEST_KIND_PING:
 		done(&emptypb.Empty{}, nil)
 		return
-	case q.Kind == rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE:
+	case q.Kind == kvpb.RequestKind_REQUEST_KIND_TXN_ACTIVE:
 		done(r.serveTxnActive(q.Body))
 		return
-	case q.Kind == rangepb.RequestKind_REQUEST_KIND_DISK_SHORT:
+	case q.Kind == kvpb.RequestKind_REQUEST_KIND_DISK_SHORT:
 		done(r.shortages.serveReport(s.from, q.Body))
 		return
 	case !r.store.Has(id):
@@ -196,7 +196,7 @@ func (s *servedStream) serve(q *rangepb.Request) {
 		return
 	}
 	switch q.Kind {
-	case rangepb.RequestKind_REQUEST_KIND_PROPOSE:
+	case kvpb.RequestKind_REQUEST_KIND_PROPOSE:
 		if err := checkCommand(q.Body); err != nil {
 			done(nil, err)
 			return
@@ -207,19 +207,19 @@ func (s *servedStream) serve(q *rangepb.Request) {
 		}
 		// q.Body needs no clone, because decoding has copied it out of the frame.
 		r.store.Enqueue(raftgroup.Proposal{Range: id, Data: q.Body}, until, done)
-	case rangepb.RequestKind_REQUEST_KIND_READ:
+	case kvpb.RequestKind_REQUEST_KIND_READ:
 		s.read(id, timeout, q, &pb.RangeRequest{}, &pb.RangeResponse{})
-	case rangepb.RequestKind_REQUEST_KIND_READ_TXN:
+	case kvpb.RequestKind_REQUEST_KIND_READ_TXN:
 		s.read(id, timeout, q, &pb.TxnRequest{}, &pb.TxnResponse{})
-	case rangepb.RequestKind_REQUEST_KIND_PAGE:
-		s.read(id, timeout, q, &rangepb.PageRequest{}, &pb.RangeResponse{})
-	case rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR:
+	case kvpb.RequestKind_REQUEST_KIND_PAGE:
+		s.read(id, timeout, q, &kvpb.PageRequest{}, &pb.RangeResponse{})
+	case kvpb.RequestKind_REQUEST_KIND_DESCRIPTOR:
 		s.async(timeout, done, func(ctx context.Context) (proto.Message, error) { return r.descriptorHere(ctx, id) })
-	case rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES:
+	case kvpb.RequestKind_REQUEST_KIND_BLOCK_WRITES:
 		s.blockWrites(id, until, q, done)
-	case rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES:
+	case kvpb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES:
 		s.unblockWrites(id, until, q, done)
-	case rangepb.RequestKind_REQUEST_KIND_CHANGES:
+	case kvpb.RequestKind_REQUEST_KIND_CHANGES:
 		s.serveChanges(id, until, timeout, q.Body, done)
 	default:
 		done(nil, status.Error(codes.Unimplemented, "unknown kind of request"))
@@ -227,12 +227,12 @@ func (s *servedStream) serve(q *rangepb.Request) {
 }
 
 // respond queues a response. The queue has no limit of its own, because there is at most one response per request.
-func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
+func (s *servedStream) respond(q *kvpb.Request, m proto.Message, err error) {
 	if q.Traceparent != "" {
 		s.endSpan(q, err)
 	}
 	st, _ := s.router.store.State(base.RangeID(q.RangeId))
-	resp := &rangepb.Response{Id: q.Id, Term: st.Term}
+	resp := &kvpb.Response{Id: q.Id, Term: st.Term}
 	if err == nil {
 		resp.Body, err = proto.Marshal(m)
 	}
@@ -274,7 +274,7 @@ func (s *servedStream) async(
 }
 
 // read serves a linearizable read, in a goroutine, because it may wait for the read index and take long to evaluate.
-func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *rangepb.Request, req, out proto.Message) {
+func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *kvpb.Request, req, out proto.Message) {
 	done := func(m proto.Message, err error) { s.respond(q, m, err) }
 	if err := proto.Unmarshal(q.Body, req); err != nil {
 		done(nil, decodeError(err))

@@ -7,16 +7,14 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/router/routertest"
 	"github.com/cairndb/cairn/transport"
@@ -57,7 +55,7 @@ func TestInvalidCommandsAreNotProposed(t *testing.T) {
 
 func TestInvalidRequestsAreRefused(t *testing.T) {
 	c := routertest.New(t, 2, nil)
-	for _, kind := range []rangepb.RequestKind{read, rangepb.RequestKind_REQUEST_KIND_READ_TXN, page, changes} {
+	for _, kind := range []kvpb.RequestKind{read, kvpb.RequestKind_REQUEST_KIND_READ_TXN, page, changes} {
 		err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, kind, []byte{0xff}, &pb.RangeResponse{})
 		if status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s with an invalid body = %v, want InvalidArgument", kind, err)
@@ -79,7 +77,7 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 func FuzzRequests(f *testing.F) {
 	c := routertest.New(f, 2, nil)
 	id := uint64(base.RangeDefault)
-	f.Add(routertest.Encode(&rangepb.RequestFrame{Requests: []*rangepb.Request{
+	f.Add(routertest.Encode(&kvpb.RequestFrame{Requests: []*kvpb.Request{
 		{Id: 1, RangeId: id, Kind: propose, Body: routertest.Encode(routertest.Put("a", "1")), TimeoutMicros: 1000},
 		{Id: 1, RangeId: id, Kind: read, Body: routertest.Encode(&pb.RangeRequest{Key: []byte("a")})},
 		{
@@ -143,13 +141,13 @@ func (a *answering) Recv() ([]byte, error) {
 // contains its response.
 func FuzzResponses(f *testing.F) {
 	c := routertest.New(f, 2, nil)
-	f.Add(routertest.Encode(&rangepb.ResponseFrame{
-		Responses: []*rangepb.Response{{Id: 1, Body: routertest.Encode(&pb.PutResponse{})}},
+	f.Add(routertest.Encode(&kvpb.ResponseFrame{
+		Responses: []*kvpb.Response{{Id: 1, Body: routertest.Encode(&pb.PutResponse{})}},
 	}))
-	f.Add(routertest.Encode(&rangepb.ResponseFrame{
-		Responses: []*rangepb.Response{{Id: 1, Error: &rangepb.Error{Code: 99}}, {Id: 1}, {Id: 2}},
+	f.Add(routertest.Encode(&kvpb.ResponseFrame{
+		Responses: []*kvpb.Response{{Id: 1, Error: &kvpb.Error{Code: 99}}, {Id: 1}, {Id: 2}},
 	}))
-	f.Add(routertest.Encode(&rangepb.ResponseFrame{Closing: true}))
+	f.Add(routertest.Encode(&kvpb.ResponseFrame{Closing: true}))
 	f.Add([]byte{0xff})
 	f.Fuzz(func(t *testing.T, frame []byte) {
 		r := router.New(router.Config{Node: 2}, c.Nodes[2].Store,
@@ -162,7 +160,7 @@ func FuzzResponses(f *testing.F) {
 		if ctx.Err() != nil {
 			t.Error("the write did not end with its stream")
 		}
-		answers := &rangepb.ResponseFrame{}
+		answers := &kvpb.ResponseFrame{}
 		if proto.Unmarshal(frame, answers) == nil && len(answers.Responses) > 0 {
 			return
 		}

@@ -4,17 +4,15 @@ import (
 	"sync"
 	"sync/atomic"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -43,7 +41,7 @@ func (s *Shortages) Update(short bool) {
 	peers, now := r.store.Supports(), r.store.Now()
 	for _, peer := range peers {
 		if short || wasShort {
-			r.stream(peer.Node).post(noRange, rangepb.RequestKind_REQUEST_KIND_DISK_SHORT, body)
+			r.stream(peer.Node).post(noRange, kvpb.RequestKind_REQUEST_KIND_DISK_SHORT, body)
 		}
 	}
 	s.mu.Lock()

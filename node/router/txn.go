@@ -9,10 +9,9 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/txn"
@@ -220,7 +219,7 @@ func (r *Router) askTxnActive(id *kvpb.TxnID) (bool, error) {
 	ctx, cancel := context.WithTimeout(r.ctx, txn.AnswerTimeout+r.roundTripAllowance())
 	defer cancel()
 	active := &wrapperspb.BoolValue{}
-	err = r.stream(base.NodeID(id.Node)).call(ctx, noRange, rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE, body, active)
+	err = r.stream(base.NodeID(id.Node)).call(ctx, noRange, kvpb.RequestKind_REQUEST_KIND_TXN_ACTIVE, body, active)
 	return active.Value, err
 }
 

@@ -17,8 +17,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -86,7 +86,7 @@ func TestReadOfSeveralRangesOverSlowLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, keys := newSlowCluster(t, 2)
 		put(t, c, c.Nodes[1], sharded, keys[0], "x")
-		isRaise := func(q *rangepb.Request) bool { return q.Kind == rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES }
+		isRaise := func(q *kvpb.Request) bool { return q.Kind == kvpb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES }
 		c.Intercept(func(m routertest.Message) routertest.Fate {
 			if slices.ContainsFunc(m.Requests, isRaise) {
 				<-time.After(raftgroup.BarrierDuration + time.Millisecond)

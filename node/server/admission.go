@@ -6,11 +6,9 @@ import (
 	"strings"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
@@ -146,7 +144,7 @@ func rejectedWhenFenced(method string) bool {
 		return false
 	}
 	return isClientRequest(method) || strings.HasPrefix(method, "/"+clusterpb.Cluster_ServiceDesc.ServiceName+"/") ||
-		strings.HasPrefix(method, "/"+accesspb.Users_ServiceDesc.ServiceName+"/")
+		strings.HasPrefix(method, "/"+clusterpb.Users_ServiceDesc.ServiceName+"/")
 }
 
 // interceptUnary counts every unary call, and answers it.

@@ -11,7 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/auth"
@@ -94,7 +94,7 @@ func (s *authService) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest)
 
 // UserAdd adds a user. As in etcd, a hash that the client has computed is ignored.
 func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (*pb.AuthUserAddResponse, error) {
-	var password *accesspb.Password
+	var password *clusterpb.Password
 	if !req.Options.GetNoPassword() {
 		var err error
 		if password, err = s.services.Guard.NewPassword(ctx, req.Password); err != nil {
@@ -200,7 +200,7 @@ func (s *authService) RoleGrantPermission(
 	if p == nil || authpb.Permission_Type_name[int32(p.PermType)] == "" {
 		return nil, rpctypes.ErrGRPCPermissionNotGiven
 	}
-	g := &accesspb.Grant{
+	g := &clusterpb.Grant{
 		Key:      p.Key,
 		RangeEnd: p.RangeEnd,
 		Read:     p.PermType != authpb.Permission_WRITE,

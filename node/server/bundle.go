@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -33,7 +32,7 @@ func (s *clusterService) Bundle(
 	if req.NodeId != 0 && base.NodeID(req.NodeId) != s.services.Identity().NodeID {
 		return s.relayBundle(req, out)
 	}
-	events, _ := n.Events.Read(&eventpb.Filter{SinceUnixMicros: req.SinceUnixMicros}, 0 /* after */)
+	events, _ := n.Events.Read(&clusterpb.Filter{SinceUnixMicros: req.SinceUnixMicros}, 0 /* after */)
 	if err := addMessages(out, "events.jsonl", events...); err != nil {
 		return err
 	}

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/batchpb"
-	"github.com/cairndb/cairn/api/transportpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
@@ -30,7 +30,7 @@ func newCodec(clients *traffic) codec { return codec{encoding.GetCodecV2("proto"
 // as clients, or only carries a batch, whose requests are counted one by one.
 func isTransportMessage(v any) bool {
 	switch v.(type) {
-	case *transportpb.Frame, *transportpb.FramesDone, *transportpb.StreamMessage, *batchpb.CallsRequest:
+	case *nodepb.Frame, *nodepb.FramesDone, *nodepb.StreamMessage, *batchpb.CallsRequest:
 		return true
 	}
 	return false

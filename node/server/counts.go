@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/histogram"
 )
 
@@ -21,7 +21,7 @@ import (
 type callCounters struct {
 	once    sync.Once
 	methods map[string]*methodCounts // by full method name; read-only once set
-	record  func(*eventpb.Event)     // gets the events of slow calls
+	record  func(*clusterpb.Event)   // gets the events of slow calls
 }
 
 type methodCounts struct {

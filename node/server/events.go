@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
@@ -25,7 +24,7 @@ func (s *clusterService) ListEvents(
 		resp.Events, resp.Omitted = append(resp.Events, own.GetEvents()...), resp.Omitted+own.GetOmitted()
 		maps.Copy(resp.Next, own.GetNext())
 	}
-	slices.SortStableFunc(resp.Events, func(a, b *eventpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
+	slices.SortStableFunc(resp.Events, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
 	return keepLatest(resp, req.Limit), ctx.Err()
 }
 

@@ -13,20 +13,18 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/configsync"
@@ -343,8 +341,8 @@ func (n *fakeNode) Snapshot(_ context.Context, w io.Writer) error {
 	return n.err
 }
 func (n *fakeNode) SnapshotLocal(ctx context.Context, w io.Writer) error { return n.Snapshot(ctx, w) }
-func (n *fakeNode) Survey(context.Context) (*recoverypb.Survey, error) {
-	return &recoverypb.Survey{}, n.err
+func (n *fakeNode) Survey(context.Context) (*clusterpb.Survey, error) {
+	return &clusterpb.Survey{}, n.err
 }
 
 // Store

@@ -9,14 +9,12 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/lease"
 )
 
@@ -99,13 +97,13 @@ func (f *fakeLeases) AwaitEnd(ctx context.Context, _ base.KeyspaceID, id int64) 
 	}
 }
 
-func (f *fakeLeases) TimeToLive(_ context.Context, _ base.KeyspaceID, id int64) (*rangepb.QueryLeasesResponse, error) {
+func (f *fakeLeases) TimeToLive(_ context.Context, _ base.KeyspaceID, id int64) (*kvpb.QueryLeasesResponse, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.ttls[id] == 0 {
-		return &rangepb.QueryLeasesResponse{RemainingSeconds: -1, Revision: fakeRevision}, f.err
+		return &kvpb.QueryLeasesResponse{RemainingSeconds: -1, Revision: fakeRevision}, f.err
 	}
-	return &rangepb.QueryLeasesResponse{
+	return &kvpb.QueryLeasesResponse{
 		RemainingSeconds: f.ttls[id] - 1,
 		Lease:            &kvpb.LeaseRecord{Id: id, Ttl: f.ttls[id]},
 		Revision:         fakeRevision,

@@ -14,9 +14,9 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/cairndb/cairn/api/electionpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/auth"
 )

@@ -6,18 +6,16 @@ import (
 	"slices"
 	"testing"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -67,7 +65,7 @@ func (o *opsNode) Descriptor(context.Context, base.KeyspaceID, []byte) (*metapb.
 func (o *opsNode) NodeStatus(context.Context, base.NodeID, bool) (*clusterpb.NodeStatusResponse, error) {
 	return &clusterpb.NodeStatusResponse{}, nil
 }
-func (o *opsNode) Report(context.Context, base.NodeID, *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
+func (o *opsNode) Report(context.Context, base.NodeID, *kvpb.ReportRequest) (*kvpb.ReportResponse, error) {
 	return nil, base.ErrStopped
 }
 func (o *opsNode) Explain(

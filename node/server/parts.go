@@ -6,17 +6,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/events"
@@ -72,7 +68,7 @@ type Leases interface {
 		ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k lease.KeepAliveResult) error,
 	) error
 	AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (lease.KeepAliveResult, error)
-	TimeToLive(ctx context.Context, ks base.KeyspaceID, id int64) (*rangepb.QueryLeasesResponse, error)
+	TimeToLive(ctx context.Context, ks base.KeyspaceID, id int64) (*kvpb.QueryLeasesResponse, error)
 	Keys(ctx context.Context, ks base.KeyspaceID, l *kvpb.LeaseRecord) ([][]byte, error)
 	List(ctx context.Context, ks base.KeyspaceID) (ids []int64, revision int64, err error)
 	WriteAttached(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error)
@@ -120,7 +116,7 @@ type Members interface {
 type Users interface {
 	Await(context.Context, *auth.Call) error
 	Realm(context.Context, base.KeyspaceID) (auth.Realm, error)
-	Realms(context.Context) ([]*accesspb.Realm, error)
+	Realms(context.Context) ([]*clusterpb.Realm, error)
 	Change(ctx context.Context, ks base.KeyspaceID, edit func(auth.Realm) error) error
 	DeleteDroppedRealms(context.Context) error
 }
@@ -142,7 +138,7 @@ type Maintenance interface {
 	) error
 	Snapshot(ctx context.Context, w io.Writer) error
 	SnapshotLocal(ctx context.Context, w io.Writer) error
-	Survey(ctx context.Context) (*recoverypb.Survey, error)
+	Survey(ctx context.Context) (*clusterpb.Survey, error)
 }
 
 // Store reports on this node's store.
@@ -156,7 +152,7 @@ type Store interface {
 
 // Shards reports on this node's copies of shards. shards.Shards implements it.
 type Shards interface {
-	SurveyCopies(context.Context, *recoverypb.Survey)
+	SurveyCopies(context.Context, *clusterpb.Survey)
 	Inspect(context.Context, *clusterpb.ListShardsRequest) ([]*clusterpb.AgentStatus, []*clusterpb.ShardStatus)
 	Copying() []*clusterpb.ShardCopying
 	RecentLoad(*clusterpb.LoadQuery) []*clusterpb.LoadBand

@@ -9,21 +9,21 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
 )
 
 // recoveryService reads the store of one node. It works without a quorum, and on a fenced node.
 type recoveryService struct {
-	recoverypb.UnimplementedRecoveryServer
+	clusterpb.UnimplementedRecoveryServer
 	services *services
 	streams  *sync.WaitGroup
 }
 
-// Survey implements recoverypb.RecoveryServer.
+// Survey implements clusterpb.RecoveryServer.
 func (s *recoveryService) Survey(
-	req *recoverypb.SurveyRequest, out grpc.ServerStreamingServer[recoverypb.SurveyResponse],
+	req *clusterpb.SurveyRequest, out grpc.ServerStreamingServer[clusterpb.SurveyResponse],
 ) error {
 	if req.Address != "" {
 		return s.relaySurvey(req.Address, out)
@@ -34,7 +34,7 @@ func (s *recoveryService) Survey(
 	}
 	s.services.node().Shards.SurveyCopies(out.Context(), survey)
 	for _, part := range maintenance.SplitSurvey(survey) {
-		if err := out.Send(&recoverypb.SurveyResponse{Part: part}); err != nil {
+		if err := out.Send(&clusterpb.SurveyResponse{Part: part}); err != nil {
 			return err
 		}
 	}
@@ -42,7 +42,7 @@ func (s *recoveryService) Survey(
 }
 
 // relaySurvey sends the survey of the member at an address.
-func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingServer[recoverypb.SurveyResponse]) error {
+func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingServer[clusterpb.SurveyResponse]) error {
 	if err := membership.CheckAddress(address); err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
@@ -51,9 +51,9 @@ func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingSe
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	in, err := recoverypb.NewRecoveryClient(conn).Survey(out.Context(), &recoverypb.SurveyRequest{})
+	in, err := clusterpb.NewRecoveryClient(conn).Survey(out.Context(), &clusterpb.SurveyRequest{})
 	for err == nil {
-		var resp *recoverypb.SurveyResponse
+		var resp *clusterpb.SurveyResponse
 		if resp, err = in.Recv(); err == nil {
 			err = out.Send(resp)
 		}
@@ -64,11 +64,11 @@ func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingSe
 	return err
 }
 
-// Snapshot implements recoverypb.RecoveryServer.
+// Snapshot implements clusterpb.RecoveryServer.
 func (s *recoveryService) Snapshot(
-	_ *recoverypb.SnapshotRequest, out grpc.ServerStreamingServer[recoverypb.SnapshotResponse],
+	_ *clusterpb.SnapshotRequest, out grpc.ServerStreamingServer[clusterpb.SnapshotResponse],
 ) error {
-	send := func(chunk []byte, _ int64) error { return out.Send(&recoverypb.SnapshotResponse{Chunk: chunk}) }
+	send := func(chunk []byte, _ int64) error { return out.Send(&clusterpb.SnapshotResponse{Chunk: chunk}) }
 	return streamSnapshot(out.Context(), s.streams, 0, /* size unknown */
 		s.services.node().Maintenance.SnapshotLocal, send)
 }

@@ -19,20 +19,17 @@ import (
 
 	"google.golang.org/grpc"
 	// Accept compressed requests, as etcd does. MaxRecvMsgSize limits the decompressed size.
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	_ "google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/internal/dial"
@@ -198,8 +195,8 @@ func (s *Server) register() {
 	lockpb.RegisterLockServer(s, &lockService{queueService: queues})
 	electionpb.RegisterElectionServer(s, &electionService{queueService: queues})
 	clusterpb.RegisterClusterServer(s, &clusterService{services: s.services})
-	accesspb.RegisterUsersServer(s, &usersService{services: s.services})
-	recoverypb.RegisterRecoveryServer(s, &recoveryService{services: s.services, streams: &s.streams})
+	clusterpb.RegisterUsersServer(s, &usersService{services: s.services})
+	clusterpb.RegisterRecoveryServer(s, &recoveryService{services: s.services, streams: &s.streams})
 	healthpb.RegisterHealthServer(s, s.health)
 	reflection.Register(s)
 }

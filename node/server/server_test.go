@@ -7,17 +7,15 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
-	"github.com/cairndb/cairn/api/transportpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -140,15 +138,15 @@ func TestWaitForJoinIsLimited(t *testing.T) {
 // lateServices implements a unary and a streaming service between nodes.
 type lateServices struct {
 	nodepb.UnimplementedMembershipServer
-	transportpb.UnimplementedTransportServer
+	nodepb.UnimplementedTransportServer
 }
 
 func (lateServices) Heartbeat(context.Context, *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, error) {
 	return &metapb.HeartbeatResponse{}, nil
 }
 
-func (lateServices) Stream(s grpc.BidiStreamingServer[transportpb.StreamMessage, transportpb.StreamMessage]) error {
-	return s.Send(&transportpb.StreamMessage{})
+func (lateServices) Stream(s grpc.BidiStreamingServer[nodepb.StreamMessage, nodepb.StreamMessage]) error {
+	return s.Send(&nodepb.StreamMessage{})
 }
 
 // TestReservedServices: calls between nodes fail at once until the services are implemented and the node is a member.
@@ -156,14 +154,14 @@ func TestReservedServices(t *testing.T) {
 	n := newFakeNode()
 	n.notMember = func() error { return &membership.Joining{Reason: "it has just started"} }
 	s := newServer(t, n, Config{})
-	s.Reserve(&nodepb.Membership_ServiceDesc, &transportpb.Transport_ServiceDesc)
+	s.Reserve(&nodepb.Membership_ServiceDesc, &nodepb.Transport_ServiceDesc)
 	conn := connect(t, s, listen(t))
 	heartbeat := func() error {
 		_, err := nodepb.NewMembershipClient(conn).Heartbeat(t.Context(), &metapb.HeartbeatRequest{})
 		return err
 	}
 	stream := func() error {
-		st, err := transportpb.NewTransportClient(conn).Stream(t.Context())
+		st, err := nodepb.NewTransportClient(conn).Stream(t.Context())
 		if err == nil {
 			_, err = st.Recv()
 		}
@@ -179,7 +177,7 @@ func TestReservedServices(t *testing.T) {
 	}
 	check("not implemented yet", false)
 	nodepb.RegisterMembershipServer(s.LateRegistrar(), lateServices{})
-	transportpb.RegisterTransportServer(s.LateRegistrar(), lateServices{})
+	nodepb.RegisterTransportServer(s.LateRegistrar(), lateServices{})
 	check("no member yet", false)
 	s.Provide(n.parts())
 	check("member", true)

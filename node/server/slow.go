@@ -8,14 +8,14 @@ import (
 
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 )
 
 // slowCalls records the slow calls of one method as events, at most one per slowCallInterval. Each event states how
 // many slow calls were omitted before it.
 type slowCalls struct {
 	method string
-	record func(*eventpb.Event)
+	record func(*clusterpb.Event)
 
 	mu      sync.Mutex
 	next    time.Time
@@ -38,11 +38,11 @@ func (s *slowCalls) add(took time.Duration, err error) {
 		message += fmt.Sprintf(" (earlier slow ones not recorded: %d)", s.omitted)
 	}
 	s.next, s.omitted = time.Now().Add(slowCallInterval), 0
-	s.record(&eventpb.Event{Kind: eventpb.Kind_KIND_SLOW_REQUEST, Message: message})
+	s.record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_SLOW_REQUEST, Message: message})
 }
 
 // recordEvent records an event, if the node is a member of a cluster.
-func (c *services) recordEvent(e *eventpb.Event) {
+func (c *services) recordEvent(e *clusterpb.Event) {
 	if n := c.node(); n != nil {
 		n.Events.Record(e)
 	}

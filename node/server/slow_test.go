@@ -11,7 +11,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/histogram"
 )
@@ -24,7 +24,7 @@ func TestSlowCallsBecomeFewEvents(t *testing.T) {
 		for _, method := range []string{put, lock} {
 			c.methods[method] = &methodCounts{
 				took: &histogram.Histogram{},
-				slow: slowCalls{method: method, record: func(e *eventpb.Event) { got = append(got, e.Message) }},
+				slow: slowCalls{method: method, record: func(e *clusterpb.Event) { got = append(got, e.Message) }},
 			}
 		}
 		call := func(method string, took time.Duration, err error) {

@@ -10,14 +10,14 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/auth"
 )
 
 // usersService implements Cairn's Users service.
 type usersService struct {
-	accesspb.UnimplementedUsersServer
+	clusterpb.UnimplementedUsersServer
 	services *services
 }
 
@@ -32,10 +32,10 @@ func (s *usersService) realmOf(ctx context.Context, role, keyspace string) (base
 	return s.services.findKeyspace(ctx, keyspace)
 }
 
-// GrantRole implements accesspb.UsersServer.
+// GrantRole implements clusterpb.UsersServer.
 func (s *usersService) GrantRole(
-	ctx context.Context, req *accesspb.GrantRoleRequest,
-) (*accesspb.GrantRoleResponse, error) {
+	ctx context.Context, req *clusterpb.GrantRoleRequest,
+) (*clusterpb.GrantRoleResponse, error) {
 	ks, err := s.realmOf(ctx, req.Role, req.Keyspace)
 	if err != nil {
 		return nil, err
@@ -45,7 +45,7 @@ func (s *usersService) GrantRole(
 			return err
 		}
 		if req.Role == readWriteRole && r.AddRole(req.Role) == nil {
-			allKeys := &accesspb.Grant{Key: []byte{0}, RangeEnd: []byte{0}, Read: true, Write: true}
+			allKeys := &clusterpb.Grant{Key: []byte{0}, RangeEnd: []byte{0}, Read: true, Write: true}
 			if err := r.GrantKeys(req.Role, allKeys); err != nil {
 				return err
 			}
@@ -61,13 +61,13 @@ func (s *usersService) GrantRole(
 				"or grant viewer, operator or admin without a keyspace",
 		}
 	}
-	return &accesspb.GrantRoleResponse{}, err
+	return &clusterpb.GrantRoleResponse{}, err
 }
 
-// RevokeRole implements accesspb.UsersServer.
+// RevokeRole implements clusterpb.UsersServer.
 func (s *usersService) RevokeRole(
-	ctx context.Context, req *accesspb.RevokeRoleRequest,
-) (*accesspb.RevokeRoleResponse, error) {
+	ctx context.Context, req *clusterpb.RevokeRoleRequest,
+) (*clusterpb.RevokeRoleResponse, error) {
 	ks, err := s.realmOf(ctx, req.Role, req.Keyspace)
 	if err != nil {
 		return nil, err
@@ -85,18 +85,18 @@ func (s *usersService) RevokeRole(
 			Instead: "see cairn user ls",
 		}
 	}
-	return &accesspb.RevokeRoleResponse{}, err
+	return &clusterpb.RevokeRoleResponse{}, err
 }
 
-// RemoveUser implements accesspb.UsersServer. It deletes the user from every realm, starting with the cluster roles.
+// RemoveUser implements clusterpb.UsersServer. It deletes the user from every realm, starting with the cluster roles.
 func (s *usersService) RemoveUser(
-	ctx context.Context, req *accesspb.RemoveUserRequest,
-) (*accesspb.RemoveUserResponse, error) {
+	ctx context.Context, req *clusterpb.RemoveUserRequest,
+) (*clusterpb.RemoveUserResponse, error) {
 	realms, err := s.services.node().Users.Realms(ctx)
 	if err != nil {
 		return nil, err
 	}
-	resp := &accesspb.RemoveUserResponse{}
+	resp := &clusterpb.RemoveUserResponse{}
 	for _, r := range realms {
 		if _, err := (auth.Realm{Realm: r}).User(req.User); err != nil {
 			continue
@@ -110,10 +110,10 @@ func (s *usersService) RemoveUser(
 	return resp, nil
 }
 
-// ListUsers implements accesspb.UsersServer.
+// ListUsers implements clusterpb.UsersServer.
 func (s *usersService) ListUsers(
-	ctx context.Context, _ *accesspb.ListUsersRequest,
-) (*accesspb.ListUsersResponse, error) {
+	ctx context.Context, _ *clusterpb.ListUsersRequest,
+) (*clusterpb.ListUsersResponse, error) {
 	realms, err := s.services.node().Users.Realms(ctx)
 	if err != nil {
 		return nil, err
@@ -126,17 +126,17 @@ func (s *usersService) ListUsers(
 	for _, k := range keyspaces {
 		names[k.KeyspaceId] = k.Name
 	}
-	resp := &accesspb.ListUsersResponse{}
+	resp := &clusterpb.ListUsersResponse{}
 	for _, r := range realms {
 		keyspace, exists := names[r.KeyspaceId]
 		if !exists {
 			continue
 		}
 		if r.Limits != nil {
-			resp.Users = append(resp.Users, &accesspb.UserInfo{Keyspace: keyspace, Limits: r.Limits})
+			resp.Users = append(resp.Users, &clusterpb.UserInfo{Keyspace: keyspace, Limits: r.Limits})
 		}
 		for _, u := range r.Users {
-			resp.Users = append(resp.Users, &accesspb.UserInfo{
+			resp.Users = append(resp.Users, &clusterpb.UserInfo{
 				Name:        u.Name,
 				Keyspace:    keyspace,
 				Roles:       u.Roles,
@@ -148,10 +148,10 @@ func (s *usersService) ListUsers(
 	return resp, nil
 }
 
-// SetLimits implements accesspb.UsersServer.
+// SetLimits implements clusterpb.UsersServer.
 func (s *usersService) SetLimits(
-	ctx context.Context, req *accesspb.SetLimitsRequest,
-) (*accesspb.SetLimitsResponse, error) {
+	ctx context.Context, req *clusterpb.SetLimitsRequest,
+) (*clusterpb.SetLimitsResponse, error) {
 	ks, err := s.services.findKeyspace(ctx, req.Keyspace)
 	if err != nil {
 		return nil, err
@@ -172,13 +172,13 @@ func (s *usersService) SetLimits(
 		u.Limits = mergeLimits(u.Limits, req.Limits)
 		return nil
 	})
-	return &accesspb.SetLimitsResponse{}, err
+	return &clusterpb.SetLimitsResponse{}, err
 }
 
 // mergeLimits returns a copy of old, overridden by the fields that are set in update. It returns nil if all limits then
 // have their defaults.
-func mergeLimits(old, update *accesspb.Limits) *accesspb.Limits {
-	l := &accesspb.Limits{}
+func mergeLimits(old, update *clusterpb.Limits) *clusterpb.Limits {
+	l := &clusterpb.Limits{}
 	proto.Merge(l, old)
 	proto.Merge(l, update)
 	if l.GetRequestsPerSecond()|l.GetBytesPerSecond()|l.GetStreams()|l.GetWatches() == 0 {

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	"github.com/cairndb/cairn/api/agentpb"
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/dial"
@@ -109,7 +109,7 @@ func (a *agent) awaitLend(ctx context.Context) {
 func (a *agent) run(s *Shards) {
 	defer a.conn.Close()
 	silenceTimer := time.AfterFunc(lending.LoanTimeout, func() {
-		a.reportNotAttached(s, eventpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.LoanTimeout))
+		a.reportNotAttached(s, clusterpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.LoanTimeout))
 	})
 	for refusal := ""; s.ctx.Err() == nil; {
 		notBefore := time.After(base.RetryMax)
@@ -117,10 +117,10 @@ func (a *agent) run(s *Shards) {
 		silenceTimer.Stop()
 		if err == nil {
 			refusal = ""
-			a.reportNotAttached(s, eventpb.Kind_KIND_AGENT_DETACHED, a.serve(s, next))
+			a.reportNotAttached(s, clusterpb.Kind_KIND_AGENT_DETACHED, a.serve(s, next))
 		} else if err.Error() != refusal {
 			refusal = err.Error()
-			a.reportNotAttached(s, eventpb.Kind_KIND_REFUSED, err)
+			a.reportNotAttached(s, clusterpb.Kind_KIND_REFUSED, err)
 		}
 		select {
 		case <-notBefore:
@@ -170,8 +170,8 @@ func (a *agent) serve(s *Shards, current *session) error {
 	a.activateSession(s, current)
 	s.monitors[a.group].agentIsNew.Store(true)
 	s.cfg.Logger.Info("storage agent attached", "group", a.group.Name)
-	s.cfg.Events.Record(&eventpb.Event{
-		Kind:    eventpb.Kind_KIND_AGENT_ATTACHED,
+	s.cfg.Events.Record(&clusterpb.Event{
+		Kind:    clusterpb.Kind_KIND_AGENT_ATTACHED,
 		Group:   a.group.Name,
 		Message: a.group.Socket,
 	})
@@ -263,11 +263,11 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 }
 
 // reportNotAttached records why the agent is not attached.
-func (a *agent) reportNotAttached(s *Shards, kind eventpb.Kind, err error) {
+func (a *agent) reportNotAttached(s *Shards, kind clusterpb.Kind, err error) {
 	if s.ctx.Err() == nil {
 		s.cfg.Logger.Warn("storage agent is not attached",
 			"group", a.group.Name, "socket", a.group.Socket, "reason", reasonOf(err))
-		s.cfg.Events.Record(&eventpb.Event{
+		s.cfg.Events.Record(&clusterpb.Event{
 			Kind:    kind,
 			Group:   a.group.Name,
 			Message: a.group.Socket + ": " + reasonOf(err),

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/meta/backup"
@@ -116,7 +115,7 @@ func (s *Shards) backUpIfDue(ctx context.Context, c *localCopy, r *backupRunner)
 func (s *Shards) backUp(ctx context.Context, c *localCopy, r *backupRunner, job *backup.Job) {
 	record := func(format string, args ...any) {
 		message := fmt.Sprintf(format, args...)
-		s.recordEvent(c.shardName, &eventpb.Event{Kind: eventpb.Kind_KIND_BACKUP, Epoch: r.epoch, Message: message})
+		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_BACKUP, Epoch: r.epoch, Message: message})
 	}
 	s.observer.OnShardBackingUp(c.id, true)
 	defer s.observer.OnShardBackingUp(c.id, false)

@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/leadership"
@@ -205,7 +205,7 @@ func (s *Shards) drop(ctx context.Context, c *localCopy, reason string) error {
 			return err
 		}
 		if reason != "" {
-			s.recordEvent(c.shardName, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_DELETED, Message: reason})
+			s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_DELETED, Message: reason})
 		}
 	}
 	s.retire(c)

@@ -3,7 +3,7 @@ package shards
 import (
 	"fmt"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -14,14 +14,14 @@ import (
 )
 
 // recordEvent records an event about a copy. It also logs the event if it indicates a problem.
-func (s *Shards) recordEvent(n shardName, e *eventpb.Event) {
+func (s *Shards) recordEvent(n shardName, e *clusterpb.Event) {
 	switch e.Kind {
-	case eventpb.Kind_KIND_LEADER_CHANGED, eventpb.Kind_KIND_COPY_DELETED:
-	case eventpb.Kind_KIND_SHARD_SPLIT, eventpb.Kind_KIND_SHARD_MERGED:
+	case clusterpb.Kind_KIND_LEADER_CHANGED, clusterpb.Kind_KIND_COPY_DELETED:
+	case clusterpb.Kind_KIND_SHARD_SPLIT, clusterpb.Kind_KIND_SHARD_MERGED:
 		s.cfg.Logger.Info("shard split or merged", "shard", n, "change", e.Message)
-	case eventpb.Kind_KIND_BACKUP:
+	case clusterpb.Kind_KIND_BACKUP:
 		s.cfg.Logger.Info("backup of a shard", "shard", n, "state", e.Message)
-	case eventpb.Kind_KIND_IN_SYNC_CHANGED:
+	case clusterpb.Kind_KIND_IN_SYNC_CHANGED:
 		s.cfg.Logger.Info("in-sync set changed", "shard", n, "reason", e.Message)
 	default:
 		s.cfg.Logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
@@ -58,15 +58,15 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = fmt.Sprintf("failover: the copy on %s has stopped leading; the events of that node have the reason",
 			base.NodeID(previous.NodeId))
 	}
-	s.recordEvent(c.shardName, &eventpb.Event{
-		Kind:       eventpb.Kind_KIND_LEADER_CHANGED,
+	s.recordEvent(c.shardName, &clusterpb.Event{
+		Kind:       clusterpb.Kind_KIND_LEADER_CHANGED,
 		Epoch:      l.Epoch,
 		PeerNodeId: previous.GetNodeId(),
 		Message:    cause,
 	})
 	if loss := leadership.PossibleLoss(before, l); loss != "" {
-		s.recordEvent(c.shardName, &eventpb.Event{
-			Kind:       eventpb.Kind_KIND_POSSIBLE_LOSS,
+		s.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:       clusterpb.Kind_KIND_POSSIBLE_LOSS,
 			Epoch:      l.Epoch,
 			PeerNodeId: previous.GetNodeId(),
 			Message:    loss,

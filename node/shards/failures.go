@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -60,7 +60,7 @@ func (s *Shards) onFailed(c *localCopy, reason string) {
 	c.failures.retryAt = time.Now().Add(min(base.RetryMin<<min(c.failures.count, 16), base.RetryMax))
 	c.mu.Unlock()
 	if !repeated {
-		s.recordEvent(c.shardName, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: reason})
+		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: reason})
 	}
 	c.onStorageEnded()
 	s.wake(c)
@@ -76,8 +76,8 @@ func (s *Shards) Refusal(id base.RangeID) string {
 	reason := c.failures.refusal(c.started)
 	c.mu.Unlock()
 	if reason != "" {
-		s.recordEvent(c.shardName, &eventpb.Event{
-			Kind:    eventpb.Kind_KIND_REFUSED,
+		s.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_REFUSED,
 			Message: "the storage refuses a new copy: " + reason,
 		})
 	}

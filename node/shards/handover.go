@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
@@ -149,8 +149,8 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, f leadership.Fa
 	}
 	if reason := reasonOf(err); ctx.Err() == nil && reason != c.handOver.refusal {
 		if c.handOver.refusal = reason; err != nil {
-			s.recordEvent(c.shardName, &eventpb.Event{
-				Kind:    eventpb.Kind_KIND_REFUSED,
+			s.recordEvent(c.shardName, &clusterpb.Event{
+				Kind:    clusterpb.Kind_KIND_REFUSED,
 				Message: "cannot hand over: " + reason,
 			})
 		}

@@ -7,11 +7,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cairndb/cairn/api/eventpb"
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 )
@@ -118,8 +118,8 @@ func (s *Shards) changeCopies(ctx context.Context, c *localCopy, f leadership.Fa
 
 func (s *Shards) recordSetChange(c *localCopy, step leadership.Step) {
 	if step.Reason != "" {
-		s.recordEvent(c.shardName, &eventpb.Event{
-			Kind:    eventpb.Kind_KIND_IN_SYNC_CHANGED,
+		s.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_IN_SYNC_CHANGED,
 			Epoch:   step.Epoch,
 			Message: step.Reason,
 		})

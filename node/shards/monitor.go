@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/scheduler"
@@ -181,8 +181,8 @@ func (m *monitor) reportUnclaimed() {
 	m.listedAll = err == nil
 	for i := range all {
 		if n := (shardName{m.group.Name, all[i].ID}); m.shards.owner(n) == nil && !all[i].Held.Missing {
-			m.shards.recordEvent(n, &eventpb.Event{
-				Kind:    eventpb.Kind_KIND_COPY_UNKNOWN,
+			m.shards.recordEvent(n, &clusterpb.Event{
+				Kind:    clusterpb.Kind_KIND_COPY_UNKNOWN,
 				Message: "the storage has a copy that this node never requested; it is kept",
 			})
 		}
@@ -266,8 +266,8 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) 
 		s.onFailed(c, st.Failure)
 	}
 	if st.SetAside != "" && st.SetAside != old.SetAside {
-		s.recordEvent(c.shardName, &eventpb.Event{
-			Kind:    eventpb.Kind_KIND_POSSIBLE_LOSS,
+		s.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_POSSIBLE_LOSS,
 			Message: "set aside: " + st.SetAside,
 		})
 	}

@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
@@ -277,7 +277,7 @@ func (s *Shards) callCut(ctx context.Context, c *localCopy, origin *metapb.Shard
 		}
 	})
 	if first {
-		s.recordEvent(c.shardName, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: err.Error()})
+		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: err.Error()})
 	}
 	return err
 }

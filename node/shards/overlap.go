@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/claims"
 	"github.com/cairndb/cairn/shard"
@@ -192,7 +192,7 @@ func (s *Shards) dropAncestor(ctx context.Context, c *localCopy, st *shard.Statu
 	if err := c.group.Storage.Drop(ctx, st.ID); err != nil {
 		return err
 	}
-	event := &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_DELETED, Message: step.Reason}
+	event := &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_DELETED, Message: step.Reason}
 	s.recordEvent(shardName{c.groupName, st.ID}, event)
 	return nil
 }

@@ -9,9 +9,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/claims"
@@ -24,7 +23,7 @@ import (
 
 // SurveyCopies adds the positions of this node's copies to a survey. It leaves out those of a storage that does not
 // answer.
-func (s *Shards) SurveyCopies(ctx context.Context, survey *recoverypb.Survey) {
+func (s *Shards) SurveyCopies(ctx context.Context, survey *clusterpb.Survey) {
 	held := map[*Group]map[shard.ID]shard.Held{}
 	for g, m := range s.monitors {
 		if all, err := m.read(ctx); err == nil {
@@ -44,7 +43,7 @@ func (s *Shards) SurveyCopies(ctx context.Context, survey *recoverypb.Survey) {
 			h = shard.Held{Whole: slices.Contains(l.Prepared, r.ReplicaId)}
 		}
 		if whole := h.Whole && !h.Missing; !whole || h.Position != (shard.Position{}) { // else it is still starting
-			r.Copy = &recoverypb.Copy{
+			r.Copy = &clusterpb.Copy{
 				Whole:    whole,
 				Position: positionOf(h.Position).Proto(),
 				Heard:    positionOf(h.Heard).Proto(),
@@ -109,8 +108,8 @@ func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
 	if err := s.release(c, true /* sync */); err != nil {
 		return err
 	}
-	s.recordEvent(c.shardName, &eventpb.Event{
-		Kind:    eventpb.Kind_KIND_COPY_UNKNOWN,
+	s.recordEvent(c.shardName, &clusterpb.Event{
+		Kind:    clusterpb.Kind_KIND_COPY_UNKNOWN,
 		Message: "the shard was recovered from another copy; this one is kept",
 	})
 	return nil

@@ -11,10 +11,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/reshard"
 	"github.com/cairndb/cairn/node/store"
@@ -147,7 +146,7 @@ func (s *Shards) runAttempt(ctx context.Context, a *attempt) {
 	if err != nil {
 		a.err = fmt.Errorf("cannot %s: %w", a.request, err)
 	}
-	event := &eventpb.Event{Epoch: a.epoch}
+	event := &clusterpb.Event{Epoch: a.epoch}
 	parts := a.snapshot().Cut.From
 	switch {
 	case errors.Is(err, errOutcomeUnknown), a.request.Automatic && errors.Is(err, reshard.ErrNoKey):
@@ -155,12 +154,12 @@ func (s *Shards) runAttempt(ctx context.Context, a *attempt) {
 		return
 	case err != nil:
 		a.update(func(st *clusterpb.Reshard) { st.State, st.Waiting, st.Refusal = reshard.Cancelled, "", err.Error() })
-		event.Kind, event.Message = eventpb.Kind_KIND_REFUSED, a.err.Error()
+		event.Kind, event.Message = clusterpb.Kind_KIND_REFUSED, a.err.Error()
 	default:
 		a.update(func(st *clusterpb.Reshard) { st.State, st.Waiting = reshard.Committed, "" })
-		event.Kind, event.Message = eventpb.Kind_KIND_SHARD_SPLIT, reshard.Describe(a.request.Sources[0], a.cut)
+		event.Kind, event.Message = clusterpb.Kind_KIND_SHARD_SPLIT, reshard.Describe(a.request.Sources[0], a.cut)
 		if parts = append(parts, a.cut.To...); a.request.IsMerge() {
-			event.Kind = eventpb.Kind_KIND_SHARD_MERGED
+			event.Kind = clusterpb.Kind_KIND_SHARD_MERGED
 		}
 	}
 	for _, p := range parts {

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/node/store"
@@ -267,7 +266,7 @@ func (v *service) attach() {
 	context.AfterFunc(session.ctx, v.detach)
 	v.session = session
 	v.lender.OnAttached()
-	v.record(eventpb.Kind_KIND_AGENT_ATTACHED, "the service has connected")
+	v.record(clusterpb.Kind_KIND_AGENT_ATTACHED, "the service has connected")
 	v.onAvailabilityChanged()
 }
 
@@ -283,14 +282,14 @@ func (v *service) detach() {
 		t.released <- cause
 	}
 	if v.session = nil; v.shards.ctx.Err() == nil {
-		v.record(eventpb.Kind_KIND_AGENT_DETACHED, cause.Error())
+		v.record(clusterpb.Kind_KIND_AGENT_DETACHED, cause.Error())
 		v.onAvailabilityChanged()
 	}
 }
 
-func (v *service) record(kind eventpb.Kind, message string) {
+func (v *service) record(kind clusterpb.Kind, message string) {
 	v.shards.cfg.Logger.Info("session of a service changed", "group", v.group.Name, "reason", message)
-	v.shards.cfg.Events.Record(&eventpb.Event{Kind: kind, Group: v.group.Name, Message: message})
+	v.shards.cfg.Events.Record(&clusterpb.Event{Kind: kind, Group: v.group.Name, Message: message})
 }
 
 // onAvailabilityChanged makes the copies report their obstacle, or its end, to the other nodes.

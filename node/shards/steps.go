@@ -9,10 +9,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/eventpb"
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/raftgroup"
@@ -124,8 +124,8 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 	}
 	if goal.Lost {
 		c.updateUnlessRestarted(c.core.OnRecreated)
-		s.recordEvent(c.shardName, &eventpb.Event{
-			Kind:    eventpb.Kind_KIND_COPY_LOST,
+		s.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_COPY_LOST,
 			Message: "the storage no longer has the data, and copies it again",
 		})
 	}

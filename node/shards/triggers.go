@@ -13,10 +13,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/reshard"
@@ -143,7 +143,7 @@ func (z *resizer) serving(id shard.ID) *ledShard {
 func (z *resizer) reportHot(l *ledShard) {
 	if l.core.Hot() && !l.reportedHot {
 		z.shards.recordEvent(l.copy.shardName,
-			&eventpb.Event{Kind: eventpb.Kind_KIND_HOT_SHARD, Message: l.core.Explain()})
+			&clusterpb.Event{Kind: clusterpb.Kind_KIND_HOT_SHARD, Message: l.core.Explain()})
 	}
 	l.reportedHot = l.core.Hot()
 }

@@ -2,15 +2,15 @@ package store
 
 import (
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
 // BlockWrites requests a write barrier, which holds back all writes to a range until the barrier is released or expires
 // (raftgroup/barrier.go). The request fails unless this node leads the range and the range contains the key. done gets
-// a *rangepb.BlockWritesResponse.
+// a *kvpb.BlockWritesResponse.
 func (s *Store) BlockWrites(
 	id base.RangeID, barrier raftgroup.BarrierID, ks base.KeyspaceID, key []byte, deadline base.Instant, done Done,
 ) {
@@ -83,9 +83,9 @@ func (w *worker) onBarrierReady(x *raftgroup.BarrierReady) {
 	case v.Intents != nil:
 		w.store.unblock(x.Range, x.ID, x.Waiter)
 		w.store.waiters.resolve(uint64(x.Waiter),
-			&rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Locked: true}, nil)
+			&kvpb.BlockWritesResponse{Descriptor_: v.Descriptor, Locked: true}, nil)
 	default:
 		w.store.waiters.resolve(uint64(x.Waiter),
-			&rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision)}, nil)
+			&kvpb.BlockWritesResponse{Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision)}, nil)
 	}
 }

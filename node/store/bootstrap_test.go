@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 )
 
@@ -25,7 +25,7 @@ func TestLateCreationDoesNotOverlapRightHalf(t *testing.T) {
 	first, right := FirstDescriptor(firstID, keyspace, 1), FirstDescriptor(rightID, keyspace, 1)
 	right.Start, right.Generation = []byte("m"), 2
 	stage := func(s *Store, ds ...*metapb.RangeDescriptor) error {
-		_, err := s.snapshots.stage(&rangepb.SnapshotOffer{Token: []byte("t"), RangeId: rightID, Range: ds[0]})
+		_, err := s.snapshots.stage(&kvpb.SnapshotOffer{Token: []byte("t"), RangeId: rightID, Range: ds[0]})
 		return err
 	}
 	for name, occupy := range map[string]func(*Store, ...*metapb.RangeDescriptor) error{

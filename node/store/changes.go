@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -21,7 +21,7 @@ import (
 // AwaitChanges does. Even a frozen or lagging replica may answer, because its history is complete up to its revision.
 // Like Read, Changes reads the engine without a lock, and retries after a compaction, a snapshot or a change of the
 // span.
-func (s *Store) Changes(id base.RangeID, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
+func (s *Store) Changes(id base.RangeID, req *kvpb.ChangesRequest) (*kvpb.ChangesResponse, error) {
 	for {
 		r, view, err := s.beginRead(id)
 		if err != nil {
@@ -34,12 +34,12 @@ func (s *Store) Changes(id base.RangeID, req *rangepb.ChangesRequest) (*rangepb.
 	}
 }
 
-func (s *Store) changesOf(r *replica, view *apply.View, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
+func (s *Store) changesOf(r *replica, view *apply.View, req *kvpb.ChangesRequest) (*kvpb.ChangesResponse, error) {
 	d := view.Descriptor
 	if !desc.Contains(d, base.KeyspaceID(req.KeyspaceId), req.Start) {
 		return nil, &base.RangeMoved{Range: base.RangeID(d.RangeId), Descriptors: []*metapb.RangeDescriptor{d}}
 	}
-	resp := &rangepb.ChangesResponse{
+	resp := &kvpb.ChangesResponse{
 		Start: req.Start, End: req.End, RangeId: d.RangeId, Generation: d.Generation,
 		Revision: int64(view.Counters.Revision), Compacted: int64(view.Counters.Compacted), Next: req.From,
 	}
@@ -76,12 +76,12 @@ func (s *Store) changesOf(r *replica, view *apply.View, req *rangepb.ChangesRequ
 type polls struct {
 	count   atomic.Int64 // number of requests, so that appliers can skip the lock while it is 0
 	mu      sync.Mutex
-	byRange map[base.RangeID]map[uint64]*rangepb.ChangesRequest // by waiter ID
+	byRange map[base.RangeID]map[uint64]*kvpb.ChangesRequest // by waiter ID
 }
 
 // pollIsReady reports whether a request can be answered now: the range has reached a revision or a compaction that the
 // request waits for, or no longer holds the whole requested span.
-func pollIsReady(v *apply.View, req *rangepb.ChangesRequest) bool {
+func pollIsReady(v *apply.View, req *kvpb.ChangesRequest) bool {
 	rev, d := int64(v.Counters.Revision), v.Descriptor
 	if !desc.Contains(d, base.KeyspaceID(req.KeyspaceId), req.Start) ||
 		len(d.End) > 0 && desc.EndAfter(req.End, d.End) {
@@ -94,7 +94,7 @@ func pollIsReady(v *apply.View, req *rangepb.ChangesRequest) bool {
 
 // AwaitChanges calls done when a request for changes can be answered by the local replica, or when the replica is
 // removed. It fails when the deadline passes.
-func (s *Store) AwaitChanges(id base.RangeID, req *rangepb.ChangesRequest, deadline base.Instant, done Done) {
+func (s *Store) AwaitChanges(id base.RangeID, req *kvpb.ChangesRequest, deadline base.Instant, done Done) {
 	seq := s.nextID.Add(1)
 	ended := func(m proto.Message, err error) {
 		s.polls.drop(id, seq)
@@ -108,14 +108,14 @@ func (s *Store) AwaitChanges(id base.RangeID, req *rangepb.ChangesRequest, deadl
 	s.polls.resolveReady(s, id) // the revision may have been reached before the request was registered
 }
 
-func (p *polls) add(id base.RangeID, seq uint64, req *rangepb.ChangesRequest) {
+func (p *polls) add(id base.RangeID, seq uint64, req *kvpb.ChangesRequest) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.byRange == nil {
-		p.byRange = map[base.RangeID]map[uint64]*rangepb.ChangesRequest{}
+		p.byRange = map[base.RangeID]map[uint64]*kvpb.ChangesRequest{}
 	}
 	if p.byRange[id] == nil {
-		p.byRange[id] = map[uint64]*rangepb.ChangesRequest{}
+		p.byRange[id] = map[uint64]*kvpb.ChangesRequest{}
 	}
 	p.byRange[id][seq] = req
 	p.count.Add(1)

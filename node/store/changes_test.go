@@ -9,16 +9,13 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
@@ -84,7 +81,7 @@ func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 		reads.Add(1)
 	}
 	pull := func(from int64, prev bool) {
-		resp, err := s.Changes(base.RangeDefault, &rangepb.ChangesRequest{
+		resp, err := s.Changes(base.RangeDefault, &kvpb.ChangesRequest{
 			KeyspaceId: uint64(base.KeyspaceDefault),
 			From:       from,
 			MostBytes:  20_000,
@@ -140,7 +137,7 @@ func TestAwaitChanges(t *testing.T) {
 	errPending := errors.New("pending")
 	await := func(id base.RangeID, from, known int64, deadline base.Instant) (result *error) {
 		result = new(errPending)
-		req := &rangepb.ChangesRequest{From: from, Known: known}
+		req := &kvpb.ChangesRequest{From: from, Known: known}
 		if v := n.store.View(id); v != nil { // a request for a part of the span would end at once
 			req.KeyspaceId, req.Start, req.End = v.Descriptor.KeyspaceId, v.Descriptor.Start, v.Descriptor.End
 		}

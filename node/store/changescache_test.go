@@ -7,8 +7,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 )
 
@@ -20,9 +19,9 @@ func TestChangesAreCached(t *testing.T) {
 		must(t, n.propose(leftRange, putCommand(t, fmt.Sprint("k", i%7))))
 	}
 	v := n.store.View(leftRange)
-	changes := func(from int64, start string) *rangepb.ChangesResponse {
+	changes := func(from int64, start string) *kvpb.ChangesResponse {
 		t.Helper()
-		resp, err := n.store.Changes(leftRange, &rangepb.ChangesRequest{
+		resp, err := n.store.Changes(leftRange, &kvpb.ChangesRequest{
 			KeyspaceId: uint64(splitSpace),
 			Start:      []byte(start),
 			From:       from,

@@ -6,8 +6,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 )
 
@@ -15,8 +15,8 @@ import (
 // rate limiter, which is called before each chunk is read. If req.Revision is 0, Checksum hashes nothing, and returns
 // only the range's descriptor and revisions.
 func (s *Store) Checksum(
-	id base.RangeID, req *rangepb.ChecksumRequest, pace func(bytes int) error,
-) (*rangepb.ChecksumResponse, error) {
+	id base.RangeID, req *kvpb.ChecksumRequest, pace func(bytes int) error,
+) (*kvpb.ChecksumResponse, error) {
 	snap := s.eng.NewSnapshot()
 	defer snap.Close()
 	if !s.Has(id) { // checked after the engine snapshot is taken, so that a concurrent removal is noticed
@@ -26,7 +26,7 @@ func (s *Store) Checksum(
 	if err != nil {
 		return nil, err
 	}
-	resp := &rangepb.ChecksumResponse{
+	resp := &kvpb.ChecksumResponse{
 		Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision), Compacted: int64(v.Counters.Compacted),
 	}
 	switch {
@@ -56,12 +56,12 @@ func (s *Store) Checksum(
 	resp.Hashed, resp.End, resp.State, resp.Sum = true, h.End, h.State, h.Sum
 	resp.Versions, resp.Bytes = uint64(h.Versions), uint64(h.Bytes)
 	if !h.End {
-		resp.Reached = &rangepb.VersionPosition{Key: h.Reached.Key, Revision: int64(h.Reached.Revision)}
+		resp.Reached = &kvpb.VersionPosition{Key: h.Reached.Key, Revision: int64(h.Reached.Revision)}
 	}
 	return resp, nil
 }
 
-func position(p *rangepb.VersionPosition) *apply.Position {
+func position(p *kvpb.VersionPosition) *apply.Position {
 	if p == nil {
 		return nil
 	}

@@ -7,9 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/watchhub"
@@ -105,7 +104,7 @@ func (c *eventChecker) OnEvents(ap watchhub.Applied) {
 // stored reads all changes of a range from a revision on, in pages.
 func (c *eventChecker) stored(id base.RangeID, from base.Revision, prev bool) (all []*watchhub.Event) {
 	d := c.store.View(id).Descriptor
-	req := &rangepb.ChangesRequest{
+	req := &kvpb.ChangesRequest{
 		KeyspaceId: d.KeyspaceId,
 		Start:      d.Start,
 		End:        d.End,
@@ -217,7 +216,7 @@ func TestChangesFromZeroReturnsRange(t *testing.T) {
 		},
 	}))
 	v := n.store.View(leftRange)
-	req := &rangepb.ChangesRequest{KeyspaceId: v.Descriptor.KeyspaceId, Start: []byte("a")}
+	req := &kvpb.ChangesRequest{KeyspaceId: v.Descriptor.KeyspaceId, Start: []byte("a")}
 	resp, err := n.store.Changes(leftRange, req)
 	must(t, err)
 	if resp.RangeId != uint64(leftRange) || resp.Next != int64(v.Counters.Revision)+1 || resp.Compacted > 0 ||

@@ -4,10 +4,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -27,15 +25,15 @@ func (p *Pin) Close() { p.snap.Close() }
 // Export reads a page of versions or leases of a range from the snapshot. It returns *base.RangeMoved if the range had
 // no local replica.
 func (p *Pin) Export(
-	id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
-) (*archivepb.ExportResponse, error) {
+	id base.RangeID, req *kvpb.ExportRequest, pace func(bytes int) error,
+) (*kvpb.ExportResponse, error) {
 	return export(p.snap, id, req, pace)
 }
 
 // Export is like Pin.Export, for the current state. To include everything committed so far, call ReadIndex first.
 func (s *Store) Export(
-	id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
-) (*archivepb.ExportResponse, error) {
+	id base.RangeID, req *kvpb.ExportRequest, pace func(bytes int) error,
+) (*kvpb.ExportResponse, error) {
 	if err := s.quarantine.check(id); err != nil {
 		return nil, err
 	}
@@ -61,13 +59,13 @@ func ExportLeases(r engine.Reader, id base.RangeID, from int64) (leases []*kvpb.
 // export reads a page of a range at the requested revision. If the revision is 0 or compacted, or the range has another
 // generation, the response has only the range's descriptor, revision and compaction mark.
 func export(
-	snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
-) (*archivepb.ExportResponse, error) {
+	snap engine.Snapshot, id base.RangeID, req *kvpb.ExportRequest, pace func(bytes int) error,
+) (*kvpb.ExportResponse, error) {
 	v, err := apply.ReadView(snap, id)
 	if err != nil {
 		return nil, err
 	}
-	resp := &archivepb.ExportResponse{
+	resp := &kvpb.ExportResponse{
 		Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision), Compacted: int64(v.Counters.Compacted),
 	}
 	switch {
@@ -99,7 +97,7 @@ func export(
 	}
 	resp.Exported, resp.Versions, resp.Count, resp.End = true, e.Payload, uint64(e.Count), e.End
 	if !e.End {
-		resp.Reached = &rangepb.VersionPosition{Key: e.Reached.Key, Revision: int64(e.Reached.Revision)}
+		resp.Reached = &kvpb.VersionPosition{Key: e.Reached.Key, Revision: int64(e.Reached.Revision)}
 	}
 	return resp, nil
 }

@@ -5,8 +5,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/archivepb"
-	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/apply"
@@ -30,7 +29,7 @@ func TestExportOmitsSpansOfLeases(t *testing.T) {
 	must(t, b.CommitNoSync())
 	snap := eng.NewSnapshot()
 	defer snap.Close()
-	resp, err := export(snap, 100, &archivepb.ExportRequest{Leases: true, Revision: 1, Generation: d.Generation}, nil)
+	resp, err := export(snap, 100, &kvpb.ExportRequest{Leases: true, Revision: 1, Generation: d.Generation}, nil)
 	must(t, err)
 	if len(resp.Leases) != 1 || !proto.Equal(resp.Leases[0], want) {
 		t.Errorf("got %v, want %v", resp.Leases, want)

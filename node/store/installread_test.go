@@ -8,9 +8,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 )
@@ -89,7 +88,7 @@ func TestReadDuringSnapshotInstall(t *testing.T) {
 func TestChangesDuringSnapshotInstall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := readDuringInstall(t, nil, func(s *Store) {
-			resp, err := s.Changes(leftRange, &rangepb.ChangesRequest{
+			resp, err := s.Changes(leftRange, &kvpb.ChangesRequest{
 				KeyspaceId: uint64(splitSpace),
 				From:       1,
 				MostBytes:  1000,

@@ -2,8 +2,8 @@ package store
 
 import (
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/raftgroup"
@@ -67,7 +67,7 @@ type EventObserver interface {
 
 // GossipObserver receives the gossip that peers send in support frames.
 type GossipObserver interface {
-	OnGossip(from base.NodeID, g *rangepb.Gossip) error
+	OnGossip(from base.NodeID, g *kvpb.Gossip) error
 }
 
 // HibernationObserver learns when a replica hibernates.

@@ -3,16 +3,14 @@ package store
 import (
 	"fmt"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
@@ -109,7 +107,7 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message, meter eval.Me
 		}
 		copyRangeResponse(out.(*pb.RangeResponse), resp)
 		return nil
-	case *rangepb.PageRequest:
+	case *kvpb.PageRequest:
 		page := &pb.RangeRequest{}
 		if err := proto.Unmarshal(req.Range, page); err != nil {
 			return status.Error(codes.InvalidArgument, "invalid page request: "+err.Error())

@@ -8,9 +8,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
@@ -31,7 +31,7 @@ const scanBytes = 4 << 20
 
 // Replicas calls visit with the state of every initialized replica in the store, in the order of range IDs.
 // createdMicros is when the cluster was created.
-func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*recoverypb.Replica) error) error {
+func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*clusterpb.Replica) error) error {
 	ids, err := localRanges(r)
 	if err != nil {
 		return err
@@ -57,8 +57,8 @@ func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*re
 }
 
 // describe returns the state of an initialized replica.
-func (s *logStore) describe(stored *raftgroup.StoredReplica, createdMicros int64) (*recoverypb.Replica, error) {
-	out := &recoverypb.Replica{
+func (s *logStore) describe(stored *raftgroup.StoredReplica, createdMicros int64) (*clusterpb.Replica, error) {
+	out := &clusterpb.Replica{
 		Descriptor_: stored.Descriptor, ReplicaId: uint64(stored.ReplicaID), AppliedIndex: stored.Applied,
 		LastIndex: stored.LastIndex, LastTerm: stored.Truncated.Term,
 	}
@@ -72,7 +72,7 @@ func (s *logStore) describe(stored *raftgroup.StoredReplica, createdMicros int64
 }
 
 // eachUnapplied calls visit for the entries of a replica's log that are not applied yet.
-func (s *logStore) eachUnapplied(replica *recoverypb.Replica, visit func(*raftpb.Entry)) error {
+func (s *logStore) eachUnapplied(replica *clusterpb.Replica, visit func(*raftpb.Entry)) error {
 	id := base.RangeID(replica.Descriptor_.RangeId)
 	for next := replica.AppliedIndex + 1; next <= replica.LastIndex; {
 		entries, err := s.readEntries(id, next, replica.LastIndex+1, scanBytes, 0 /* usedBytes */, nil)
@@ -89,7 +89,7 @@ func (s *logStore) eachUnapplied(replica *recoverypb.Replica, visit func(*raftpb
 
 // UnappliedCommands calls visit for the commands that a replica has in its log, but has not applied yet. After a loss
 // of power, that may include all writes of the last seconds.
-func UnappliedCommands(r engine.Reader, tails *Tails, replica *recoverypb.Replica, visit func(*kvpb.Command)) error {
+func UnappliedCommands(r engine.Reader, tails *Tails, replica *clusterpb.Replica, visit func(*kvpb.Command)) error {
 	return (&logStore{eng: r, tails: tails}).eachUnapplied(replica, func(e *raftpb.Entry) {
 		for _, cmd := range commandsOf(e) {
 			visit(cmd)
@@ -113,13 +113,13 @@ func commandsOf(e *raftpb.Entry) (all []*kvpb.Command) {
 // LastAppliedWrite returns when the replica's last applied command was proposed. Unlike Replica.LastWriteUnixMicros, it
 // ignores unapplied entries.
 func LastAppliedWrite(
-	r engine.Reader, tails *Tails, replica *recoverypb.Replica, createdMicros int64,
+	r engine.Reader, tails *Tails, replica *clusterpb.Replica, createdMicros int64,
 ) (unixMicros int64, err error) {
 	truncated, err := readTruncated(r, base.RangeID(replica.Descriptor_.RangeId))
 	if err != nil {
 		return 0, err
 	}
-	applied := &recoverypb.Replica{
+	applied := &clusterpb.Replica{
 		Descriptor_: replica.Descriptor_,
 		LastIndex:   min(replica.AppliedIndex, replica.LastIndex),
 	}
@@ -128,7 +128,7 @@ func LastAppliedWrite(
 }
 
 // describeTail sets the term of the last entry, and the time at which the newest command was proposed.
-func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, createdMicros int64) error {
+func (s *logStore) describeTail(out *clusterpb.Replica, truncated uint64, createdMicros int64) error {
 	for i := out.LastIndex; i > truncated && i+lastWriteEntries > out.LastIndex; i-- {
 		entries, err := s.readEntries(base.RangeID(out.Descriptor_.RangeId),
 			i, i+1, 1 /* maxBytes */, 0 /* usedBytes */, nil)
@@ -155,7 +155,7 @@ const recoveryTerms = 1000
 // step was done before. It applies the rest of the log, as a new leader would. Then it calls addWrites, if not nil,
 // which may add to the same batch. A dry run writes nothing.
 func Recover(
-	eng engine.Engine, tails *Tails, step *recoverypb.Step, addWrites func(engine.Batch) error, dryRun bool,
+	eng engine.Engine, tails *Tails, step *clusterpb.Step, addWrites func(engine.Batch) error, dryRun bool,
 ) (changed bool, err error) {
 	next := step.Descriptor_
 	logs := &logStore{eng: eng, tails: tails}
@@ -189,7 +189,7 @@ func Recover(
 // CheckStillLost checks a step that another node carries out. It returns *base.Refused if the local replica shows that
 // the range has had a quorum since the plan was made. The store must then not reject the lost nodes, which would make
 // them exit.
-func CheckStillLost(eng engine.Engine, tails *Tails, step *recoverypb.Step) error {
+func CheckStillLost(eng engine.Engine, tails *Tails, step *clusterpb.Step) error {
 	logs := &logStore{eng: eng, tails: tails}
 	stored, err := logs.Load(base.RangeID(step.Descriptor_.RangeId))
 	if err != nil || step.LastTerm == 0 {
@@ -208,7 +208,7 @@ func CheckStillLost(eng engine.Engine, tails *Tails, step *recoverypb.Step) erro
 	return nil
 }
 
-func outdatedPlan(step *recoverypb.Step) error {
+func outdatedPlan(step *clusterpb.Step) error {
 	return &base.Refused{
 		For:     base.RefusedChanged,
 		Reason:  base.RangeID(step.Descriptor_.RangeId).String() + " has changed since the plan was made",
@@ -218,7 +218,7 @@ func outdatedPlan(step *recoverypb.Step) error {
 
 // checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty
 // entry of a new leader, shows that the range got its quorum back: its other voters may serve it now.
-func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.StoredReplica, dryRun bool) error {
+func (s *logStore) checkUnchanged(step *clusterpb.Step, stored *raftgroup.StoredReplica, dryRun bool) error {
 	next := step.Descriptor_
 	changed := outdatedPlan(step)
 	if source := step.Source; source != nil {
@@ -259,7 +259,7 @@ func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.Store
 // the first entry that would change the old descriptor. So the earlier entries have the effects that clients may have
 // seen. Later descriptor changes, which the plan does not know, are rejected because their generation is outdated.
 func (s *logStore) recoverReplica(
-	eng engine.Engine, b engine.Batch, step *recoverypb.Step, stored *raftgroup.StoredReplica,
+	eng engine.Engine, b engine.Batch, step *clusterpb.Step, stored *raftgroup.StoredReplica,
 ) error {
 	next := step.Descriptor_
 	id := base.RangeID(next.RangeId)
@@ -320,7 +320,7 @@ func applyEntries(b engine.Batch, id base.RangeID, entries []*raftpb.Entry) (n i
 }
 
 // createEmpty creates a replica for a range that has no surviving one. It may replace an uninitialized replica.
-func createEmpty(b engine.Batch, step *recoverypb.Step) error {
+func createEmpty(b engine.Batch, step *clusterpb.Step) error {
 	next := step.Descriptor_
 	for _, s := range append(apply.Spans(next), keys.UnreplicatedSpan(base.RangeID(next.RangeId))) {
 		if err := b.DeleteRange(s.Start, s.End); err != nil {

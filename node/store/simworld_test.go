@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
@@ -375,7 +375,7 @@ func (n *simNode) sendSnapshot(m raftgroup.Message) error {
 	}
 	defer closeAll(files)
 	script := &scriptedStream{t: n.cluster.t}
-	script.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: offer}})
+	script.add(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Offer{Offer: offer}})
 	script.addFiles(files)
 	return to.store.HandleSnapshot(context.Background(), n.id, script)
 }
@@ -384,10 +384,10 @@ func (n *simNode) sendSnapshot(m raftgroup.Message) error {
 type scriptedStream struct {
 	t        testing.TB
 	incoming [][]byte
-	sent     []*rangepb.SnapshotMessage
+	sent     []*kvpb.SnapshotMessage
 }
 
-func (s *scriptedStream) add(m *rangepb.SnapshotMessage) {
+func (s *scriptedStream) add(m *kvpb.SnapshotMessage) {
 	raw, err := proto.Marshal(m)
 	must(s.t, err)
 	s.incoming = append(s.incoming, raw)
@@ -403,17 +403,17 @@ func (s *scriptedStream) addFiles(files []engine.File) {
 		}
 		for off := 0; off < len(data); {
 			part := data[off:min(len(data), off+1000)]
-			s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Chunk{Chunk: &rangepb.SnapshotChunk{
+			s.add(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Chunk{Chunk: &kvpb.SnapshotChunk{
 				File: uint64(i), Offset: uint64(off), Data: part, Checksum: xxhash.Sum64(part),
 			}}})
 			off += len(part)
 		}
 	}
-	s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}}})
+	s.add(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Done{Done: &kvpb.SnapshotDone{}}})
 }
 
 func (s *scriptedStream) Send(raw []byte) error {
-	m := &rangepb.SnapshotMessage{}
+	m := &kvpb.SnapshotMessage{}
 	must(s.t, proto.Unmarshal(raw, m))
 	s.sent = append(s.sent, m)
 	return nil

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -30,7 +30,7 @@ type staged struct {
 	dir      string
 	paths    []string
 	desc     *metapb.RangeDescriptor
-	offer    *rangepb.SnapshotOffer
+	offer    *kvpb.SnapshotOffer
 	file     uint64       // index of the file to which the next chunk belongs
 	offset   uint64       // offset of the next chunk in that file
 	busy     bool         // a stream is writing the snapshot, or the loop is installing it
@@ -49,7 +49,7 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 	}
 	m, err := s.checkOffer(from, offer)
 	if err != nil {
-		return sendMsg(bs, s.resumeMsg(&rangepb.SnapshotResume{Refused: err.Error()}))
+		return sendMsg(bs, s.resumeMsg(&kvpb.SnapshotResume{Refused: err.Error()}))
 	}
 	sn := s.snapshots
 	if !sn.receiveSlots.TryAcquire(1) {
@@ -61,7 +61,7 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 	st, err := sn.stage(offer)
 	var refused *refusedError
 	if errors.As(err, &refused) {
-		return sendMsg(bs, s.resumeMsg(&rangepb.SnapshotResume{Refused: refused.why}))
+		return sendMsg(bs, s.resumeMsg(&kvpb.SnapshotResume{Refused: refused.why}))
 	}
 	if err != nil {
 		return err
@@ -93,7 +93,7 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 }
 
 // checkOffer returns an error if the snapshot cannot be installed here, regardless of its files.
-func (s *Store) checkOffer(from base.NodeID, o *rangepb.SnapshotOffer) (raftgroup.Message, error) {
+func (s *Store) checkOffer(from base.NodeID, o *kvpb.SnapshotOffer) (raftgroup.Message, error) {
 	m := raftgroup.Message{
 		Range: base.RangeID(o.RangeId), FromNode: from, ToNode: s.node,
 		FromReplica: base.ReplicaID(o.FromReplica), ToReplica: base.ReplicaID(o.ToReplica), Raft: &raftpb.Message{},
@@ -136,14 +136,14 @@ func (s *Store) checkOffer(from base.NodeID, o *rangepb.SnapshotOffer) (raftgrou
 	if len(o.Files) == 0 || len(o.Files) > snapshotMaxFiles {
 		return m, fmt.Errorf("%d files, want 1 to %d", len(o.Files), snapshotMaxFiles)
 	}
-	if i := slices.IndexFunc(o.Files, func(f *rangepb.SnapshotFile) bool { return f.GetSize() == 0 }); i >= 0 {
+	if i := slices.IndexFunc(o.Files, func(f *kvpb.SnapshotFile) bool { return f.GetSize() == 0 }); i >= 0 {
 		return m, fmt.Errorf("file %d is empty", i)
 	}
 	return m, nil
 }
 
 // stage resumes a snapshot with the same token, or starts a new one and deletes older partial snapshots of the range.
-func (sn *snapshots) stage(o *rangepb.SnapshotOffer) (*staged, error) {
+func (sn *snapshots) stage(o *kvpb.SnapshotOffer) (*staged, error) {
 	token := string(o.Token)
 	sn.mu.Lock()
 	defer sn.mu.Unlock()
@@ -219,7 +219,7 @@ func (sn *snapshots) releaseSpans() {
 
 // receive writes chunks to the staged files until the sender is done.
 func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *staged) error {
-	resume := &rangepb.SnapshotResume{File: st.file, Offset: st.offset, Credits: snapshotCreditBytes}
+	resume := &kvpb.SnapshotResume{File: st.file, Offset: st.offset, Credits: snapshotCreditBytes}
 	if err := sendMsg(bs, sn.store.resumeMsg(resume)); err != nil {
 		return err
 	}
@@ -256,8 +256,8 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 		sn.updateStats(func(s *SnapshotStats) { s.BytesReceived += n })
 		st.file, st.offset = c.File, c.Offset+n
 		if unacked += n; unacked >= snapshotCreditBytes/2 {
-			ack := &rangepb.SnapshotMessage{
-				Body: &rangepb.SnapshotMessage_Ack{Ack: &rangepb.SnapshotAck{Credits: unacked}},
+			ack := &kvpb.SnapshotMessage{
+				Body: &kvpb.SnapshotMessage_Ack{Ack: &kvpb.SnapshotAck{Credits: unacked}},
 			}
 			if err := sendMsg(bs, ack); err != nil {
 				return err
@@ -270,7 +270,7 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 	}
 }
 
-func (st *staged) checkChunk(c *rangepb.SnapshotChunk) error {
+func (st *staged) checkChunk(c *kvpb.SnapshotChunk) error {
 	switch {
 	case c == nil:
 		return errors.New("unexpected message: want a chunk or the end of the stream")
@@ -379,13 +379,13 @@ func (sn *snapshots) removeDir(dir string) {
 }
 
 // resumeMsg builds the response to an offer, and adds the newest table format that this node reads.
-func (s *Store) resumeMsg(r *rangepb.SnapshotResume) *rangepb.SnapshotMessage {
+func (s *Store) resumeMsg(r *kvpb.SnapshotResume) *kvpb.SnapshotMessage {
 	r.TableFormat = uint32(s.eng.TableFormat())
-	return &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Resume{Resume: r}}
+	return &kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Resume{Resume: r}}
 }
 
 // doneMsg returns the last message that either side sends on a stream. refused is empty, unless the receiver rejects
 // the snapshot.
-func doneMsg(refused string) *rangepb.SnapshotMessage {
-	return &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{Error: refused}}}
+func doneMsg(refused string) *kvpb.SnapshotMessage {
+	return &kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Done{Done: &kvpb.SnapshotDone{Error: refused}}}
 }

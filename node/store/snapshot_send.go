@@ -13,8 +13,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -182,7 +182,7 @@ func (sn *snapshots) sendAs(
 // Raft message matches the exported state exactly.
 func (sn *snapshots) prepare(
 	m raftgroup.Message, token, dir string, format engine.TableFormat,
-) (*rangepb.SnapshotOffer, []engine.File, error) {
+) (*kvpb.SnapshotOffer, []engine.File, error) {
 	es := sn.store.eng.NewSnapshot()
 	defer es.Close()
 	view, err := apply.ReadView(es, m.Range)
@@ -205,7 +205,7 @@ func (sn *snapshots) prepare(
 	if err != nil {
 		return nil, nil, err
 	}
-	offer := &rangepb.SnapshotOffer{
+	offer := &kvpb.SnapshotOffer{
 		Token:       []byte(token),
 		RangeId:     uint64(m.Range),
 		FromReplica: uint64(m.FromReplica),
@@ -227,7 +227,7 @@ func (sn *snapshots) prepare(
 			closeAll(files)
 			return nil, nil, err
 		}
-		offer.Files = append(offer.Files, &rangepb.SnapshotFile{Size: size, Checksum: sum})
+		offer.Files = append(offer.Files, &kvpb.SnapshotFile{Size: size, Checksum: sum})
 	}
 	return offer, files, nil
 }
@@ -263,7 +263,7 @@ func (s *timedStream) Recv() ([]byte, error) {
 // stream sends the data that the receiver is missing over one stream. It returns errStalled if it waits too long for
 // the receiver.
 func (sn *snapshots) stream(
-	ctx context.Context, to base.NodeID, offer *rangepb.SnapshotOffer, files []engine.File, p *sendProgress,
+	ctx context.Context, to base.NodeID, offer *kvpb.SnapshotOffer, files []engine.File, p *sendProgress,
 ) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -284,11 +284,11 @@ func (sn *snapshots) transfer(
 	ctx context.Context,
 	bs *timedStream,
 	to base.NodeID,
-	offer *rangepb.SnapshotOffer,
+	offer *kvpb.SnapshotOffer,
 	files []engine.File,
 	p *sendProgress,
 ) error {
-	if err := sendMsg(bs, &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: offer}}); err != nil {
+	if err := sendMsg(bs, &kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Offer{Offer: offer}}); err != nil {
 		return err
 	}
 	first, err := recvMsg(bs)
@@ -345,7 +345,7 @@ func (sn *snapshots) transfer(
 type chunker struct {
 	snapshots *snapshots
 	stream    transport.Stream
-	offer     *rangepb.SnapshotOffer
+	offer     *kvpb.SnapshotOffer
 	files     []engine.File
 	file      uint64
 	offset    uint64
@@ -387,8 +387,8 @@ func (c *chunker) run(ctx context.Context) error {
 		if _, err := c.files[c.file].ReadAt(buf[:n], int64(c.offset)); err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
-		chunk := &rangepb.SnapshotChunk{File: c.file, Offset: c.offset, Data: buf[:n], Checksum: xxhash.Sum64(buf[:n])}
-		msg := &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Chunk{Chunk: chunk}}
+		chunk := &kvpb.SnapshotChunk{File: c.file, Offset: c.offset, Data: buf[:n], Checksum: xxhash.Sum64(buf[:n])}
+		msg := &kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Chunk{Chunk: chunk}}
 		if err := sendMsg(c.stream, msg); err != nil {
 			return err
 		}
@@ -418,7 +418,7 @@ func closeAll(files []engine.File) {
 	}
 }
 
-func sendMsg(bs transport.Stream, m *rangepb.SnapshotMessage) error {
+func sendMsg(bs transport.Stream, m *kvpb.SnapshotMessage) error {
 	raw, err := proto.Marshal(m)
 	if err != nil {
 		return err
@@ -426,11 +426,11 @@ func sendMsg(bs transport.Stream, m *rangepb.SnapshotMessage) error {
 	return bs.Send(raw)
 }
 
-func recvMsg(bs transport.Stream) (*rangepb.SnapshotMessage, error) {
+func recvMsg(bs transport.Stream) (*kvpb.SnapshotMessage, error) {
 	raw, err := bs.Recv()
 	if err != nil {
 		return nil, err
 	}
-	m := &rangepb.SnapshotMessage{}
+	m := &kvpb.SnapshotMessage{}
 	return m, proto.Unmarshal(raw, m)
 }

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/transport"
@@ -36,7 +36,7 @@ func TestSnapshotToDeadNodeFreesItsSlot(t *testing.T) {
 				net := &peerNet{b, transport.PeerStatus{Node: n.id, Up: x.diesAt > 0}}
 				l.store.transport = net
 				messages := 0
-				b.through = func(stream int, _ *rangepb.SnapshotMessage) error {
+				b.through = func(stream int, _ *kvpb.SnapshotMessage) error {
 					if messages++; messages < x.diesAt || x.sent && stream > 1 {
 						return nil
 					}
@@ -57,7 +57,7 @@ func TestSnapshotToDeadNodeFreesItsSlot(t *testing.T) {
 
 // The replica is removed while its snapshot waits for a slot.
 func TestSnapshotForRemovedReplicaIsNotExported(t *testing.T) {
-	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+	l, _, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 	v := *l.store.View(m.Range)
 	v.Descriptor = desc.Clone(v.Descriptor)
 	desc.ReplicaOn(v.Descriptor, m.ToNode).ReplicaId = v.Descriptor.NextReplicaId
@@ -94,7 +94,7 @@ func TestSnapshotToHungNodeFreesItsSlot(t *testing.T) {
 	for name, atFlush := range map[string]bool{"first write": false, "flush": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+				l, n, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 				disk := &hungDisk{n.store.eng, atFlush, make(chan struct{})}
 				defer close(disk.resume)
 				n.store.eng = disk
@@ -112,7 +112,7 @@ func TestSnapshotToHungNodeFreesItsSlot(t *testing.T) {
 // The time that a sender waits for its own rate limit is not a stall of the receiver.
 func TestSlowSnapshotIsNotCanceled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+		l, _, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 		l.store.exec = &goroutineExecutor{store: l.store}
 		l.store.LimitSnapshots(snapshotChunkBytes / 3600) // an hour for each chunk
 		l.store.snapshots.exportRate.SetLimit(rate.Inf)
@@ -126,7 +126,7 @@ func TestSlowSnapshotIsNotCanceled(t *testing.T) {
 // whole range.
 func TestFailingSnapshotsBackOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+		l, _, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 		m.ToReplica, m.Raft.To = 99, new(uint64(99)) // the receiver refuses it
 		for start := time.Now(); time.Since(start) < time.Minute && b.streams <= 15; {
 			if err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}); err == nil {

@@ -13,15 +13,13 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 	"golang.org/x/time/rate"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
@@ -33,7 +31,7 @@ type bulkNet struct {
 	t        *testing.T
 	from     base.NodeID
 	receiver *Store
-	through  func(stream int, m *rangepb.SnapshotMessage) error
+	through  func(stream int, m *kvpb.SnapshotMessage) error
 
 	mu                  sync.Mutex
 	streams             int
@@ -107,7 +105,7 @@ type senderStream struct {
 }
 
 func (s senderStream) Send(raw []byte) error {
-	m := &rangepb.SnapshotMessage{}
+	m := &kvpb.SnapshotMessage{}
 	must(s.net.t, proto.Unmarshal(raw, m))
 	if err := s.net.through(s.count, m); err != nil {
 		s.cancel(err)
@@ -128,7 +126,7 @@ type receiverStream struct {
 }
 
 func (r receiverStream) Send(raw []byte) error {
-	m := &rangepb.SnapshotMessage{}
+	m := &kvpb.SnapshotMessage{}
 	must(r.net.t, proto.Unmarshal(raw, m))
 	r.net.mu.Lock()
 	r.net.unacked -= m.GetAck().GetCredits()
@@ -141,7 +139,7 @@ func (r receiverStream) CloseSend() error      { return nil }
 // snapshotPair returns a leader with some megabytes of data, a follower to receive them, and the Raft message that
 // starts the snapshot.
 func snapshotPair(
-	t *testing.T, through func(int, *rangepb.SnapshotMessage) error,
+	t *testing.T, through func(int, *kvpb.SnapshotMessage) error,
 ) (*simNode, *simNode, raftgroup.Message, *bulkNet) {
 	c, cl := newHealthyCluster(t, mem)
 	const id = base.RangeDefault
@@ -180,12 +178,12 @@ func snapshotPair(
 func TestSnapshotStreamResumes(t *testing.T) {
 	chunks := 0
 	for name, x := range map[string]struct {
-		through func(stream int, m *rangepb.SnapshotMessage) error
+		through func(stream int, m *kvpb.SnapshotMessage) error
 		streams int
 		again   bool // one file is received twice
 	}{
-		"no failure": {through: func(int, *rangepb.SnapshotMessage) error { return nil }, streams: 1},
-		"two failures": {streams: 3, through: func(stream int, m *rangepb.SnapshotMessage) error {
+		"no failure": {through: func(int, *kvpb.SnapshotMessage) error { return nil }, streams: 1},
+		"two failures": {streams: 3, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if m.GetChunk() != nil {
 				if chunks++; stream == 1 && chunks == 5 || stream == 2 && chunks == 12 {
 					return errBroken
@@ -193,13 +191,13 @@ func TestSnapshotStreamResumes(t *testing.T) {
 			}
 			return nil
 		}},
-		"failure at the end": {streams: 2, through: func(stream int, m *rangepb.SnapshotMessage) error {
+		"failure at the end": {streams: 2, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if m.GetDone() != nil && stream == 1 {
 				return errBroken
 			}
 			return nil
 		}},
-		"damaged chunk": {streams: 2, through: func(stream int, m *rangepb.SnapshotMessage) error {
+		"damaged chunk": {streams: 2, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if m.GetChunk() != nil {
 				if chunks++; chunks == 7 {
 					m.GetChunk().Data[100] ^= 1
@@ -207,7 +205,7 @@ func TestSnapshotStreamResumes(t *testing.T) {
 			}
 			return nil
 		}},
-		"damaged file": {streams: 2, again: true, through: func(stream int, m *rangepb.SnapshotMessage) error {
+		"damaged file": {streams: 2, again: true, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if c := m.GetChunk(); c != nil && stream == 1 {
 				if chunks++; chunks == 3 {
 					c.Data[100] ^= 1
@@ -216,7 +214,7 @@ func TestSnapshotStreamResumes(t *testing.T) {
 			}
 			return nil
 		}},
-		"missing chunk": {streams: 2, through: func(stream int, m *rangepb.SnapshotMessage) error {
+		"missing chunk": {streams: 2, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if c := m.GetChunk(); c != nil && stream == 1 {
 				if chunks++; chunks == 3 {
 					c.Offset += uint64(len(c.Data))
@@ -325,7 +323,7 @@ func TestExportMemoryIsLimited(t *testing.T) {
 // The memtables are flushed before the loop installs a snapshot. Otherwise, the ingestion would block all commits of
 // the node meanwhile.
 func TestMemtablesAreFlushedBeforeSnapshot(t *testing.T) {
-	l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+	l, n, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 	count := &flushCounter{Engine: n.store.eng}
 	n.store.eng = count
 	must(t, l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}))
@@ -337,7 +335,7 @@ func TestMemtablesAreFlushedBeforeSnapshot(t *testing.T) {
 
 // A refused or canceled snapshot is not retried.
 func TestFailedSnapshotIsNotRetried(t *testing.T) {
-	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+	l, _, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 	m.ToReplica, m.Raft.To = 99, new(uint64(99))
 	err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{})
 	if refused := (*refusedError)(nil); !errors.As(err, &refused) || b.streams != 1 ||
@@ -345,7 +343,7 @@ func TestFailedSnapshotIsNotRetried(t *testing.T) {
 		t.Errorf("refused snapshot: got error %v after %d streams, want a refusal after 1", err, b.streams)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	b.through = func(int, *rangepb.SnapshotMessage) error { cancel(); return errBroken }
+	b.through = func(int, *kvpb.SnapshotMessage) error { cancel(); return errBroken }
 	if err := l.store.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil || b.streams != 2 {
 		t.Errorf("canceled snapshot: got error %v after %d streams, want one after 1 more", err, b.streams-1)
 	}
@@ -355,11 +353,11 @@ func TestFailedSnapshotIsNotRetried(t *testing.T) {
 	}
 }
 
-func goodOffer(t testing.TB, n *simNode) *rangepb.SnapshotOffer {
+func goodOffer(t testing.TB, n *simNode) *kvpb.SnapshotOffer {
 	d := n.store.View(base.RangeDefault).Descriptor
-	return &rangepb.SnapshotOffer{
+	return &kvpb.SnapshotOffer{
 		Token: []byte("1-4-1"), RangeId: uint64(base.RangeDefault), FromReplica: 2, ToReplica: uint64(n.id),
-		Range: proto.CloneOf(d), Files: []*rangepb.SnapshotFile{{Size: 10, Checksum: 1}},
+		Range: proto.CloneOf(d), Files: []*kvpb.SnapshotFile{{Size: 10, Checksum: 1}},
 		Raft: encode(t, &raftpb.Message{
 			Type: raftpb.MsgSnap.Enum(),
 			From: new(uint64(2)),
@@ -381,42 +379,42 @@ func TestInvalidSnapshotOfferIsRefused(t *testing.T) {
 	if _, err := n.store.checkOffer(2, goodOffer(t, n)); err != nil {
 		t.Fatal(err)
 	}
-	raft := func(o *rangepb.SnapshotOffer, f func(*raftpb.Message)) {
+	raft := func(o *kvpb.SnapshotOffer, f func(*raftpb.Message)) {
 		m := &raftpb.Message{}
 		must(t, proto.Unmarshal(o.Raft, m))
 		f(m)
 		o.Raft = encode(t, m)
 	}
-	for name, spoil := range map[string]func(*rangepb.SnapshotOffer){
-		"no raft message": func(o *rangepb.SnapshotOffer) { o.Raft = nil },
-		"garbage":         func(o *rangepb.SnapshotOffer) { o.Raft = []byte{0xff} },
-		"not a snapshot": func(o *rangepb.SnapshotOffer) {
+	for name, spoil := range map[string]func(*kvpb.SnapshotOffer){
+		"no raft message": func(o *kvpb.SnapshotOffer) { o.Raft = nil },
+		"garbage":         func(o *kvpb.SnapshotOffer) { o.Raft = []byte{0xff} },
+		"not a snapshot": func(o *kvpb.SnapshotOffer) {
 			raft(o, func(m *raftpb.Message) { m.Type = raftpb.MsgApp.Enum() })
 		},
-		"another sender": func(o *rangepb.SnapshotOffer) { o.FromReplica = 3 },
-		"index below the first": func(o *rangepb.SnapshotOffer) {
+		"another sender": func(o *kvpb.SnapshotOffer) { o.FromReplica = 3 },
+		"index below the first": func(o *kvpb.SnapshotOffer) {
 			raft(o, func(m *raftpb.Message) { m.Snapshot.Metadata.Index = new(uint64(3)) })
 		},
-		"no configuration": func(o *rangepb.SnapshotOffer) {
+		"no configuration": func(o *kvpb.SnapshotOffer) {
 			raft(o, func(m *raftpb.Message) { m.Snapshot.Metadata.ConfState = nil })
 		},
-		"another configuration": func(o *rangepb.SnapshotOffer) {
+		"another configuration": func(o *kvpb.SnapshotOffer) {
 			raft(o, func(m *raftpb.Message) { m.Snapshot.Metadata.ConfState.Voters = []uint64{1, 2} })
 		},
-		"no descriptor":    func(o *rangepb.SnapshotOffer) { o.Range = nil },
-		"an empty span":    func(o *rangepb.SnapshotOffer) { o.Range.Start, o.Range.End = []byte("b"), []byte("a") },
-		"another range":    func(o *rangepb.SnapshotOffer) { o.Range.RangeId = 9 },
-		"another keyspace": func(o *rangepb.SnapshotOffer) { o.Range.KeyspaceId = uint64(base.KeyspaceSys) },
-		"another node":     func(o *rangepb.SnapshotOffer) { o.Range.Replicas[0].NodeId = 44 },
-		"no token":         func(o *rangepb.SnapshotOffer) { o.Token = nil },
-		"path as token":    func(o *rangepb.SnapshotOffer) { o.Token = []byte("../x") },
-		"a long token":     func(o *rangepb.SnapshotOffer) { o.Token = bytes.Repeat([]byte("a"), 65) },
-		"no files":         func(o *rangepb.SnapshotOffer) { o.Files = nil },
-		"an empty file":    func(o *rangepb.SnapshotOffer) { o.Files = append(o.Files, &rangepb.SnapshotFile{}) },
-		"too many files": func(o *rangepb.SnapshotOffer) {
-			o.Files = make([]*rangepb.SnapshotFile, snapshotMaxFiles+1)
+		"no descriptor":    func(o *kvpb.SnapshotOffer) { o.Range = nil },
+		"an empty span":    func(o *kvpb.SnapshotOffer) { o.Range.Start, o.Range.End = []byte("b"), []byte("a") },
+		"another range":    func(o *kvpb.SnapshotOffer) { o.Range.RangeId = 9 },
+		"another keyspace": func(o *kvpb.SnapshotOffer) { o.Range.KeyspaceId = uint64(base.KeyspaceSys) },
+		"another node":     func(o *kvpb.SnapshotOffer) { o.Range.Replicas[0].NodeId = 44 },
+		"no token":         func(o *kvpb.SnapshotOffer) { o.Token = nil },
+		"path as token":    func(o *kvpb.SnapshotOffer) { o.Token = []byte("../x") },
+		"a long token":     func(o *kvpb.SnapshotOffer) { o.Token = bytes.Repeat([]byte("a"), 65) },
+		"no files":         func(o *kvpb.SnapshotOffer) { o.Files = nil },
+		"an empty file":    func(o *kvpb.SnapshotOffer) { o.Files = append(o.Files, &kvpb.SnapshotFile{}) },
+		"too many files": func(o *kvpb.SnapshotOffer) {
+			o.Files = make([]*kvpb.SnapshotFile, snapshotMaxFiles+1)
 			for i := range o.Files {
-				o.Files[i] = &rangepb.SnapshotFile{Size: 1}
+				o.Files[i] = &kvpb.SnapshotFile{Size: 1}
 			}
 		},
 	} {
@@ -424,7 +422,7 @@ func TestInvalidSnapshotOfferIsRefused(t *testing.T) {
 			o := goodOffer(t, n)
 			spoil(o)
 			s := &scriptedStream{t: t}
-			s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: o}})
+			s.add(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Offer{Offer: o}})
 			if err := n.store.HandleSnapshot(context.Background(), 2, s); err != nil {
 				t.Fatal(err)
 			}
@@ -439,19 +437,19 @@ func TestInvalidSnapshotOfferIsRefused(t *testing.T) {
 func FuzzSnapshotStream(f *testing.F) {
 	eng := newSimCluster(f, 1, mem)
 	n := eng.nodes[0]
-	f.Add(encode(f, goodOffer(f, n)), encode(f, &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Chunk{
-		Chunk: &rangepb.SnapshotChunk{Data: []byte("0123456789"), Checksum: xxhash.Sum64([]byte("0123456789"))},
+	f.Add(encode(f, goodOffer(f, n)), encode(f, &kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Chunk{
+		Chunk: &kvpb.SnapshotChunk{Data: []byte("0123456789"), Checksum: xxhash.Sum64([]byte("0123456789"))},
 	}}))
 	f.Add([]byte{}, []byte{0xff})
 	f.Fuzz(func(t *testing.T, rawOffer, raw []byte) {
-		o := &rangepb.SnapshotOffer{}
+		o := &kvpb.SnapshotOffer{}
 		if proto.Unmarshal(rawOffer, o) != nil {
 			return
 		}
 		s := &scriptedStream{t: t}
-		s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: o}})
+		s.add(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Offer{Offer: o}})
 		s.incoming = append(s.incoming, raw)
-		s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}}})
+		s.add(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Done{Done: &kvpb.SnapshotDone{}}})
 		before := n.store.SnapshotStats().Received
 		err := n.store.HandleSnapshot(context.Background(), 2, s)
 		whole := n.store.SnapshotStats().Received > before
@@ -469,7 +467,7 @@ func FuzzSnapshotStream(f *testing.F) {
 
 // The limiter of this test permits only its burst.
 func TestSnapshotRateIsLimited(t *testing.T) {
-	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+	l, _, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 	const burst = 2 << 20
 	l.store.snapshots.sendRate = rate.NewLimiter(0, burst)
 	dir := filepath.Join(l.eng.StagingDir(), "out-test")
@@ -489,7 +487,7 @@ func TestSnapshotRateIsLimited(t *testing.T) {
 func TestAbandonedSnapshotIsRemoved(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	chunks := 0
-	l, n, m, b := snapshotPair(t, func(_ int, m *rangepb.SnapshotMessage) error {
+	l, n, m, b := snapshotPair(t, func(_ int, m *kvpb.SnapshotMessage) error {
 		if m.GetChunk() != nil {
 			if chunks++; chunks == 5 {
 				cancel()
@@ -549,7 +547,7 @@ func TestSnapshotTableFormat(t *testing.T) {
 		sender, receiver, want engine.TableFormat
 		streams                int // for two snapshots
 	}{{7, 7, 7, 2}, {7, 6, 6, 3}, {6, 7, 6, 2}} {
-		l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+		l, n, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 		from := &formatEngine{Engine: l.store.eng, newest: x.sender}
 		to := &formatEngine{Engine: n.store.eng, newest: x.receiver}
 		l.store.eng, n.store.eng = from, to
@@ -568,7 +566,7 @@ func TestSnapshotTableFormat(t *testing.T) {
 // A snapshot whose tables the receiver's engine would refuse ends with an error at the sender. It never reaches Raft,
 // so the replica stays as it is.
 func TestRefusedTablesDoNotAffectReplica(t *testing.T) {
-	l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+	l, n, m, b := snapshotPair(t, func(int, *kvpb.SnapshotMessage) error { return nil })
 	before := n.store.View(m.Range).AppliedIndex
 	n.store.eng = &formatEngine{Engine: n.store.eng, newest: 1, refuse: errors.New("unknown key schema")}
 	err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{})

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/time/rate"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
@@ -205,7 +205,7 @@ func (h *Stepped) OnSnapshotSent(m raftgroup.Message, ok bool) {
 // SnapshotPackage is a snapshot as it is sent: an offer and the contents of its files.
 type SnapshotPackage struct {
 	From  base.NodeID
-	Offer *rangepb.SnapshotOffer
+	Offer *kvpb.SnapshotOffer
 	Files [][]byte
 }
 
@@ -273,7 +273,7 @@ var errStreamBroken = errors.New("the stream broke")
 
 // Send handles a message from the receiver.
 func (b *packageStream) Send(raw []byte) error {
-	m := &rangepb.SnapshotMessage{}
+	m := &kvpb.SnapshotMessage{}
 	if err := proto.Unmarshal(raw, m); err != nil {
 		return err
 	}
@@ -290,7 +290,7 @@ func (b *packageStream) Send(raw []byte) error {
 func (b *packageStream) Recv() ([]byte, error) {
 	if !b.started {
 		b.started = true
-		return proto.Marshal(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: b.snapshot.Offer}})
+		return proto.Marshal(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Offer{Offer: b.snapshot.Offer}})
 	}
 	for b.file < uint64(len(b.snapshot.Files)) && b.offset >= uint64(len(b.snapshot.Files[b.file])) {
 		b.file, b.offset = b.file+1, 0
@@ -300,8 +300,8 @@ func (b *packageStream) Recv() ([]byte, error) {
 			return nil, io.EOF
 		}
 		b.done = true
-		return proto.Marshal(&rangepb.SnapshotMessage{
-			Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}},
+		return proto.Marshal(&kvpb.SnapshotMessage{
+			Body: &kvpb.SnapshotMessage_Done{Done: &kvpb.SnapshotDone{}},
 		})
 	}
 	rest := b.snapshot.Files[b.file][b.offset:]
@@ -312,10 +312,10 @@ func (b *packageStream) Recv() ([]byte, error) {
 		return nil, errStreamBroken
 	}
 	part := rest[:min(len(rest), b.chunkBytes)]
-	c := &rangepb.SnapshotChunk{File: b.file, Offset: b.offset, Data: part, Checksum: xxhash.Sum64(part)}
+	c := &kvpb.SnapshotChunk{File: b.file, Offset: b.offset, Data: part, Checksum: xxhash.Sum64(part)}
 	b.offset += uint64(len(part))
 	b.bytesLeft -= len(part)
-	return proto.Marshal(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Chunk{Chunk: c}})
+	return proto.Marshal(&kvpb.SnapshotMessage{Body: &kvpb.SnapshotMessage_Chunk{Chunk: c}})
 }
 
 // CloseSend implements transport.Stream.

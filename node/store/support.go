@@ -11,9 +11,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
 	"github.com/cairndb/cairn/transport"
@@ -187,7 +187,7 @@ func (p *supports) pass() (next base.Instant) {
 		p.store.cfg.Logger.Info("withdrew support from a silent node", "node", e.Node)
 	}
 	for _, a := range asks {
-		p.send(a.To, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{
+		p.send(a.To, &kvpb.SupportFrame{Request: &kvpb.SupportRequest{
 			Incarnation: uint64(a.Request.Incarnation), Seq: a.Request.Seq, DurationNanos: uint64(a.Request.Duration),
 		}})
 	}
@@ -224,7 +224,7 @@ func endedPromises(ended []support.Ended) (out []raftgroup.PromiseChange) {
 	return out
 }
 
-func (p *supports) send(to base.NodeID, f *rangepb.SupportFrame) {
+func (p *supports) send(to base.NodeID, f *kvpb.SupportFrame) {
 	frame, err := proto.Marshal(f)
 	if err != nil {
 		p.store.fatal(err)
@@ -235,7 +235,7 @@ func (p *supports) send(to base.NodeID, f *rangepb.SupportFrame) {
 
 // HandleSupport handles a support frame from another node.
 func (s *Store) HandleSupport(from base.NodeID, frame []byte) error {
-	var f rangepb.SupportFrame
+	var f kvpb.SupportFrame
 	if err := proto.Unmarshal(frame, &f); err != nil {
 		return fmt.Errorf("support frame from %s: %w", from, err)
 	}
@@ -284,7 +284,7 @@ func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 	if fresh || due {
 		p.signal()
 	}
-	p.send(from, &rangepb.SupportFrame{Answer: &rangepb.SupportAnswer{
+	p.send(from, &kvpb.SupportFrame{Answer: &kvpb.SupportAnswer{
 		Incarnation:      uint64(a.Incarnation),
 		Seq:              a.Seq,
 		TokenIncarnation: uint64(a.Token.Incarnation),

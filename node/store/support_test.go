@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
@@ -18,12 +18,12 @@ import (
 
 // sentFrames is a transport that records the support frames.
 type sentFrames struct {
-	frames map[base.NodeID][]*rangepb.SupportFrame
+	frames map[base.NodeID][]*kvpb.SupportFrame
 }
 
 func (s *sentFrames) Send(to base.NodeID, c transport.Class, frame []byte) error {
 	if c == transport.Support {
-		f := &rangepb.SupportFrame{}
+		f := &kvpb.SupportFrame{}
 		if err := proto.Unmarshal(frame, f); err != nil {
 			return err
 		}
@@ -51,7 +51,7 @@ func supportStore(t testing.TB) (s *Store, h *Stepped, sent *sentFrames, now *ba
 		Clock:       func() base.Instant { return *now },
 	})
 	must(t, err)
-	sent = &sentFrames{frames: map[base.NodeID][]*rangepb.SupportFrame{}}
+	sent = &sentFrames{frames: map[base.NodeID][]*kvpb.SupportFrame{}}
 	h, err = s.StartStepped(sent)
 	must(t, err)
 	t.Cleanup(h.Stop)
@@ -63,7 +63,7 @@ func supportStore(t testing.TB) (s *Store, h *Stepped, sent *sentFrames, now *ba
 	return s, h, sent, now
 }
 
-func supportFrame(t testing.TB, f *rangepb.SupportFrame) []byte { return encode(t, f) }
+func supportFrame(t testing.TB, f *kvpb.SupportFrame) []byte { return encode(t, f) }
 
 func TestSupportBetweenNodes(t *testing.T) {
 	s, h, sent, now := supportStore(t)
@@ -75,14 +75,14 @@ func TestSupportBetweenNodes(t *testing.T) {
 	if q.Incarnation != 7 || time.Duration(q.DurationNanos) != support.SupportIdleDuration { // n1 leads no range
 		t.Errorf("got request %v, want one of incarnation 7 for %s", q, support.SupportIdleDuration)
 	}
-	answer := &rangepb.SupportAnswer{Incarnation: 7, Seq: q.Seq, TokenIncarnation: 4, TokenEpoch: 2}
-	must(t, s.HandleSupport(2, supportFrame(t, &rangepb.SupportFrame{Answer: answer})))
+	answer := &kvpb.SupportAnswer{Incarnation: 7, Seq: q.Seq, TokenIncarnation: 4, TokenEpoch: 2}
+	must(t, s.HandleSupport(2, supportFrame(t, &kvpb.SupportFrame{Answer: answer})))
 	if st := s.Supports(); len(st) != 2 || st[0].Node != 2 ||
 		st[0].Left != support.SupportIdleDuration*9/10 || st[1].Left > 0 {
 		t.Errorf("support after the response of n2: got %+v, want that of n2", st)
 	}
-	must(t, s.HandleSupport(3, supportFrame(t, &rangepb.SupportFrame{
-		Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 9, DurationNanos: uint64(support.SupportDuration)},
+	must(t, s.HandleSupport(3, supportFrame(t, &kvpb.SupportFrame{
+		Request: &kvpb.SupportRequest{Incarnation: 5, Seq: 9, DurationNanos: uint64(support.SupportDuration)},
 	})))
 	if a := sent.frames[3][1].Answer; a.GetSeq() != 9 || a.GetIncarnation() != 5 ||
 		a.GetTokenIncarnation() != 7 || a.GetTokenEpoch() != 1 {
@@ -144,23 +144,23 @@ func TestOneHungSyncIsStalledDisk(t *testing.T) {
 func TestInvalidSupportFramesAreRefused(t *testing.T) {
 	s, h, sent, _ := supportStore(t)
 	h.Support()
-	must(t, s.HandleSupport(2, supportFrame(t, &rangepb.SupportFrame{
-		Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6},
+	must(t, s.HandleSupport(2, supportFrame(t, &kvpb.SupportFrame{
+		Request: &kvpb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6},
 	})))
 	answered := len(sent.frames[2])
 	for name, raw := range map[string][]byte{
 		"malformed": []byte("\xff\xff"),
-		"an older incarnation": supportFrame(t, &rangepb.SupportFrame{
-			Request: &rangepb.SupportRequest{Incarnation: 4, Seq: 2, DurationNanos: 1e6},
+		"an older incarnation": supportFrame(t, &kvpb.SupportFrame{
+			Request: &kvpb.SupportRequest{Incarnation: 4, Seq: 2, DurationNanos: 1e6},
 		}),
-		"no incarnation": supportFrame(t, &rangepb.SupportFrame{
-			Request: &rangepb.SupportRequest{Seq: 2, DurationNanos: 1e6},
+		"no incarnation": supportFrame(t, &kvpb.SupportFrame{
+			Request: &kvpb.SupportRequest{Seq: 2, DurationNanos: 1e6},
 		}),
-		"too long a duration": supportFrame(t, &rangepb.SupportFrame{
-			Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 2, DurationNanos: 1 << 62},
+		"too long a duration": supportFrame(t, &kvpb.SupportFrame{
+			Request: &kvpb.SupportRequest{Incarnation: 5, Seq: 2, DurationNanos: 1 << 62},
 		}),
-		"no duration": supportFrame(t, &rangepb.SupportFrame{
-			Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 2},
+		"no duration": supportFrame(t, &kvpb.SupportFrame{
+			Request: &kvpb.SupportRequest{Incarnation: 5, Seq: 2},
 		}),
 	} {
 		if err := s.HandleSupport(2, raw); err == nil {
@@ -171,11 +171,11 @@ func TestInvalidSupportFramesAreRefused(t *testing.T) {
 		t.Errorf("got %d responses to invalid requests, want none", len(sent.frames[2])-answered)
 	}
 	// Unrequested responses, and those to an earlier process of this node, have no effect.
-	for _, a := range []*rangepb.SupportAnswer{
+	for _, a := range []*kvpb.SupportAnswer{
 		{Incarnation: 7, Seq: 999, TokenIncarnation: 4, TokenEpoch: 2},
 		{Incarnation: 6, Seq: sent.frames[3][0].Request.Seq, TokenIncarnation: 4, TokenEpoch: 2},
 	} {
-		must(t, s.HandleSupport(3, supportFrame(t, &rangepb.SupportFrame{Answer: a})))
+		must(t, s.HandleSupport(3, supportFrame(t, &kvpb.SupportFrame{Answer: a})))
 	}
 	if st := s.Supports(); st[1].Left > 0 {
 		t.Errorf("support after such responses: got %+v, want none", st)
@@ -184,11 +184,11 @@ func TestInvalidSupportFramesAreRefused(t *testing.T) {
 
 // Whatever bytes arrive, no promise exceeds the maximum duration.
 func FuzzSupportFrame(f *testing.F) {
-	f.Add(supportFrame(f, &rangepb.SupportFrame{
-		Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6},
+	f.Add(supportFrame(f, &kvpb.SupportFrame{
+		Request: &kvpb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6},
 	}))
-	f.Add(supportFrame(f, &rangepb.SupportFrame{
-		Answer: &rangepb.SupportAnswer{Incarnation: 7, Seq: 1, TokenIncarnation: 4, TokenEpoch: 2},
+	f.Add(supportFrame(f, &kvpb.SupportFrame{
+		Answer: &kvpb.SupportAnswer{Incarnation: 7, Seq: 1, TokenIncarnation: 4, TokenEpoch: 2},
 	}))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		s, h, _, now := supportStore(t)

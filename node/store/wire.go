@@ -7,13 +7,13 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// Field numbers of rangepb.RaftFrame and RaftMessage. Frames are encoded field by field into one buffer, so that the
+// Field numbers of kvpb.RaftFrame and RaftMessage. Frames are encoded field by field into one buffer, so that the
 // data of an entry is copied only once. TestFrameEncodingMatchesProtobuf compares the numbers with range.proto.
 const (
 	fieldMessages      = 1
@@ -76,14 +76,14 @@ func appendRaftMessage(frame []byte, m *raftgroup.Message) ([]byte, error) {
 	return frame, nil
 }
 
-func fortification(f *raftgroup.FortifyMessage) *rangepb.Fortification {
-	return &rangepb.Fortification{
-		Kind: rangepb.FortificationKind(f.Kind), Term: f.Term, Incarnation: uint64(f.Incarnation),
+func fortification(f *raftgroup.FortifyMessage) *kvpb.Fortification {
+	return &kvpb.Fortification{
+		Kind: kvpb.FortificationKind(f.Kind), Term: f.Term, Incarnation: uint64(f.Incarnation),
 		TokenIncarnation: uint64(f.Token.Incarnation), TokenEpoch: f.Token.Epoch,
 	}
 }
 
-func decodeFortification(f *rangepb.Fortification) (*raftgroup.FortifyMessage, error) {
+func decodeFortification(f *kvpb.Fortification) (*raftgroup.FortifyMessage, error) {
 	kind := raftgroup.FortifyKind(f.Kind)
 	if int32(kind) != int32(f.Kind) || kind < raftgroup.FortifyRequest ||
 		kind > raftgroup.FortifyReleaseAck || f.Term == 0 {
@@ -101,7 +101,7 @@ func appendUint(b []byte, field protowire.Number, v uint64) []byte {
 
 // decodeRaftFrame decodes a frame from another node. The messages share no memory with frame.
 func decodeRaftFrame(frame []byte, from, to base.NodeID) ([]raftgroup.Message, error) {
-	var f rangepb.RaftFrame
+	var f kvpb.RaftFrame
 	if err := proto.Unmarshal(frame, &f); err != nil {
 		return nil, fmt.Errorf("raft frame from %s: %w", from, err)
 	}

@@ -8,8 +8,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
 	"github.com/cairndb/cairn/transport"
@@ -55,12 +55,12 @@ func wireMessages() []raftgroup.Message {
 func TestFrameEncodingMatchesProtobuf(t *testing.T) {
 	var frame []byte
 	var err error
-	want := &rangepb.RaftFrame{}
+	want := &kvpb.RaftFrame{}
 	ms := wireMessages()
 	for i := range ms {
 		frame, err = appendRaftMessage(frame, &ms[i])
 		must(t, err)
-		m := &rangepb.RaftMessage{
+		m := &kvpb.RaftMessage{
 			RangeId: uint64(ms[i].Range), FromReplica: uint64(ms[i].FromReplica), ToReplica: uint64(ms[i].ToReplica),
 			TooOldNextReplicaId: uint64(ms[i].StaleReplica),
 		}
@@ -68,8 +68,8 @@ func TestFrameEncodingMatchesProtobuf(t *testing.T) {
 			m.Raft = encode(t, ms[i].Raft)
 		}
 		if f := ms[i].Fortify; f != nil {
-			m.Fortification = &rangepb.Fortification{
-				Kind: rangepb.FortificationKind(f.Kind), Term: f.Term, Incarnation: uint64(f.Incarnation),
+			m.Fortification = &kvpb.Fortification{
+				Kind: kvpb.FortificationKind(f.Kind), Term: f.Term, Incarnation: uint64(f.Incarnation),
 				TokenIncarnation: uint64(f.Token.Incarnation), TokenEpoch: f.Token.Epoch,
 			}
 		}

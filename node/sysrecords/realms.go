@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -17,7 +17,7 @@ const realmPrefix = SecretPrefix + "realm/"
 // node stores these extensions in its record so that the other nodes learn of them.
 const extensionsPrefix = SecretPrefix + "logins/"
 
-// RealmKey returns the key of a keyspace's accesspb.Realm. Keyspace 0 stands for the cluster.
+// RealmKey returns the key of a keyspace's clusterpb.Realm. Keyspace 0 stands for the cluster.
 func RealmKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(realmPrefix), uint64(ks))
 }
@@ -27,17 +27,17 @@ func RealmKey(ks base.KeyspaceID) []byte {
 func RealmsChangedKey() []byte { return []byte(SecretPrefix + "realms-changed") }
 
 // Realms returns all realms, sorted by keyspace, and the revision at which they were read.
-func Realms(ctx context.Context, r Reader) ([]*accesspb.Realm, int64, error) {
+func Realms(ctx context.Context, r Reader) ([]*clusterpb.Realm, int64, error) {
 	start, end := span(realmPrefix)
 	resp, err := r.Range(ctx, base.KeyspaceSys, &pb.RangeRequest{Key: start, RangeEnd: end})
 	if err != nil {
 		return nil, 0, err
 	}
-	realms, err := DecodeAll[accesspb.Realm](resp.Kvs)
+	realms, err := DecodeAll[clusterpb.Realm](resp.Kvs)
 	return realms, resp.Header.GetRevision(), err
 }
 
-// TokenExtensionsKey returns the key of a node's accesspb.TokenExtensions.
+// TokenExtensionsKey returns the key of a node's clusterpb.TokenExtensions.
 func TokenExtensionsKey(node base.NodeID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(extensionsPrefix), uint64(node))
 }

@@ -3,7 +3,7 @@ package watch
 import (
 	"context"
 
-	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
@@ -50,7 +50,7 @@ func (w *Watches) execute(ctx context.Context, a *watchhub.Request) (out watchhu
 
 // pull reads a page of changes, or waits for some.
 func (w *Watches) pull(ctx context.Context, a *watchhub.Request) (*watchhub.Page, error) {
-	req := &rangepb.ChangesRequest{
+	req := &kvpb.ChangesRequest{
 		KeyspaceId: uint64(a.Keyspace),
 		Start:      a.Start,
 		End:        a.End,

@@ -12,8 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
@@ -21,7 +21,7 @@ import (
 // Ranges executes the hub's requests. node/router implements it.
 type Ranges interface {
 	// Changes returns a page of a span's events.
-	Changes(context.Context, *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error)
+	Changes(context.Context, *kvpb.ChangesRequest) (*kvpb.ChangesResponse, error)
 	// CloseRevisions raises the revisions of idle ranges, so that they hold back no events (meta/watchhub/closing.go).
 	CloseRevisions(ctx context.Context, ks base.KeyspaceID, quiet []watchhub.IdleSpan) error
 	// Now returns the current revision of a span: all later writes there get higher ones.

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
@@ -49,11 +49,11 @@ func (r *fakeRange) write(key string) *watchhub.Event {
 	return e
 }
 
-func (r *fakeRange) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
+func (r *fakeRange) Changes(ctx context.Context, req *kvpb.ChangesRequest) (*kvpb.ChangesResponse, error) {
 	for {
 		r.mu.Lock()
 		rev, more, err := int64(len(r.changes)), r.more, r.err
-		resp := &rangepb.ChangesResponse{
+		resp := &kvpb.ChangesResponse{
 			Start:    req.Start,
 			End:      req.End,
 			RangeId:  uint64(theRange),

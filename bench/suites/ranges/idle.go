@@ -9,11 +9,11 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
+	"github.com/cairndb/cairn/internal/nodepb"
 )
 
 const idleTimeout = 5 * time.Minute
@@ -112,13 +112,13 @@ func startIdle(ctx context.Context, env *suite.Env, count int) (c idleCluster, e
 	}
 	const firstID, rangesPerRequest = 1 << 20, 1000
 	for created := 0; created < count; created += rangesPerRequest {
-		request := &faultpb.CreateRangesRequest{
+		request := &nodepb.CreateRangesRequest{
 			First: uint64(firstID + created),
 			Count: uint64(min(rangesPerRequest, count-created)),
 			Nodes: []uint64{1, 2, 3},
 		}
 		for _, node := range c.Nodes {
-			if _, err := faultpb.NewFaultsClient(node.Conn).CreateRanges(ctx, request); err != nil {
+			if _, err := nodepb.NewFaultsClient(node.Conn).CreateRanges(ctx, request); err != nil {
 				return c, err
 			}
 		}

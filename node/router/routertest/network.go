@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/transport"
 	"github.com/cairndb/cairn/transport/memnet"
 )
@@ -21,8 +21,8 @@ import (
 // response. A test may change it.
 type Message struct {
 	From, To  base.NodeID
-	Requests  []*rangepb.Request
-	Responses *rangepb.ResponseFrame
+	Requests  []*kvpb.Request
+	Responses *kvpb.ResponseFrame
 
 	Method   string // method name of a unary call, without the service
 	Call     proto.Message
@@ -53,7 +53,7 @@ type network struct {
 	mu            sync.Mutex
 	intercept     func(Message) Fate
 	round         int // number of calls of Intercept
-	requests      map[rangepb.RequestKind]int
+	requests      map[kvpb.RequestKind]int
 	calls         map[string]int
 	disconnected  map[base.NodeID]bool
 	nodes         map[base.NodeID]*Node
@@ -65,7 +65,7 @@ func newNetwork() *network {
 	return &network{
 		mem:          memnet.NewNetwork(),
 		wake:         make(chan struct{}, 1),
-		requests:     make(map[rangepb.RequestKind]int),
+		requests:     make(map[kvpb.RequestKind]int),
 		calls:        make(map[string]int),
 		disconnected: make(map[base.NodeID]bool),
 		nodes:        make(map[base.NodeID]*Node),
@@ -193,7 +193,7 @@ func (s *stream) Send(raw []byte) error {
 	if s.has(&s.broken) {
 		return io.EOF
 	}
-	f := &rangepb.RequestFrame{}
+	f := &kvpb.RequestFrame{}
 	if proto.Unmarshal(raw, f) != nil {
 		return s.Stream.Send(raw)
 	}
@@ -222,7 +222,7 @@ func (s *stream) Recv() ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
-		f := &rangepb.ResponseFrame{}
+		f := &kvpb.ResponseFrame{}
 		if err := proto.Unmarshal(raw, f); err != nil {
 			return nil, err
 		}
@@ -336,7 +336,7 @@ func (n *Node) OpenRequests(ctx context.Context, to base.NodeID) (transport.Stre
 func (c *Cluster) Disconnect(node base.NodeID) { c.network.disconnect(node) }
 
 // Requests returns how many requests of the given kinds the nodes have sent to each other.
-func (c *Cluster) Requests(kinds ...rangepb.RequestKind) (sum int) {
+func (c *Cluster) Requests(kinds ...kvpb.RequestKind) (sum int) {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
 	for kind, n := range c.network.requests {
