@@ -15,7 +15,7 @@ STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
 WEB         := node/console/web
 
 # The harnesses that inject faults use or simulate the Linux kernel. All other packages also compile for macOS.
-LINUX_ONLY := node/e2e|cmd/jepsen|linearizability/jepsen|linearizability/virtual
+LINUX_ONLY := node/e2e|linearizability/cmd/jepsen|linearizability/jepsen|linearizability/virtual
 NOT_TESTED  = $(if $(filter linux,$(shell go env GOOS)),node/e2e,$(LINUX_ONLY))
 
 # A target with variants runs $(suite), which is the variable TARGET.SUITE, such as e2e.rollouts.
@@ -39,7 +39,7 @@ demo: build etcdctl ## run a small sharded database in three processes; SUITE=sp
 
 .PHONY: build
 build: ## build cairn, its agents for PostgreSQL and etcd, and the sample database shardkv into bin/
-	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd ./cmd/shardkv
+	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd ./examples/shardkv/cmd/shardkv
 
 .PHONY: etcdctl
 etcdctl: ## build the unmodified etcdctl into bin/
@@ -81,7 +81,7 @@ lint: ## run gofmt, vet, staticcheck and buf, and check that the generated code 
 	@unformatted=$$(gofmt -l .); if [ -n "$$unformatted" ]; then \
 		echo "not formatted; run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet -tags servers ./...
-	go vet -tags invariants ./internal/invariants
+	go vet -tags invariants ./internal/base
 	$(STATICCHECK) -tags servers ./...
 	$(BUF) lint
 	tools/proto-check.sh $(BUF)
@@ -155,7 +155,7 @@ FUZZTIME ?= 10s
 
 .PHONY: sim
 sim: ## simulate N (300) clusters from the seed FIRST; SEED=n replays one, with a trace in out/sim
-	go build -o bin/sim ./cmd/sim
+	go build -o bin/sim ./linearizability/cmd/sim
 ifdef SEED
 	@mkdir -p out/sim
 	bin/sim run --seed $(SEED) --twice --trace out/sim/trace-$(SEED).txt $(SIM_FLAGS)
@@ -168,12 +168,12 @@ search.scenarios = bin/jepsen search --seeds 2 $(SEARCH_FLAGS) linearizability/j
 
 .PHONY: search
 search: ## run N (300) clusters of real nodes in virtual time; SUITE=scenarios runs the saved scenarios
-	go build -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./linearizability/cmd/jepsen
 	$(suite)
 
 .PHONY: jepsen
 jepsen: build ## disturb real processes; SUITE=quick, watch, shards, splits, postgres, witness or endurance (root)
-	go build -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./linearizability/cmd/jepsen
 	tools/jepsen.sh $(or $(SUITE),default) $(if $(FOR),--for $(FOR)) $(JEPSEN_FLAGS)
 
 .PHONY: fuzz
@@ -182,7 +182,7 @@ fuzz: ## run each fuzz target for FUZZTIME (10s)
 
 .PHONY: mutants
 mutants: ## plant known bugs for the simulator to find, or with MUTANT_FLAGS=--tests for the unit tests
-	go build -o bin/sim ./cmd/sim
+	go build -o bin/sim ./linearizability/cmd/sim
 	bin/sim mutants $(MUTANT_FLAGS)
 
 .PHONY: soak

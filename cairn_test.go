@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/freeport"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 // A node that has one other node in Join must wait for that node. If it created a second cluster instead, its database

@@ -7,12 +7,11 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/invariants"
 )
 
 // Put adds or updates a range, and copies its slices. It does not end the range's decision in flight; End does.
 func (s *Snapshot) Put(r Range) {
-	invariants.Assert(len(r.Replicas) <= base.MaxReplicas, "%s has %d replicas", r.ID, len(r.Replicas))
+	base.Assert(len(r.Replicas) <= base.MaxReplicas, "%s has %d replicas", r.ID, len(r.Replicas))
 	at, ok := s.byRange[r.ID]
 	if !ok {
 		at = s.newRow()

@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/invariants"
 )
 
 // set is a small set of nodes, each with the kind of its replica.
@@ -19,7 +18,7 @@ func (s *set) slice() []slot { return s.slots[:s.size] }
 func (s *set) add(n slot) { s.addAs(n, Copy) }
 
 func (s *set) addAs(n slot, k Kind) {
-	invariants.Assert(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
+	base.Assert(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
 	s.slots[s.size], s.kinds[s.size] = n, k
 	s.size++
 }

@@ -40,8 +40,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
-	"github.com/cairndb/cairn/node/authn"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 const (

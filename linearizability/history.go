@@ -28,8 +28,8 @@ func (o Outcome) String() string {
 }
 
 // Op is a request of a client and its outcome. Request and Response are usually messages of etcd's KV and Lease
-// services. A watch uses the messages of followpb, and workloads that observe the cluster use ListNodes, ListRanges and
-// Ask. The messages must not be modified after they were added to a history.
+// services. A watch uses the messages of historypb, and workloads that observe the cluster use ListNodes, ListRanges
+// and Ask. The messages must not be modified after they were added to a history.
 type Op struct {
 	Client   int    // a client has one request at a time; after an unknown outcome, models treat it as a new process
 	Keyspace uint64 // keys and revisions of different keyspaces are unrelated

@@ -37,7 +37,7 @@ type Kind struct {
 	// ObservesCluster marks a workload that only reads the state of nodes and ranges, with ListNodes, ListRanges and
 	// Ask.
 	ObservesCluster bool
-	// UsesWatches marks a workload with watches (followpb). UsesLeases marks a workload with client leases. Leases
+	// UsesWatches marks a workload with watches (historypb). UsesLeases marks a workload with client leases. Leases
 	// require a history with a clock.
 	UsesWatches, UsesLeases bool
 }

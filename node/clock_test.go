@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/node/authn"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 

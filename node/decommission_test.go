@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/authn"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 // TestDecommissionedNodeFailsNoRequest writes through etcd's client, which follows no health checks by default.

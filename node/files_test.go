@@ -5,8 +5,8 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/cairndb/cairn/node/authn"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 func TestDeletedCredentialsAreRestored(t *testing.T) {

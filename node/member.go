@@ -7,8 +7,6 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/segments"
-	"github.com/cairndb/cairn/node/auth"
-	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/events"
@@ -20,6 +18,8 @@ import (
 	"github.com/cairndb/cairn/node/ranges"
 	"github.com/cairndb/cairn/node/recorder"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
@@ -39,7 +39,7 @@ type member struct {
 	shards      *shards.Shards
 	members     *membership.Members
 	authority   *authn.Authority
-	users       *auth.Store
+	users       *authz.Store
 	leases      *lease.Leases
 	watches     *watch.Watches
 	ranges      *ranges.Controller
@@ -152,7 +152,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 		return err
 	}
 	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.numJoinPeers()))
-	m.users = auth.NewStore(auth.StoreConfig{
+	m.users = authz.NewStore(authz.StoreConfig{
 		Node:      self,
 		Guard:     n.guard,
 		Sys:       m.router,

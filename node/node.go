@@ -23,12 +23,12 @@ import (
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/engine"
-	"github.com/cairndb/cairn/meta/lending"
-	"github.com/cairndb/cairn/node/auth"
-	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
@@ -55,7 +55,7 @@ type Node struct {
 	registry  *membership.Registry
 	creds     *authn.Credentials
 	joiner    *membership.Joiner
-	guard     *auth.Guard
+	guard     *authz.Guard
 	responses *memory.Budget
 	tracer    *tracing.Tracer // nil: tracing is off
 	server    *server.Server
@@ -91,7 +91,7 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.clock = membership.NewClock(n.faults.unixMicros, n.faults.clock)
 	n.responses = memory.NewBudget(cfg.Memory)
-	n.guard = auth.NewGuard(cfg.Logger, n.clock.UnixMicros)
+	n.guard = authz.NewGuard(cfg.Logger, n.clock.UnixMicros)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
 }
@@ -114,7 +114,7 @@ func (n *Node) Start(ctx context.Context) error {
 	// until then.
 	usesAgent := func(g shards.Group) bool { return g.Storage == nil }
 	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, usesAgent) {
-		<-time.After(n.lockedAt.Add(lending.MaxLoan).Sub(n.faults.clock()))
+		<-time.After(n.lockedAt.Add(leadership.MaxLoan).Sub(n.faults.clock()))
 	}
 	n.running.Go(func() { n.creds.Run(n.ctx) })
 	n.running.Go(n.awaitReady)

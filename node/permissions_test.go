@@ -36,11 +36,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/kv/engine"
-	"github.com/cairndb/cairn/node/auth"
-	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/rest"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/authz"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 // permissionsFile lists the permissions of every method and route, so that a review sees each change.
@@ -163,7 +163,7 @@ func (c *testCluster) checkDeclarations() map[string][]string {
 	methods := make(map[string][]string)
 	for service, info := range c.nodes[0].server.GetServiceInfo() {
 		for _, m := range info.Methods {
-			declared, err := auth.LookupMethod("/" + service + "/" + m.Name)
+			declared, err := authz.LookupMethod("/" + service + "/" + m.Name)
 			check(c.t, err)
 			methods[declared.Name] = permissionNames(declared.Needs)
 		}
@@ -184,7 +184,7 @@ func (c *testCluster) checkDeclarations() map[string][]string {
 	return methods
 }
 
-func permissionNames(set auth.Permissions) (names []string) {
+func permissionNames(set authz.Permissions) (names []string) {
 	for _, p := range slices.Sorted(maps.Keys(clusterpb.Permission_name)) {
 		if set&(1<<p) != 0 {
 			names = append(names, strings.TrimPrefix(clusterpb.Permission_name[p], "PERMISSION_"))
@@ -250,7 +250,7 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 			stranger:  http.StatusForbidden,
 			viewer:    http.StatusOK,
 		} {
-			if needs == auth.Public {
+			if needs == authz.Public {
 				refusal = http.StatusOK
 			}
 			code, body := request(cfg, "", http.MethodGet, path)
@@ -266,13 +266,13 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 	check(t, err)
 	operator := c.tls(admin, "a-operator", 0)
 	for _, r := range routes {
-		declared, err := auth.LookupMethod(r.FullMethod())
+		declared, err := authz.LookupMethod(r.FullMethod())
 		check(t, err)
 		refusals := map[*tls.Config]int{anonymous: http.StatusUnauthorized, stranger: http.StatusForbidden}
-		if declared.Needs&auth.Viewer == 0 {
+		if declared.Needs&authz.Viewer == 0 {
 			refusals[viewer] = http.StatusForbidden
 		}
-		if declared.Needs == auth.Admin {
+		if declared.Needs == authz.Admin {
 			refusals[operator] = http.StatusForbidden
 		}
 		for cfg, refusal := range refusals {
@@ -330,18 +330,18 @@ func gatewayPaths(t *testing.T) (paths []string) {
 // expiredToken logs in by a clock that is behind by the lifetime of a token.
 func (c *testCluster) expiredToken(user string) (token string) {
 	ctx, log := c.t.Context(), slog.New(slog.DiscardHandler)
-	g := auth.NewGuard(log, func() int64 { return time.Now().Add(-auth.TokenLifetime).UnixMicro() })
-	users := auth.NewStore(auth.StoreConfig{
+	g := authz.NewGuard(log, func() int64 { return time.Now().Add(-authz.TokenLifetime).UnixMicro() })
+	users := authz.NewStore(authz.StoreConfig{
 		Guard:     g,
 		Sys:       c.nodes[0].member.Load().router,
 		RolesFile: filepath.Join(c.t.TempDir(), "roles"),
 		Logger:    log,
 	})
 	defer users.Stop()
-	method, err := auth.LookupMethod(pb.Auth_Authenticate_FullMethodName)
+	method, err := authz.LookupMethod(pb.Auth_Authenticate_FullMethodName)
 	check(c.t, err)
-	c.eventually("the users", func() error { return users.Await(ctx, &auth.Call{Method: method}) })
-	pass, err := g.Admit(ctx, auth.Call{Method: method})
+	c.eventually("the users", func() error { return users.Await(ctx, &authz.Call{Method: method}) })
+	pass, err := g.Admit(ctx, authz.Call{Method: method})
 	check(c.t, err)
 	defer pass.End(nil)
 	token, err = pass.Login(ctx, base.KeyspaceDefault, "default", user, passwordOf(user))

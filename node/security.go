@@ -19,9 +19,9 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
-	"github.com/cairndb/cairn/node/auth"
-	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/server"
 )
 
@@ -200,7 +200,7 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 // that sign them are on the same disks as the CA's key, and may have been stolen with it.
 type trustService struct {
 	*authn.Authority
-	users *auth.Store
+	users *authz.Store
 }
 
 // RotateAuthority implements clusterpb.TrustServer.

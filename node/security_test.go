@@ -29,9 +29,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 func check(t *testing.T, err error) {

@@ -28,8 +28,8 @@ import (
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/authn"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 

@@ -13,7 +13,7 @@ import (
 // it, after BarrierDuration, or when the leadership ends.
 //
 // Correctness does not depend on that duration, nor on clocks or leases. If the reader's own proposal is appended at
-// all, then only the proposals of other barrier holders were appended since its barrier was granted. meta/multirange
+// all, then only the proposals of other barrier holders were appended since its barrier was granted. meta/txn
 // explains why this suffices.
 //
 // No request starves. While proposals are deferred, new barriers queue behind them, so overlapping readers cannot block

@@ -10,7 +10,6 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/invariants"
 )
 
 // group is a replica of a range: its RawNode, the in-memory part of its log, and the requests that wait for it.
@@ -122,7 +121,7 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *StoredRepli
 		// The stored commit index may be old. Applied entries are committed.
 		hard = &raftpb.HardState{Term: new(hard.GetTerm()), Vote: new(hard.GetVote()), Commit: new(ld.Applied)}
 	}
-	invariants.Assert(ld.Applied >= ld.Truncated.Index, "%s: the log is truncated at %d, but only %d is applied",
+	base.Assert(ld.Applied >= ld.Truncated.Index, "%s: the log is truncated at %d, but only %d is applied",
 		id, ld.Truncated.Index, ld.Applied)
 	var terms Terms
 	if ld.terms != nil {
@@ -144,7 +143,7 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *StoredRepli
 	}
 	var err error
 	g.rawNode, err = raft.NewRawNode(cfg)
-	invariants.Assert(err == nil, "%s: invalid raft configuration: %v", id, err)
+	base.Assert(err == nil, "%s: invalid raft configuration: %v", id, err)
 	l.resetElectionTimer(g)
 	if step := int64(l.takeoverHeadStart(g)); l.cfg.Supports != nil && step > 0 && g.isVoter() {
 		// Wait only for the replicas earlier in the takeover order, and for promises that may be in force.
@@ -259,8 +258,8 @@ func (l *Loop) collectReady(g *group) {
 		}
 		more = more || g.ready || g.emitted < g.log.hardState.GetCommit()
 	}
-	if invariants.Invariants && !g.destroyed {
-		invariants.Assert(!g.rawNode.HasReady(), "%s: Raft has a Ready that no step processes", g.id)
+	if base.Invariants && !g.destroyed {
+		base.Assert(!g.rawNode.HasReady(), "%s: Raft has a Ready that no step processes", g.id)
 	}
 	if g.fortification.live && g.term > g.fortification.term && g.lead != 0 && g.role != raft.StateLeader {
 		l.defortify(g, false /* forgetLeader */) // a later leader was elected
@@ -319,7 +318,7 @@ func (l *Loop) deferResponses(g *group, ms []*raftpb.Message) {
 func (l *Loop) emitApply(g *group, m *raftpb.Message) {
 	entries := m.GetEntries()
 	first, last := entries[0], entries[len(entries)-1]
-	invariants.Assert(first.GetIndex() == g.emitted+1, "%s: entries from %d to apply, want them to follow %d",
+	base.Assert(first.GetIndex() == g.emitted+1, "%s: entries from %d to apply, want them to follow %d",
 		g.id, first.GetIndex(), g.emitted)
 	g.emitted = last.GetIndex()
 	g.applying = append(g.applying, pendingApply{index: last.GetIndex(), resp: m.GetResponses()})

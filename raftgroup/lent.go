@@ -3,8 +3,8 @@ package raftgroup
 import "github.com/cairndb/cairn/internal/base"
 
 // The lease of a range that stands for a database shard may be lent to a storage agent in another process
-// (meta/lending). The loop can revoke a lease from local readers at once, but not from an agent. So until the loan has
-// ended, the loop does nothing that would let another replica be elected.
+// (meta/shards/leadership). The loop can revoke a lease from local readers at once, but not from an agent. So until the
+// loan has ended, the loop does nothing that would let another replica be elected.
 
 // isShardRange reports whether the range stands for a database shard. Only the leases of such ranges are lent.
 func (g *group) isShardRange() bool { return g.keyspace().Managed() }

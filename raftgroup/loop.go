@@ -11,7 +11,6 @@ import (
 	"go.etcd.io/raft/v3/tracker"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/invariants"
 )
 
 // Loop runs the Raft groups of many ranges. It is not safe for concurrent use.
@@ -216,7 +215,7 @@ func (l *Loop) onApplied(a *Applied) {
 	if g == nil || a.Index < g.applied {
 		return // destroyed or replaced in the meantime
 	}
-	invariants.Assert(a.Index <= g.emitted || a.Index == g.log.truncated.Index,
+	base.Assert(a.Index <= g.emitted || a.Index == g.log.truncated.Index,
 		"%s: index %d reported as applied, but only %d emitted", g.id, a.Index, g.emitted)
 	// Skip changes that a later snapshot already contains, because Raft has the configuration of that snapshot.
 	if a.Index >= g.log.truncated.Index {
@@ -250,7 +249,7 @@ func (l *Loop) applyConfChanges(g *group, a *Applied) {
 	for _, cc := range a.Changes {
 		cs = g.rawNode.ApplyConfChange(cc)
 	}
-	invariants.Assert(cs == nil || a.Descriptor != nil && sameConf(cs, ConfState(a.Descriptor)),
+	base.Assert(cs == nil || a.Descriptor != nil && sameConf(cs, ConfState(a.Descriptor)),
 		"%s: Raft's configuration %v does not match the descriptor", g.id, cs)
 	if a.Descriptor == nil {
 		return

@@ -8,7 +8,6 @@ import (
 	"go.etcd.io/raft/v3/tracker"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/invariants"
 )
 
 // stepSnapshot passes a received snapshot to Raft. If Raft rejects it, its data is dropped.
@@ -31,7 +30,7 @@ func (l *Loop) stepSnapshot(r *ReceivedSnapshot) {
 // do.
 func (l *Loop) emitInstall(g *group, snap *raftpb.Snapshot, hard *raftpb.HardState) (rest *raftpb.HardState) {
 	meta := snap.GetMetadata()
-	invariants.Assert(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
+	base.Assert(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
 		"%s: raft installs a snapshot at %d that was not received", g.id, meta.GetIndex())
 	if hard == nil {
 		hard = g.log.hardState

@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 
 dir=out/planted found=0
 (($#)) || set -- $(basename -s .patch linearizability/mutants/reading-*.patch)
-CGO_ENABLED=0 go build -trimpath -o $dir/jepsen ./cmd/jepsen
+CGO_ENABLED=0 go build -trimpath -o $dir/jepsen ./linearizability/cmd/jepsen
 for name; do
 	scenario=$(sed -n 's|^Scenario: |linearizability/jepsen/testdata/scenarios/|p' "linearizability/mutants/$name.patch")
 	output=$($dir/jepsen search --first 1000 --cpu 5m --plant "$name" --report $dir/with $scenario) || true

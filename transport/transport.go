@@ -1,7 +1,7 @@
 // Package transport sends frames of bytes between nodes, in separate classes. It does not interpret the frames.
 //
-// There are two implementations: gRPC streams, and an in-memory network for tests (memnet). Both pass the same
-// conformance suite (transporttest).
+// There are two implementations: gRPC streams, and an in-memory network for tests (transporttest.Network). Both pass
+// the same conformance suite (transporttest).
 package transport
 
 import (
@@ -68,7 +68,7 @@ type Handler interface {
 }
 
 // StartChecker keeps a node out of the cluster if it runs on a stale copy of its store, such as a restored disk image
-// (meta/lineage). Each store keeps a history of its starts, its lineage, and records the latest start of each peer. A
+// (meta/liveness). Each store keeps a history of its starts, its lineage, and records the latest start of each peer. A
 // store is stale if its lineage lacks a start that a peer has recorded. This is checked for both ends when a stream
 // opens. All methods are safe for concurrent use.
 type StartChecker interface {

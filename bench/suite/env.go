@@ -48,6 +48,9 @@ type Cluster struct {
 // bench/peers, or a command of Cairn.
 func Build(ctx context.Context, name string) (string, error) {
 	module, pkg := "..", "./cmd/"+name
+	if name == "shardkv" {
+		pkg = "./examples/shardkv/cmd/shardkv"
+	}
 	if isEtcd(name) {
 		module, pkg = filepath.Join("peers", name), "go.etcd.io/etcd/server/v3"
 	}

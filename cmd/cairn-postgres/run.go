@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres"
 	"github.com/cairndb/cairn/agents/postgres/vip"
 	"github.com/cairndb/cairn/internal/daemon"
-	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/agent"
 )
 
@@ -87,7 +87,7 @@ func run(ctx context.Context, cfg postgres.Config, socketGroup int) (err error) 
 	}
 	for l, handler := range map[net.Listener]http.Handler{public: a.Handler(), private: controlHandler(a)} {
 		s := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
-		go func() { _ = s.Serve(openfiles.LimitListener(l, log)) }() // returns when the server is closed
+		go func() { _ = s.Serve(platform.LimitListener(l, log)) }() // returns when the server is closed
 		defer s.Close()
 	}
 	log.Info("agent started",

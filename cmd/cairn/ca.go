@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 func newCA(e env) *cobra.Command {

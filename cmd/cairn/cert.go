@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/platform"
-	"github.com/cairndb/cairn/node/authn"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 func newCert(e env) *cobra.Command {

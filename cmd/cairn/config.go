@@ -17,7 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
 )
 
 // newConfig returns the commands for configuration documents.
@@ -162,9 +162,9 @@ func readDocument(c *cobra.Command, file string) (string, error) {
 		defer func() { _ = f.Close() }()
 		in = f
 	}
-	text, err := io.ReadAll(io.LimitReader(in, config.MaxDocumentBytes+1))
-	if err == nil && (len(text) > config.MaxDocumentBytes || !utf8.Valid(text)) {
-		err = fmt.Errorf("%s: want UTF-8 text of at most %d KiB", file, config.MaxDocumentBytes>>10)
+	text, err := io.ReadAll(io.LimitReader(in, rollout.MaxDocumentBytes+1))
+	if err == nil && (len(text) > rollout.MaxDocumentBytes || !utf8.Valid(text)) {
+		err = fmt.Errorf("%s: want UTF-8 text of at most %d KiB", file, rollout.MaxDocumentBytes>>10)
 	}
 	return string(text), err
 }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
 )
 
 // exitDrift is the exit code of config status if a node does not have the stable version in force.
@@ -144,7 +144,7 @@ func newConfigGet(e env) *cobra.Command {
 		}
 		records, _ := out.nodes.records()
 		i := slices.IndexFunc(records, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
-		d, err := config.ParseDocument(resp.Version.Text)
+		d, err := rollout.ParseDocument(resp.Version.Text)
 		if err != nil || i < 0 {
 			return cmp.Or(err, fmt.Errorf("unknown node %s: see cairn node ls", *node))
 		}
@@ -171,12 +171,12 @@ func newConfigDiff(e env) *cobra.Command {
 				return err
 			}
 		}
-		a, errA := config.ParseDocument(older.GetVersion().GetText())
-		b, errB := config.ParseDocument(newer.Version.Text)
+		a, errA := rollout.ParseDocument(older.GetVersion().GetText())
+		b, errB := rollout.ParseDocument(newer.Version.Text)
 		if err := cmp.Or(errA, errB); err != nil {
 			return err
 		}
-		changes := append([]config.SettingChange{}, config.DiffSettings(a, b)...)
+		changes := append([]rollout.SettingChange{}, rollout.DiffSettings(a, b)...)
 		oldName, newName := versionName(older.GetVersion().GetVersion()), versionName(newer.Version.Version)
 		rows := [][]string{{"SETTING", strings.ToUpper(oldName), strings.ToUpper(newName)}}
 		for _, c := range changes {

@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/meta/replacement"
+	"github.com/cairndb/cairn/meta/shards/replacement"
 )
 
 // newOp returns the commands for operations.

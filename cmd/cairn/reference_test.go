@@ -19,7 +19,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/policy"
-	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/server"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 func startSecure(t *testing.T, nodes int) *cairntest.Cluster {

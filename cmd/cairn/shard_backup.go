@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
 // maxBackupRequestPause limits the time between two requests for the same backup while the status of its shard does

@@ -8,7 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
 // backupView is the output for a backup. Scripts rely on its JSON: fields may only be added.

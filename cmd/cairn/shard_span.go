@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 )
 
 // This file has the output that only the shards of partitioned groups have. Scripts rely on the JSON of its views:

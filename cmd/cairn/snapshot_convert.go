@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/etcdsnap"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/node/maintenance"
 )
 
@@ -62,7 +62,7 @@ func convertSnapshot(from, to, keyspace string) (format string, revision base.Re
 	if err == nil {
 		return "etcd", data.Revision, writeSnapshot(to, data.WriteEtcd)
 	}
-	if !errors.Is(err, archive.ErrEtcd) {
+	if !errors.Is(err, snapfile.ErrEtcd) {
 		return "", 0, err
 	}
 	if keyspace != base.KeyspaceDefault.String() {

@@ -9,7 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
+	"github.com/cairndb/cairn/kv/snapfile"
 )
 
 func TestOverlappingSaveIsRefused(t *testing.T) {
@@ -42,7 +42,7 @@ func partialSnapshot(t *testing.T) string {
 	path := filepath.Join(t.TempDir(), "n1.snap")
 	m, n := []byte("m"), []byte("n")
 	err := writeSnapshot(path, func(f *os.File) error {
-		w, err := archive.NewWriter(f, &kvpb.Beginning{OnlyNode: 1})
+		w, err := snapfile.NewWriter(f, &kvpb.Beginning{OnlyNode: 1})
 		if err != nil {
 			return err
 		}

@@ -19,10 +19,10 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/daemon"
-	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/engine"
-	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/retention"
+	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/membership"
@@ -410,7 +410,7 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 				*to = value
 			}
 		}
-		if !known || f.Path == "" || config.CheckDocumentName(r.Document) != nil {
+		if !known || f.Path == "" || rollout.CheckDocumentName(r.Document) != nil {
 			errs = append(errs, base.Settings{"document-file"}.Errorf(
 				"{document-file} %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND; "+
 					"for a file with the node's own settings, use --settings", s))
@@ -489,7 +489,7 @@ func servePprof(address string) (stop func(), err error) {
 	mux.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
 	mux.HandleFunc("/debug/pprof/trace", pprof.Trace)
 	s := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second}
-	l = openfiles.LimitListener(l, slog.New(slog.DiscardHandler))
+	l = platform.LimitListener(l, slog.New(slog.DiscardHandler))
 	go func() { _ = s.Serve(l) }() // returns when the listener is closed
 	return func() { _ = s.Close() }, nil
 }

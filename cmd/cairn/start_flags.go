@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node"
-	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 

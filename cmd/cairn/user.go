@@ -15,9 +15,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/auth"
-	"github.com/cairndb/cairn/node/authn"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/security/authz"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 func newUser(e env) *cobra.Command {
@@ -153,7 +153,7 @@ separately. Without USER, the limits apply to all users of the keyspace together
 
 A request over a limit fails with "too many requests"; a stream over a rate is slowed down. Limits that are
 not given stay as they are, and 0 restores the default. By default, a user may have %d streams and %d watches,
-and nothing else is limited.`, auth.DefaultStreams, auth.DefaultWatches),
+and nothing else is limited.`, authz.DefaultStreams, authz.DefaultWatches),
 		Example: `  cairn user limit app --requests 1000 --bytes 10000000
   cairn user limit --keyspace shards --watches 100000`,
 		Args: cobra.MaximumNArgs(1), ValidArgsFunction: completeUsers(e),

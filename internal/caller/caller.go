@@ -1,5 +1,5 @@
 // Package caller identifies the caller at the other end of a connection. The code that accepts connections verifies the
-// identity and puts it into the context of each request; package node/auth decides what the caller may do.
+// identity and puts it into the context of each request; package node/security/authz decides what the caller may do.
 package caller
 
 import (

@@ -118,7 +118,7 @@ func (s *socket) Close() error {
 	return s.Conn.Close()
 }
 
-// SyscallConn implements syscall.Conn, by which node/authn recognizes a closed socket.
+// SyscallConn implements syscall.Conn, by which node/security/authn recognizes a closed socket.
 func (s *socket) SyscallConn() (syscall.RawConn, error) {
 	if raw, ok := s.Conn.(syscall.Conn); ok {
 		return raw.SyscallConn()

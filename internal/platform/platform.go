@@ -4,6 +4,13 @@
 // only a node needs exist there so that the cairn command compiles, and CheckNode keeps them from being called.
 //
 // The tests run only on Linux, so keep the files of the other systems small.
+//
+// # Open files
+//
+// A FileTable keeps incoming connections from taking the file descriptors that the rest of a process needs.
+//
+// A server cannot know who is connecting, so it must not stop accepting at a limit: that would shut out other nodes and
+// health checks along with the clients. Instead, it closes a spare connection to make room for each new one.
 package platform
 
 import (

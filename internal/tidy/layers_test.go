@@ -15,11 +15,11 @@ var layers = []struct {
 	packages []string
 	sees     []string // if set, the only packages of lower layers that may be imported
 }{
-	{layer: 0, packages: []string{"api"}},
-	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/invariants", "internal/tidy"}},
+	{layer: 0, packages: []string{"api", "internal/kvpb", "internal/nodepb"}},
+	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
 	{layer: 0, packages: []string{"internal/base"}},
-	{layer: 0, packages: []string{"internal/memory", "internal/openfiles", "internal/platform"}},
+	{layer: 0, packages: []string{"internal/memory", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/loopdisk"}},
 	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
@@ -41,15 +41,15 @@ var layers = []struct {
 	{layer: 4, packages: []string{"internal/logqueue"}, sees: []string{}},
 	{layer: 5, packages: []string{"internal/daemon"}, sees: []string{"internal/logqueue"}},
 	{layer: 4, packages: []string{"linearizability/virtual"}, sees: []string{"linearizability/mutants"}},
-	{layer: 4, packages: []string{"node/pki"}},
+	{layer: 4, packages: []string{"node/security/pki"}},
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"linearizability/elastic"}},
 	{layer: 5, packages: []string{"node/router"}},
 	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"api", "shard", "internal", "examples/shardkv"}},
 	{layer: 5, packages: []string{"linearizability/splitprobe"}},
-	{layer: 6, packages: []string{"node/auth"}},
+	{layer: 6, packages: []string{"node/security/authz"}},
 	{layer: 6, packages: []string{"node/membership"}},
-	{layer: 6, packages: []string{"node/authn"}},
+	{layer: 6, packages: []string{"node/security/authn"}},
 	{layer: 6, packages: []string{"node/shards"}},
 	{layer: 6, packages: []string{"node/placement"}},
 	{layer: 6, packages: []string{"node/ranges"}},
@@ -65,16 +65,16 @@ var layers = []struct {
 	{layer: 9, packages: []string{"cairntest"}},
 	{layer: 9, packages: []string{"."}},
 	{layer: 10, packages: []string{"examples"}, sees: []string{".", "api", "client", "examples/shardkv", "shard"}},
-	{layer: 10, packages: []string{"cmd"}},
+	{layer: 10, packages: []string{"cmd", "examples/shardkv/cmd", "linearizability/cmd"}},
 }
 
 // sameLayer lists permitted imports within a layer.
 var sameLayer = map[string][]string{
-	"cmd":                {"examples"}, // cmd/shardkv is the program of examples/shardkv
-	"internal/base":      {"api", "internal/invariants"},
-	"internal/openfiles": {"internal/platform"},
-	"internal/tidy":      {"internal/base"},
-	"node/store":         {"internal/periodic"},
+	"internal/base":   {"api"},
+	"internal/kvpb":   {"api"},
+	"internal/nodepb": {"api", "internal/kvpb"},
+	"internal/tidy":   {"internal/base"},
+	"node/store":      {"internal/periodic"},
 }
 
 // raftValues are the packages of Raft that contain only values and pure functions.
@@ -97,7 +97,7 @@ var foreign = []struct {
 		"use plain counters, which node/server exports"},
 	{"go.opentelemetry.io/otel", nil, []string{"node/tracing"},
 		"use node/tracing, which costs nothing while tracing is off"},
-	{"github.com/spf13", nil, []string{"cmd"},
+	{"github.com/spf13", nil, []string{"cmd", "examples/shardkv/cmd", "linearizability/cmd"},
 		"cmd/cairn parses the flags, and passes a Config"},
 	{"go.etcd.io/raft/v3", raftValues, []string{"raftgroup", "examples"},
 		"only raftgroup steps Raft; others may use its messages (raftpb) and pure functions"},
@@ -105,10 +105,9 @@ var foreign = []struct {
 
 // closed packages import only the listed packages and the standard library.
 var closed = map[string][]string{
-	"allocator":           {modulePath + "/internal/base", modulePath + "/internal/invariants"},
-	"internal/base":       {modulePath + "/api", modulePath + "/internal/invariants"},
-	"internal/invariants": {},
-	"internal/tidy":       {modulePath + "/internal/base"},
+	"allocator":     {modulePath + "/internal/base"},
+	"internal/base": {modulePath + "/api"},
+	"internal/tidy": {modulePath + "/internal/base"},
 }
 
 // layerOf returns the layer of a package, and the entry that matches it.
@@ -258,13 +257,10 @@ func rulePackages(t *tree) (found []finding) {
 				})
 			}
 		}
-		// The conformance suite of an interface is one level below it: kv/engine/enginetest. The directory agents
-		// only groups the agents, so it does not count.
-		depth := strings.Count(strings.TrimPrefix(dir, "agents/"), "/") + 1
-		if depth > 2 && !(depth == 3 && strings.HasSuffix(dir, "test")) {
+		if depthOf(dir) > 3 {
 			found = append(found, finding{
 				dir,
-				"package directories are at most two levels deep: move the package up, or merge it",
+				"package directories are at most three levels deep: move the package up, or merge it",
 			})
 		}
 		if !documented[dir] {
@@ -276,6 +272,16 @@ func rulePackages(t *tree) (found []finding) {
 	}
 	sort.Slice(found, func(i, j int) bool { return found[i].where < found[j].where })
 	return found
+}
+
+// depthOf returns the number of levels in a package's path. Directories that only group packages do not count.
+func depthOf(dir string) (depth int) {
+	for name := range strings.SplitSeq(dir, "/") {
+		if name != "agents" && name != "cmd" && name != "internal" {
+			depth++
+		}
+	}
+	return depth
 }
 
 func goodPackageDoc(s *source) bool {

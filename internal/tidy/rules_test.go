@@ -47,7 +47,7 @@ func TestRules(t *testing.T) {
 		{"foreign imports", src("allocator/a.go", "allocator", `import _ "sort"`), ""},
 
 		{"packages", src("node/util/a.go", "util", "// Package util is this."), "rename the package"},
-		{"packages", src("node/a/b/a.go", "b", ""), "two levels deep"},
+		{"packages", src("node/a/b/c/a.go", "c", ""), "three levels deep"},
 		{"packages", map[string]string{"node/a/a.go": "package a\n"}, "comment is missing"},
 		{"packages", map[string]string{"node/a/doc.go": "// Package a is this.\npackage a\n\ntype T int\n"},
 			"only the package comment"},

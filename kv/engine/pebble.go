@@ -16,7 +16,6 @@ import (
 	"github.com/cockroachdb/pebble/v2/bloom"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -261,7 +260,7 @@ func (p *Pebble) options() *pebble.Options {
 		FS:                      &logFS{FS: p.cfg.FS, engine: p},
 		Comparer:                comparer,
 		Cache:                   p.cache,
-		MaxOpenFiles:            min(openTablesMax, platform.MaxOpenFiles()/openfiles.StoreShare),
+		MaxOpenFiles:            min(openTablesMax, platform.MaxOpenFiles()/platform.StoreShare),
 		MemTableSize:            uint64(p.memtableSize()),
 		FormatMajorVersion:      storeFormat,
 		BlockPropertyCollectors: []func() pebble.BlockPropertyCollector{newRevisionCollector},

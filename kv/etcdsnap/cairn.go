@@ -11,12 +11,12 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/kv/snapfile"
 )
 
-// ReadCairn reads one keyspace of a Cairn snapshot. It returns an error of kv/archive if the file is damaged, or is not
-// a Cairn snapshot.
+// ReadCairn reads one keyspace of a Cairn snapshot. It returns an error of kv/snapfile if the file is damaged, or is
+// not a Cairn snapshot.
 func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 	var (
 		d          Data
@@ -25,7 +25,7 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 		node       uint64 // set if the snapshot was read from this node only
 		leases     = make(map[int64]bool)
 	)
-	_, err := archive.Read(r, &archive.Visitor{
+	_, err := snapfile.Read(r, &snapfile.Visitor{
 		Beginning: func(b *kvpb.Beginning) error { node = b.OnlyNode; return nil },
 		Keyspace: func(k *kvpb.Keyspace) error {
 			if names, inKeyspace = append(names, k.Name), k.Name == keyspace; inKeyspace {
@@ -45,7 +45,7 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 			}
 			return nil
 		},
-		Version: func(v *archive.Version, rec *eval.Record) error {
+		Version: func(v *snapfile.Version, rec *eval.Record) error {
 			if !inKeyspace {
 				return nil
 			}
@@ -78,7 +78,7 @@ func (d *Data) WriteCairn(w io.Writer, writer string, now time.Time) error {
 	// The revisions of a sharded keyspace are the microseconds since the cluster was created. Backdate the creation, so
 	// that the imported revisions are not ahead of the clock if the keyspace is sharded later.
 	created := now.UnixMicro() - int64(d.Revision)
-	f, err := archive.NewWriter(w, &kvpb.Beginning{
+	f, err := snapfile.NewWriter(w, &kvpb.Beginning{
 		Writer:                   writer,
 		ClusterCreatedUnixMicros: created,
 		TakenUnixMicros:          now.UnixMicro(),
@@ -111,7 +111,7 @@ func (d *Data) WriteCairn(w io.Writer, writer string, now time.Time) error {
 }
 
 // writeVersions keeps only the last write of a key in each revision, as Cairn's transactions do.
-func (d *Data) writeVersions(f *archive.Writer) error {
+func (d *Data) writeVersions(f *snapfile.Writer) error {
 	slices.SortFunc(d.versions, func(a, b version) int {
 		return cmp.Or(bytes.Compare(a.key, b.key), cmp.Compare(b.Mod, a.Mod), cmp.Compare(b.Sub, a.Sub))
 	})
@@ -119,7 +119,7 @@ func (d *Data) writeVersions(f *archive.Writer) error {
 		return a.Mod == b.Mod && bytes.Equal(a.key, b.key)
 	})
 	var (
-		block archive.Encoder
+		block snapfile.Encoder
 		size  int
 	)
 	for i, v := range d.versions {
@@ -129,9 +129,9 @@ func (d *Data) writeVersions(f *archive.Writer) error {
 				v.key, n, v.Mod, eval.MaxRequestBytes)
 		}
 		record := eval.AppendRecord(nil, &v.Record)
-		block.Add(&archive.Version{Key: v.key, Revision: v.Mod, Record: record})
+		block.Add(&snapfile.Version{Key: v.key, Revision: v.Mod, Record: record})
 		size += len(v.key) + len(record) + versionOverheadBytes
-		if size < archive.ArchivePageBytes && i < len(d.versions)-1 {
+		if size < snapfile.ArchivePageBytes && i < len(d.versions)-1 {
 			continue
 		}
 		count := uint64(block.Count())

@@ -9,7 +9,7 @@ const (
 	// mappedBytes is the initial size of the memory map of a new database: twice the largest size that etcd recommends.
 	// Each time the map must grow, bbolt copies everything that the transaction has written.
 	mappedBytes = 16 << 30
-	// leasesPerBlock keeps a block of leases far below the limit of kv/archive: a lease has at most 40 bytes.
+	// leasesPerBlock keeps a block of leases far below the limit of kv/snapfile: a lease has at most 40 bytes.
 	leasesPerBlock = 10_000
 	// versionOverheadBytes is an upper bound for the header of a version in a block: three lengths and a revision.
 	versionOverheadBytes = 20

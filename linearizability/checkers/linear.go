@@ -9,12 +9,10 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/linearizability"
-	"github.com/cairndb/cairn/linearizability/models"
 )
 
 // linearTimeout limits porcupine's search in one partition, which usually takes milliseconds.
@@ -65,11 +63,11 @@ type partition struct {
 // fails, it includes a few unseen writes, and finally all of them, which is slow if there are many.
 func (p *partition) search() porcupine.CheckResult {
 	pinned, canPin := p.pinnedByRevisions()
-	hasPosition := func(o porcupine.Operation) bool { return o.Input.(models.KVInput).Position > 0 }
+	hasPosition := func(o porcupine.Operation) bool { return o.Input.(KVInput).Position > 0 }
 	switch {
 	case canPin && isValidOrder(pinned.ops),
 		slices.ContainsFunc(p.inLogOrder, hasPosition) &&
-			porcupine.CheckOperationsTimeout(models.KVModel(), p.inLogOrder, linearTimeout) == porcupine.Ok,
+			porcupine.CheckOperationsTimeout(KVModel(), p.inLogOrder, linearTimeout) == porcupine.Ok,
 		canPin && pinned.explainedByFewUnseen():
 		return porcupine.Ok
 	}
@@ -84,7 +82,7 @@ func (p *partition) search() porcupine.CheckResult {
 }
 
 func (p *partition) searchWith(timeout time.Duration, unseen ...porcupine.Operation) porcupine.CheckResult {
-	return porcupine.CheckOperationsTimeout(models.KVModel(), slices.Concat(p.ops, unseen), timeout)
+	return porcupine.CheckOperationsTimeout(KVModel(), slices.Concat(p.ops, unseen), timeout)
 }
 
 // explainedByFewUnseen reports whether it finds a valid order that includes one, two or three of the unseen writes.
@@ -125,7 +123,7 @@ func (p *partition) pinnedByRevisions() (pinned partition, ok bool) {
 	}
 	var order []place
 	for _, o := range p.ops {
-		in := o.Input.(models.KVInput)
+		in := o.Input.(KVInput)
 		at := place{op: o, rev: in.SeenRevision}
 		if in.Op.Outcome == linearizability.OK {
 			at.rev, at.reads = revisionOf(in.Op), !createdRevision(in.Op)
@@ -157,7 +155,7 @@ func (p *partition) pinnedByRevisions() (pinned partition, ok bool) {
 
 // isValidOrder reports whether the operations, one after the other, explain their responses.
 func isValidOrder(ops []porcupine.Operation) bool {
-	m := models.KVModel()
+	m := KVModel()
 	state := m.Init()
 	for _, o := range ops {
 		var ok bool
@@ -211,7 +209,7 @@ func partitions(h *linearizability.History, prefix string, perKey bool) []partit
 		if end == 0 {
 			end = math.MaxInt64
 		}
-		in := models.KVInput{Op: op}
+		in := KVInput{Op: op}
 		if op.Outcome == linearizability.Unknown {
 			for _, w := range possibleWrites(op.Request) {
 				in.SeenRevision = max(in.SeenRevision, seen[[2]string{w.key, w.value}])
@@ -220,7 +218,7 @@ func partitions(h *linearizability.History, prefix string, perKey bool) []partit
 		o := porcupine.Operation{ClientId: op.Client, Input: in, Call: op.Invoked, Return: end}
 		if op.Position != 0 && (op.Outcome == linearizability.OK || op.Position > 0) {
 			known := o
-			known.Input = models.KVInput{Op: op, Position: op.Position}
+			known.Input = KVInput{Op: op, Position: op.Position}
 			p.inLogOrder = append(p.inLogOrder, known)
 		} else if op.Outcome == linearizability.OK {
 			p.inLogOrder = append(p.inLogOrder, o)
@@ -284,14 +282,14 @@ func (p *partition) shrink() (out []*linearizability.Op) {
 	lo, hi := 1, len(ops) // the shortest prefix without a valid order
 	for lo < hi {
 		mid := (lo + hi) / 2
-		if porcupine.CheckOperationsTimeout(models.KVModel(), ops[:mid], linearTimeout/10) == porcupine.Illegal {
+		if porcupine.CheckOperationsTimeout(KVModel(), ops[:mid], linearTimeout/10) == porcupine.Illegal {
 			hi = mid
 		} else {
 			lo = mid + 1
 		}
 	}
 	for _, o := range ops[max(0, lo-6):lo] {
-		out = append(out, o.Input.(models.KVInput).Op)
+		out = append(out, o.Input.(KVInput).Op)
 	}
 	return out
 }

@@ -195,7 +195,7 @@ func (c *Cluster) build(ctx context.Context, name string) (string, error) {
 		return filepath.Join(virtual.BinDir, name), nil
 	}
 	binary := filepath.Join(c.config.Dir, name)
-	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-o", binary, "github.com/cairndb/cairn/cmd/"+name)
+	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-o", binary, packageOf(name))
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("building %s: %w\n%s", name, err, out)
@@ -467,4 +467,16 @@ func (c *Cluster) Close() error {
 		errs = append(errs, c.network.remove())
 	}
 	return errors.Join(append(errs, os.RemoveAll(c.sockets))...)
+}
+
+// packageOf returns the import path of one of the repository's programs.
+func packageOf(program string) string {
+	const module = "github.com/cairndb/cairn"
+	switch {
+	case strings.HasPrefix(program, "cairn"):
+		return module + "/cmd/" + program
+	case program == "shardkv":
+		return module + "/examples/shardkv/cmd/shardkv"
+	}
+	return module + "/linearizability/cmd/" + program
 }

@@ -108,9 +108,9 @@ type Player struct {
 	Env    []string // added to the environment of the processes
 }
 
-// Build builds cmd/jepsen for virtual time into dir. root is the directory of the module, and planted maps the paths of
-// files with planted bugs to their text. With cover, processes write the coverage of package node and below to
-// $GOCOVERDIR.
+// Build builds linearizability/cmd/jepsen for virtual time into dir. root is the directory of the module, and planted
+// maps the paths of files with planted bugs to their text. With cover, processes write the coverage of package node and
+// below to $GOCOVERDIR.
 func Build(ctx context.Context, root, dir string, planted map[string]string, cover bool) (*Player, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
@@ -119,9 +119,9 @@ func Build(ctx context.Context, root, dir string, planted map[string]string, cov
 	p := &Player{Binary: filepath.Join(dir, "player")}
 	args := []string{"build", "-o", p.Binary}
 	if cover {
-		args = append(args, "-cover", "-coverpkg=./node/...,./cmd/jepsen")
+		args = append(args, "-cover", "-coverpkg=./node/...,./linearizability/cmd/jepsen")
 	}
-	return p, virtual.Build(ctx, root, dir, planted, append(args, "./cmd/jepsen")...)
+	return p, virtual.Build(ctx, root, dir, planted, append(args, "./linearizability/cmd/jepsen")...)
 }
 
 // Play runs a scenario, and writes its report into dir, which it empties first. A crash is a failure of the scenario,

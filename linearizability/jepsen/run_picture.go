@@ -14,8 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/checkers"
 	"github.com/cairndb/cairn/linearizability/historypb"
-	"github.com/cairndb/cairn/linearizability/models"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
@@ -112,12 +112,12 @@ func visualize(ops []*linearizability.Op, path string) error {
 		}
 		in = append(in, porcupine.Operation{
 			ClientId: op.Client,
-			Input:    models.KVInput{Op: op},
+			Input:    checkers.KVInput{Op: op},
 			Call:     op.Invoked,
 			Return:   end,
 		})
 	}
-	model := models.KVModel()
+	model := checkers.KVModel()
 	_, info := porcupine.CheckOperationsVerbose(model, in, pictureTime)
 	return porcupine.VisualizePath(model, info, path)
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/store"
 )
 
@@ -193,7 +193,7 @@ func (a *agentLink) lend() {
 	s.requests++
 	s.pending = true
 	number, renewAt := s.requests, w.now+renewIn
-	a.process.call(lending.LoanTimeout, func(db *database, reply func(error)) {
+	a.process.call(leadership.LoanTimeout, func(db *database, reply func(error)) {
 		db.node.rights.Apply(req)
 		for _, s := range w.shards {
 			s.checkRightEnded(db.node)

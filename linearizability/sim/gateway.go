@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/linearizability"
-	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -141,10 +141,10 @@ func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error
 	bumped := false
 	answered = func(m proto.Message, err error) {
 		switch {
-		case multirange.IsFutureRevision(err) && !bumped:
+		case txn.IsFutureRevision(err) && !bumped:
 			bumped = true
-			a := multirange.ReadRequest{
-				Kind:     multirange.BumpRevision,
+			a := txn.ReadRequest{
+				Kind:     txn.BumpRevision,
 				Key:      d.Start,
 				Revision: c.req.(*pb.CompactionRequest).Revision,
 			}

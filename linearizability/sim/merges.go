@@ -12,14 +12,14 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/merge"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/ranges"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Merges of ranges that were split. The product's meta/merge decides the steps; callbacks replace the blocking
+// Merges of ranges that were split. The product's meta/change decides the steps; callbacks replace the blocking
 // goroutines of node/ranges.
 
 var mergeKinds = []kind{
@@ -207,7 +207,7 @@ func (in *injector) mergePair(left, right *rangeInfo, retries int) {
 		return
 	}
 	if n := w.leader(left); n != nil && n.pauses == 0 && desc.Mergeable(l, r) == nil {
-		n.process.do(func() { n.process.ranges.merge(merge.BeginMerge(l, r), func(*merge.MergeDone) {}) })
+		n.process.do(func() { n.process.ranges.merge(change.BeginMerge(l, r), func(*change.MergeDone) {}) })
 		return
 	}
 	if !desc.SameNodes(l, r) && !desc.IsFrozen(r) {
@@ -280,7 +280,7 @@ func (w *world) retryEvery(d time.Duration, f func() bool, retries int) {
 }
 
 // merge executes the steps of a merge until it ends or the process ends.
-func (m *rangeController) merge(run *merge.Merge, done func(*merge.MergeDone)) {
+func (m *rangeController) merge(run *change.Merge, done func(*change.MergeDone)) {
 	step := run.Next()
 	if wait := m.process.node.world.mergeStepDelay(&step); wait > 0 {
 		m.process.later(wait, func() { m.mergeStep(run, &step, done) })
@@ -289,7 +289,7 @@ func (m *rangeController) merge(run *merge.Merge, done func(*merge.MergeDone)) {
 	m.mergeStep(run, &step, done)
 }
 
-func (m *rangeController) mergeStep(run *merge.Merge, step *merge.MergeStep, done func(*merge.MergeDone)) {
+func (m *rangeController) mergeStep(run *change.Merge, step *change.MergeStep, done func(*change.MergeDone)) {
 	w := m.process.node.world
 	switch {
 	case step.Propose != nil:
@@ -350,7 +350,7 @@ func (m *rangeController) proposeCommand(
 
 // confirm asks all nodes at the same time to confirm the final state of a frozen range. It calls done with the number
 // of confirmations.
-func (m *rangeController) confirm(c *merge.MergeConfirm, done func(int)) {
+func (m *rangeController) confirm(c *change.MergeConfirm, done func(int)) {
 	p, w := m.process, m.process.node.world
 	confirmed, ended := 0, false
 	end := func() {
@@ -383,7 +383,7 @@ func (m *rangeController) confirm(c *merge.MergeConfirm, done func(int)) {
 }
 
 // confirm calls onConfirmed when this node's replica has reached the generation that c asks for.
-func (p *process) confirm(c *merge.MergeConfirm, until base.Instant, onConfirmed func()) {
+func (p *process) confirm(c *change.MergeConfirm, until base.Instant, onConfirmed func()) {
 	p.store.AwaitGeneration(c.Range, c.Generation, until, func(_ proto.Message, err error) {
 		p.callbacks = append(p.callbacks, func() {
 			switch {
@@ -401,7 +401,7 @@ func (p *process) confirm(c *merge.MergeConfirm, until base.Instant, onConfirmed
 // continueMerge resumes or completes a merge that another node has left unfinished, for a range that this node leads.
 func (m *rangeController) continueMerge(st *raftgroup.Status) {
 	id := st.Range
-	var run *merge.Merge
+	var run *change.Merge
 	switch d := st.Descriptor; {
 	case desc.IsFrozen(d):
 		at, ok := m.frozen[id]
@@ -411,16 +411,16 @@ func (m *rangeController) continueMerge(st *raftgroup.Status) {
 		} else if now.Sub(at.since) < ranges.MergeFreezeTimeout {
 			return
 		}
-		run = merge.ResumeMerge(d)
+		run = change.ResumeMerge(d)
 		m.process.node.world.count("merges resumed")
 	case d.Absorbing != 0 && m.published[id] >= d.Generation:
-		run = merge.FinishMerge(d)
+		run = change.FinishMerge(d)
 	default:
 		delete(m.frozen, id)
 		return
 	}
 	m.busy[id] = true
-	m.merge(run, func(*merge.MergeDone) { m.busy[id] = false })
+	m.merge(run, func(*change.MergeDone) { m.busy[id] = false })
 }
 
 type frozenAt struct {

@@ -3,24 +3,22 @@ package sim
 import (
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
-	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Multi-range reads: meta/multirange decides the steps, and each of its requests is a separate call.
+// Multi-range reads: meta/txn decides the steps, and each of its requests is a separate call.
 
 // multiRange is the state of a call that belongs to a multi-range read.
 type multiRange struct {
-	read           *multirange.Read     // set only in the client's own call
+	read           *txn.Read            // set only in the client's own call
 	part           bool                 // this call reads a part of the span
 	barrier        *raftgroup.BarrierID // this call acquires a write barrier
 	throughBarrier *raftgroup.BarrierID // this call bumps the revision of a range through its write barrier
@@ -40,7 +38,7 @@ func (g *gateway) startMultiRangeRead(c *call, several *base.SeveralRanges) bool
 		return true
 	}
 	g.nextID++
-	c.multi.read = multirange.NewRead(c.keyspace, req, raftgroup.BarrierID{
+	c.multi.read = txn.NewRead(c.keyspace, req, raftgroup.BarrierID{
 		Began: g.micros(),
 		Node:  g.process.node.id,
 		Seq:   uint64(g.process.node.incarnation)<<40 + g.nextID,
@@ -73,13 +71,13 @@ func (g *gateway) finishRead(c *call, resp *pb.RangeResponse, err error) {
 	g.end(c, resp, nil)
 }
 
-func (g *gateway) execute(c *call, a multirange.ReadRequest) {
-	if a.Kind == multirange.Release {
+func (g *gateway) execute(c *call, a txn.ReadRequest) {
+	if a.Kind == txn.Release {
 		g.releaseBarrier(&a)
 		return
 	}
-	answer := func(x multirange.ReadResponse) {
-		if x.Err != nil && a.Kind != multirange.ReadPart {
+	answer := func(x txn.ReadResponse) {
+		if x.Err != nil && a.Kind != txn.ReadPart {
 			g.process.node.world.count("write barriers and revision bumps that failed")
 		}
 		c.multi.read.OnResponse(a, x)
@@ -87,10 +85,10 @@ func (g *gateway) execute(c *call, a multirange.ReadRequest) {
 	}
 	s := &call{keyspace: c.keyspace, key: a.Key, deadline: c.deadline}
 	s.done = func(m proto.Message, err error) {
-		x := multirange.ReadResponse{Err: err}
+		x := txn.ReadResponse{Err: err}
 		switch m := m.(type) {
 		case *kvpb.BlockWritesResponse:
-			x.Grant = &multirange.BarrierGrant{
+			x.Grant = &txn.BarrierGrant{
 				Node:       s.multi.lastNode,
 				Descriptor: m.Descriptor_,
 				Revision:   m.Revision,
@@ -103,30 +101,30 @@ func (g *gateway) execute(c *call, a multirange.ReadRequest) {
 		answer(x)
 	}
 	switch a.Kind {
-	case multirange.Block:
+	case txn.Block:
 		s.multi.barrier = &a.ID
 		g.process.later(g.process.node.requestDelay(), func() {
 			if !c.ended {
 				g.begin(s)
 			}
 		})
-	case multirange.BumpBlocked:
+	case txn.BumpBlocked:
 		s.multi.throughBarrier = &a.ID
 		g.process.later(g.process.node.requestDelay(), func() { g.bumpThroughBarrier(s, &a) })
-	case multirange.BumpRevision:
+	case txn.BumpRevision:
 		s.write, s.data = true, g.bumpCommand(&a)
 		g.begin(s)
-	case multirange.ReadPart:
+	case txn.ReadPart:
 		s.req, s.multi.part = a.Request, true
 		g.begin(s)
-	case multirange.Lock:
+	case txn.Lock:
 		g.process.node.world.count("multi-range reads that met a transaction")
 		g.startCoroutine(c.keyspace, c, "transactions", func(co *coroutine) func() {
 			revision, err := txn.FixRevision(txnExecutor{co}, a.Request.Key, a.Request.RangeEnd)
-			return func() { answer(multirange.ReadResponse{Revision: revision, Err: err}) }
+			return func() { answer(txn.ReadResponse{Revision: revision, Err: err}) }
 		})
-	case multirange.Pause:
-		g.process.later(a.For, func() { answer(multirange.ReadResponse{}) })
+	case txn.Pause:
+		g.process.later(a.For, func() { answer(txn.ReadResponse{}) })
 	}
 }
 
@@ -139,7 +137,7 @@ func (n *node) requestDelay() time.Duration {
 	return exponential(n.rand, 20*time.Microsecond)
 }
 
-func (g *gateway) bumpCommand(a *multirange.ReadRequest) []byte {
+func (g *gateway) bumpCommand(a *txn.ReadRequest) []byte {
 	data, err := proto.Marshal(a.Command(g.micros() + eval.CeilingAhead))
 	if err != nil {
 		panic(err)
@@ -148,7 +146,7 @@ func (g *gateway) bumpCommand(a *multirange.ReadRequest) []byte {
 }
 
 // bumpThroughBarrier sends a revision bump to the node that granted the write barrier, without retries.
-func (g *gateway) bumpThroughBarrier(s *call, a *multirange.ReadRequest) {
+func (g *gateway) bumpThroughBarrier(s *call, a *txn.ReadRequest) {
 	s.write, s.data = true, g.bumpCommand(a)
 	g.setDeadline(s)
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
@@ -161,7 +159,7 @@ func (g *gateway) bumpThroughBarrier(s *call, a *multirange.ReadRequest) {
 }
 
 // releaseBarrier releases a write barrier. The message may be lost.
-func (g *gateway) releaseBarrier(a *multirange.ReadRequest) {
+func (g *gateway) releaseBarrier(a *txn.ReadRequest) {
 	p, w := g.process, g.process.node.world
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	target := w.node(a.Grant.Node)

@@ -11,21 +11,21 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/leadership"
-	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
 
-// shardServer stands in for node/shards for one shard: it carries out the steps of the product's meta/leadership.
+// shardServer stands in for node/shards for one shard: it carries out the steps of the product's
+// meta/shards/leadership.
 type shardServer struct {
 	process *process
 	shard   *shardInfo
 	claim   *shardClaim
 	core    leadership.Copy
-	serving lending.Right // zero unless the copy leads
-	removed bool          // the replica was removed, but its data is not deleted yet
+	serving leadership.Right // zero unless the copy leads
+	removed bool             // the replica was removed, but its data is not deleted yet
 
 	queued, busy bool // a step is queued, or in progress
 	stepNumber   int  // increases when a step ends or is canceled, so that late results are ignored
@@ -108,10 +108,10 @@ func (s *shardServer) onStorageEnded() {
 func (s *shardServer) cancel() {
 	s.stepNumber++
 	s.busy = false
-	s.setServing(lending.Right{})
+	s.setServing(leadership.Right{})
 }
 
-func (s *shardServer) setServing(r lending.Right) {
+func (s *shardServer) setServing(r leadership.Right) {
 	if s.serving = r; s.process.agent != nil && r.Epoch != 0 {
 		s.process.agent.lender.Grant(s.shard.id, r)
 	} else if s.process.agent != nil {
@@ -126,7 +126,8 @@ func (s *shardServer) wake() {
 	}
 }
 
-// facts returns the replica's state as input for meta/leadership. ok is false if the node has no initialized replica.
+// facts returns the replica's state as input for meta/shards/leadership. ok is false if the node has no initialized
+// replica.
 func (s *shardServer) facts() (f leadership.Facts, ok bool) {
 	st, ok := s.process.store.State(s.shard.id)
 	view := s.process.store.View(s.shard.id)
@@ -161,7 +162,7 @@ func (s *shardServer) step() {
 	}
 	next := s.core.Next(f)
 	if !s.core.Serves(f) {
-		s.setServing(lending.Right{})
+		s.setServing(leadership.Right{})
 	}
 	if s.process.node.world.tracing() && (next.Action != leadership.Idle || next.Reason != "") {
 		s.process.node.world.tracef("%s %s shard: %+v", s.process.node.id, s.shard.id, next)
@@ -317,13 +318,13 @@ func (s *shardServer) lead(f leadership.Facts, next leadership.Step) {
 		s.claim.lastAcked = f.Replica
 		if s.core.OnLeading(next.Epoch, f.Descriptor.Generation); s.core.Serves(f) {
 			s.process.node.world.count("shard leaders")
-			s.setServing(lending.Right{Shard: s.shard.number, Epoch: next.Epoch, Term: f.Term})
+			s.setServing(leadership.Right{Shard: s.shard.number, Epoch: next.Epoch, Term: f.Term})
 		}
 	}))
 }
 
 func (s *shardServer) yield(next leadership.Step) {
-	s.setServing(lending.Right{})
+	s.setServing(leadership.Right{})
 	var at leadership.Position
 	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
 		c.yield(next.Epoch, uint64(next.To), func(err error) {

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
-	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/transport"
 )
@@ -107,7 +107,7 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 		from.outdated = true
 		return false
 	}
-	if lineage.CheckStarts(to.lineage, from.witness.Newest(to.node)) != nil {
+	if liveness.CheckStarts(to.lineage, from.witness.Newest(to.node)) != nil {
 		to.outdated = true
 		return false
 	}
@@ -119,7 +119,7 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 // peer that has missed this start cannot detect a stale copy, and could form a majority with it. This includes peers
 // that share no range with the node, because the stale copy's log may still add a replica on them.
 func (n *node) publishStart() bool {
-	newest := lineage.NewestStart(n.process.identity.lineage)
+	newest := liveness.NewestStart(n.process.identity.lineage)
 	for _, o := range n.world.nodes {
 		if o == n {
 			continue
@@ -165,7 +165,7 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 			Node:           n.id,
 			Incarnation:    base.Incarnation(o.lineage.Count),
 			Loops:          1,
-			Seed:           lineage.NewestStart(o.lineage).Id,
+			Seed:           liveness.NewestStart(o.lineage).Id,
 			Clock:          func() base.Instant { return n.clock.read(w.now) },
 			LogKeepEntries: uint64(w.plan.LogKeep),
 			SegmentBytes:   w.plan.segmentBytes(),

@@ -4,15 +4,13 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/merge"
 	"github.com/cairndb/cairn/node/ranges"
 )
 
@@ -25,11 +23,11 @@ import (
 // whether it has injected its fault.
 type mergeHook struct {
 	right      base.RangeID
-	beforeStep func(s *merge.MergeStep) (wait time.Duration, hit bool)
+	beforeStep func(s *change.MergeStep) (wait time.Duration, hit bool)
 }
 
 // mergeStepDelay runs the hooks for a step of a merge, and returns the delay of the step.
-func (w *world) mergeStepDelay(s *merge.MergeStep) (wait time.Duration) {
+func (w *world) mergeStepDelay(s *change.MergeStep) (wait time.Duration) {
 	for _, a := range slices.Clone(w.mergeHooks) {
 		confirms := s.Confirm != nil && s.Confirm.Range == a.right
 		merges := s.Propose != nil &&
@@ -86,7 +84,7 @@ func faultAtMergeStep(
 			}
 		}
 		inject := hook.beforeStep
-		hook.beforeStep = func(s *merge.MergeStep) (time.Duration, bool) {
+		hook.beforeStep = func(s *change.MergeStep) (time.Duration, bool) {
 			wait, injectedNow := inject(s)
 			if injectedNow {
 				injected = true
@@ -141,13 +139,13 @@ func (in *injector) mergeNow(left, right *rangeInfo) {
 		return
 	}
 	n := w.leader(left)
-	n.process.do(func() { n.process.ranges.merge(merge.BeginMerge(l, r), func(*merge.MergeDone) {}) })
+	n.process.do(func() { n.process.ranges.merge(change.BeginMerge(l, r), func(*change.MergeDone) {}) })
 }
 
 // stallMergeDriver delays the last step of a merge until another driver has had time to finish it.
 func stallMergeDriver(in *injector, f *Fault, _, right *rangeInfo) (*mergeHook, func()) {
 	stalled := false
-	return &mergeHook{right.id, func(s *merge.MergeStep) (time.Duration, bool) {
+	return &mergeHook{right.id, func(s *change.MergeStep) (time.Duration, bool) {
 		if s.Propose == nil || stalled {
 			return 0, false
 		}
@@ -162,7 +160,7 @@ func stallMergeDriver(in *injector, f *Fault, _, right *rangeInfo) (*mergeHook, 
 func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHook, func()) {
 	w := in.world
 	stalled, ended := (*node)(nil), false
-	a := &mergeHook{right.id, func(s *merge.MergeStep) (time.Duration, bool) {
+	a := &mergeHook{right.id, func(s *change.MergeStep) (time.Duration, bool) {
 		if s.Confirm == nil || stalled != nil || s.Confirm.Need != len(s.Confirm.Nodes) {
 			return 0, false
 		}
@@ -213,7 +211,7 @@ const afterConfirm = "after confirm"
 func readDuringMerge(in *injector, f *Fault, left, right *rangeInfo) (*mergeHook, func()) {
 	w := in.world
 	var stalled *node
-	a := &mergeHook{right.id, func(s *merge.MergeStep) (time.Duration, bool) {
+	a := &mergeHook{right.id, func(s *change.MergeStep) (time.Duration, bool) {
 		l, r := w.leader(left), w.leader(right)
 		if s.Propose == nil || stalled != nil || l == nil || r == nil || l == r {
 			return 0, false

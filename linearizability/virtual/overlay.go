@@ -151,7 +151,9 @@ var substitutions = []substitution{
 
 // programDirs are the commands that run as simulated processes. The overlay turns each into a package with a function
 // Main.
-var programDirs = []string{"cmd/cairn", "cmd/shardkv", "cmd/ownerprobe", "cmd/splitprobe"}
+var programDirs = []string{
+	"cmd/cairn", "examples/shardkv/cmd/shardkv", "linearizability/cmd/ownerprobe", "linearizability/cmd/splitprobe",
+}
 
 // sources contains the text of changed files, by absolute path.
 type sources map[string]string

@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
-	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/raftgroup"
 )
 

@@ -3,9 +3,9 @@ package apply
 import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/snapfile"
 )
 
 // Exported is a page of versions in the format of a client data snapshot.
@@ -21,8 +21,8 @@ type Exported struct {
 // ExportVersions reads a page of the range d. It selects the same versions as HashVersions.
 func ExportVersions(r engine.Reader, d *metapb.RangeDescriptor, p Page, pace func(bytes int) error) (Exported, error) {
 	h := hasher{compacted: p.Compacted, limit: p.Revision}
-	var e archive.Encoder
-	var v archive.Version
+	var e snapfile.Encoder
+	var v snapfile.Version
 	got, err := h.scanPage(r, d, &p, pace, func(key, value []byte) error {
 		var ok bool
 		if _, v.Key, v.Revision, ok = keys.DecodeData(v.Key[:0], key); !ok {

@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // setShardLeader opens or closes an epoch of a shard. Each epoch has one leader, and a closed epoch is never reopened.

@@ -14,6 +14,21 @@
 // that the goal includes is never removed, unless an earlier goal has started to swap it out. Outdated observations may
 // make a step useless but never unsafe, because Raft commits the step only with the quorums of the configuration in
 // force.
+//
+// # Merges
+//
+// The package also merges two neighbouring ranges, or ends a merge that another node began. A Merge is a state machine
+// without I/O: Next returns an action, and the driver performs the action and reports the result, until Next returns
+// MergeDone. The node and the simulator drive the same code.
+//
+// docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short:
+// BeginMerge freezes the right range, lets its nodes confirm that they have all of it on disk, and lets the left range
+// subsume it. If that fails, the left range's log records that the merge is abandoned, and only then does the right
+// range unfreeze. ResumeMerge ends the merge of a range that stays frozen after its driver died. FinishMerge lets the
+// left range change again, once most replicas of the right range are gone.
+//
+// Losing a Merge does no harm, because the descriptors record its progress. Several Merges may exist for one range, on
+// several nodes, because each step names the generation that it expects.
 package change
 
 import (

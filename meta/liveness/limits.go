@@ -39,3 +39,10 @@ const (
 	// clockTolerance is the largest offset of a wall clock that is neither corrected nor reported.
 	clockTolerance = 5 * time.Second
 )
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// maxStarts is the number of start IDs that a store keeps, and sends when it opens a stream to another node. They
+	// take 1 KiB. A start that lies further back can no longer be checked.
+	maxStarts = 128
+)

@@ -13,6 +13,17 @@
 // Every change increments the record's generation, so of two concurrent changes one fails. A change that fences the
 // node (failed, left, replaced) also increments its epoch. A node that learns of a higher epoch stops serving until it
 // has announced itself again.
+//
+// # Starts
+//
+// CheckStarts detects copies of a store.
+//
+// A node counts its starts, but a copy of its store reaches the same count. So every start also generates a random ID,
+// which is on disk before the process sends its first message. A store keeps the IDs of its latest starts: its lineage.
+// Other nodes record the latest start of the node that they have seen. If that start is missing from the lineage of a
+// store, it happened on another copy, and this store lacks votes and writes that the node has made since.
+//
+// docs/rfc/0007-store-copies.md has the protocol and its limits.
 package liveness
 
 import (

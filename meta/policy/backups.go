@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/backup"
+	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
 func backupKeys() []Key {

@@ -7,8 +7,8 @@ import (
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
 // This file has the keys that give the replicas of a shard group different roles.

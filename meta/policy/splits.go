@@ -13,7 +13,7 @@ import (
 
 // This file has the keys for the automatic splits and merges of a partitioned group.
 
-// SplitLimits is the effective policy of a partitioned group for meta/triggers.
+// SplitLimits is the effective policy of a partitioned group for meta/shards/reshard.
 type SplitLimits struct {
 	BySize, ByLoad, Merge bool // the triggers that are on
 	// Bytes and Load, in requests per second, are the limits of a shard. If a trigger is off, its limit has the default

@@ -13,7 +13,7 @@ import (
 
 // The span of a partitioned shard never changes, so a recovery cannot shorten it as it shortens other ranges. A shard
 // that is known to have split does not continue. Its successors do, and a survivor that has missed the split cuts its
-// copy when it starts (meta/claims).
+// copy when it starts (meta/shards/reshard).
 
 // addSiblings adds the other result of each known split, which the survivors and the index may not have seen.
 func (p *planner) addSiblings() {

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // The data of a shard is replicated by the database, so the log of its range says little about which copy is best.

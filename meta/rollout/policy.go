@@ -12,7 +12,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	document "github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/operation"
 )
 
@@ -58,7 +57,7 @@ func checkPolicy(r *metapb.Rollout) error {
 					"use a program in the checks/ directory of each node's store")
 		}
 		if len(check) > maxCheckBytes || strings.ContainsFunc(check, unicode.IsControl) ||
-			!IsURL(check) && document.CheckDocumentName(check) != nil {
+			!IsURL(check) && CheckDocumentName(check) != nil {
 			return fmt.Errorf(
 				"invalid check %q: want an HTTP URL, "+
 					"or the name of a program in the checks/ directory of each node's store",

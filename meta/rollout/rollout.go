@@ -21,6 +21,23 @@
 //	gates.go    the verdict on a batch
 //	node.go     the node's side
 //	version.go  finalizing an upgrade
+//
+// # Documents
+//
+// The package also parses configuration documents, and computes the settings of each node.
+//
+// A document is a YAML or JSON object of settings. Its key "overlays" holds the settings that differ for a shard group,
+// a locality or a node:
+//
+//	cache_size: 4GB
+//	password: ${secret:replication}
+//	overlays:
+//	  group=orders: {cache_size: 8GB}
+//	  zone=a:       {cache_size: 6GB}
+//	  node=db1:     {log_level: debug}
+//
+// Overlays apply in that order, with localities from the outermost tier inwards. Each replaces whole top-level keys;
+// null removes one.
 package rollout
 
 import (

@@ -60,7 +60,7 @@ func Run(x Executor, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 }
 
 // FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes
-// all writes completed before the call. Unlike the write barriers of meta/multirange, it queues behind other
+// all writes completed before the call. Unlike the write barriers of meta/txn, it queues behind other
 // transactions. MaxRanges does not apply to it.
 func FixRevision(x Executor, key, rangeEnd []byte) (int64, error) {
 	return run(x, newProgram(&pb.TxnRequest{Compare: []*pb.Compare{eval.Touch(key, rangeEnd)}}), math.MaxInt)

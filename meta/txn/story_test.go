@@ -27,7 +27,7 @@ import (
 //
 // The clock stands still at 1000, so that equal revisions show.
 func TestStories(t *testing.T) {
-	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
+	datadriven.Walk(t, "testdata/transactions", func(t *testing.T, path string) {
 		s := &story{keyspace: newKeyspace(t)}
 		_, err := s.keyspace.apply(0,
 			&kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: 1, Ttl: 1}}}, true)

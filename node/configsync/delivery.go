@@ -26,7 +26,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -91,7 +90,7 @@ type Delivery struct {
 	// Only the goroutine of run uses these fields. The keys of the maps are indexes into cfg.Receivers.
 	lastAccepted     map[int]shard.Config       // the configuration that each receiver has accepted last
 	lastVerification map[int]shard.Verification // each receiver's last result of Verify
-	secrets          config.Secrets             // the secrets of all receivers at the last inspection
+	secrets          rollout.Secrets            // the secrets of all receivers at the last inspection
 
 	mu             sync.Mutex
 	core           *rollout.Node

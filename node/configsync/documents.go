@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
 )
@@ -24,12 +24,12 @@ type version struct {
 	Text     string
 	Features []string
 
-	parsed *config.Document
+	parsed *rollout.Document
 	stored bool
 }
 
 // noVersion returns the version of a document that was never rolled out.
-func noVersion() *version { return &version{parsed: &config.Document{}} }
+func noVersion() *version { return &version{parsed: &rollout.Document{}} }
 
 // current returns the version of a document that the receivers have.
 func (d *Delivery) current(name string) *version {
@@ -112,7 +112,7 @@ func (d *Delivery) fetch(t *metapb.DocumentTarget) (v *version, err error) {
 		return nil, busyError{fmt.Errorf("cannot read it: %w", err)}
 	}
 	v = &version{Number: t.Version, Text: record.Text, Features: t.Features}
-	v.parsed, err = config.ParseDocument(v.Text)
+	v.parsed, err = rollout.ParseDocument(v.Text)
 	return v, err
 }
 
@@ -160,7 +160,7 @@ func (d *Delivery) configure(name string, v *version, trial bool) (result error)
 }
 
 // resolve returns the configuration of a receiver, and the secrets in it.
-func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, config.Secrets, error) {
+func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, rollout.Secrets, error) {
 	resolved := v.parsed.Resolve(d.cfg.Host.OwnRecord(), r.Group)
 	settings, secrets, err := resolved.WithSecrets(func(name string) (string, error) {
 		value, err := os.ReadFile(filepath.Join(d.cfg.StoreDir, "secrets", name))

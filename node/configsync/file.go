@@ -12,7 +12,7 @@ import (
 	"path/filepath"
 
 	"github.com/cairndb/cairn/internal/platform"
-	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -96,7 +96,7 @@ func (f *File) content(c shard.Config) ([]byte, error) {
 		err := json.Indent(&b, c.Settings, "", "  ")
 		return append(b.Bytes(), '\n'), err
 	}
-	content, err := config.ToYAML(c.Settings)
+	content, err := rollout.ToYAML(c.Settings)
 	return append([]byte("# Written by Cairn. Change it with cairn config set.\n"), content...), err
 }
 

@@ -10,7 +10,7 @@ import (
 	renameio "github.com/google/renameio/v2/maybe"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
 )
 
 // Each document has a directory in the store, config/NAME, with these files and the state of its File receivers.
@@ -64,7 +64,7 @@ func (d *Delivery) load(name string) *version {
 		err = json.Unmarshal(raw, v)
 	}
 	if err == nil {
-		v.parsed, err = config.ParseDocument(v.Text)
+		v.parsed, err = rollout.ParseDocument(v.Text)
 	}
 	if err != nil {
 		return nil

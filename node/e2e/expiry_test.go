@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 func TestStatusAnnouncesExpiryOfCertificates(t *testing.T) {

@@ -39,7 +39,8 @@ func buildProgram(t *testing.T, dir string) string {
 	return path
 }
 
-// newService returns processes of cmd/ownerprobe without starting them. The first ones create the cluster.
+// newService returns processes of linearizability/cmd/ownerprobe without starting them. The first ones create the
+// cluster.
 func newService(t *testing.T, processes, founders, shards int, flags string) *service {
 	s := &service{&cluster{t: t}, shards, machines{}, newOwnerHistory()}
 	for i, addr := range freeAddrs(t, processes) {
@@ -49,7 +50,7 @@ func newService(t *testing.T, processes, founders, shards int, flags string) *se
 			m.CPUs, s.machines[p], p.env, p.addr = 2, m, []string{m.Env()}, m.IP.String()+":7400"
 		}
 	}
-	exe := buildProgram(t, "cmd/ownerprobe")
+	exe := buildProgram(t, "linearizability/cmd/ownerprobe")
 	for _, p := range s.procs {
 		p.exe, p.args = exe, strings.Fields(fmt.Sprintf("--name %s --store %s --listen %s --join %s --shards %d %s",
 			p.name, p.store, p.addr, strings.Join(s.endpoints()[:founders], ","), shards, flags))

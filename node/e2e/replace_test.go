@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/meta/replacement"
+	"github.com/cairndb/cairn/meta/shards/replacement"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/examples/shardkv"
-	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -138,7 +138,7 @@ func (c *resharded) wantThirdServes(recopied int) {
 // killNode kills a node, and waits until the leases of its database have ended. The database keeps following.
 func (c *resharded) killNode(node int) {
 	c.procs[node].kill()
-	<-time.After(lending.MaxLoan)
+	<-time.After(leadership.MaxLoan)
 	c.awaitOutput(c.procs[node].name+".*suspect", "node ls")
 }
 
@@ -325,7 +325,7 @@ func TestCopiesFromBeforeSplitAreReplaced(t *testing.T) {
 		return nil
 	})
 	c.procs[2].term() // the release is not synced, so a kill could undo it
-	<-time.After(lending.MaxLoan)
+	<-time.After(leadership.MaxLoan)
 	ctx := t.Context()
 	mustDo(t, errors.Join(s.Drop(ctx, 1), s.Drop(ctx, 2), s.DB.Follow(ctx, parent.(shard.Copy))))
 	c.procs[2].start()

@@ -15,14 +15,14 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 var buildShardKV = sync.OnceValues(func() ([]byte, error) {
 	if world != nil {
 		return nil, nil // every simulated machine has it
 	}
-	build := exec.Command("go", "build", "-o", shardKV(), "github.com/cairndb/cairn/cmd/shardkv")
+	build := exec.Command("go", "build", "-o", shardKV(), "github.com/cairndb/cairn/examples/shardkv/cmd/shardkv")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	return build.CombinedOutput()
 })
@@ -108,8 +108,8 @@ func TestHandOverWaitsForRestartedNode(t *testing.T) {
 	for _, m := range regexp.MustCompile(led).FindAllStringSubmatch(c.cairn("events", "--shard", "orders/0"), -1) {
 		at, err := time.Parse(time.RFC3339, m[1])
 		mustDo(t, err)
-		if after := at.Sub(restarted); after > 0 && after < lending.MaxLoan {
-			t.Errorf("db3 became the leader %s after its start, want at least %s", after, lending.MaxLoan)
+		if after := at.Sub(restarted); after > 0 && after < leadership.MaxLoan {
+			t.Errorf("db3 became the leader %s after its start, want at least %s", after, leadership.MaxLoan)
 		}
 	}
 }

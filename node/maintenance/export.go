@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// A snapshot of client data reads every keyspace at one revision, range by range and page by page (kv/archive).
+// A snapshot of client data reads every keyspace at one revision, range by range and page by page (kv/snapfile).
 // Versions up to that revision are the same on all replicas and do not change, so pages may come from any replica, and
 // ranges may be split, merged and moved meanwhile. Only a compaction removes versions. For its own replicas, the node
 // reads from a store snapshot pinned at the start, which compactions do not affect. Other nodes read their current

@@ -7,13 +7,13 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/kv/snapfile"
 )
 
 // Contents describes an intact snapshot file.
 type Contents struct {
-	archive.Summary
+	snapfile.Summary
 	Beginning *kvpb.Beginning
 	Total     *kvpb.Ending
 	Keyspaces []KeyspaceContents
@@ -51,7 +51,7 @@ func lacksSpan(k *kvpb.Keyspace) bool {
 	return k.MoreReplicas == 0
 }
 
-// Inspect reads a whole file and returns its contents. It returns an error of kv/archive if the file is damaged.
+// Inspect reads a whole file and returns its contents. It returns an error of kv/snapfile if the file is damaged.
 func Inspect(path string) (*Contents, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -65,13 +65,13 @@ func inspect(f io.Reader) (*Contents, error) {
 	out := &Contents{}
 	var last []byte // the previous key; the file lists the newest version of each key first
 	var err error
-	out.Summary, err = archive.Read(f, &archive.Visitor{
+	out.Summary, err = snapfile.Read(f, &snapfile.Visitor{
 		Beginning: func(b *kvpb.Beginning) error { out.Beginning = b; return nil },
 		Keyspace: func(k *kvpb.Keyspace) error {
 			out.Keyspaces, last = append(out.Keyspaces, KeyspaceContents{Keyspace: k}), nil
 			return nil
 		},
-		Version: func(v *archive.Version, rec *eval.Record) error {
+		Version: func(v *snapfile.Version, rec *eval.Record) error {
 			if last == nil || string(last) != string(v.Key) {
 				last = append(last[:0:0], v.Key...)
 				if !rec.Tombstone {
@@ -87,7 +87,7 @@ func inspect(f io.Reader) (*Contents, error) {
 		Ending: func(e *kvpb.Ending) error { out.Total = e; return nil },
 	})
 	if err == nil && (len(out.Keyspaces) == 0 || out.Keyspaces[0].Name != base.KeyspaceDefault.String()) {
-		err = &archive.CorruptError{Why: "the first keyspace is not default"}
+		err = &snapfile.CorruptError{Why: "the first keyspace is not default"}
 	}
 	if err != nil {
 		return nil, err

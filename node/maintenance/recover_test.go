@@ -21,10 +21,10 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/recovery"
@@ -457,7 +457,7 @@ func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
 	var file bytes.Buffer
 	must(t, SaveLocal(t.Context(), eng, nil, &kvpb.Beginning{OnlyNode: 1}, &file))
 	var saved []*kvpb.ReplicaCopy
-	_, err := archive.Read(&file, &archive.Visitor{Keyspace: func(k *kvpb.Keyspace) error {
+	_, err := snapfile.Read(&file, &snapfile.Visitor{Keyspace: func(k *kvpb.Keyspace) error {
 		saved = append(saved, k.Replicas...)
 		return nil
 	}})

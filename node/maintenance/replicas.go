@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
-	"github.com/cairndb/cairn/kv/archive"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -33,8 +33,8 @@ func NewReplicas(node base.NodeID, s *store.Store, rt *router.Router) *Replicas 
 		Router: rt, store: s, node: node,
 		checksums: newReadLimiter("checksums of replicas", store.ChecksumsAtOnce,
 			store.ChecksumBytesPerSecond, store.ChecksumPageBytes),
-		exports: newReadLimiter("reads for snapshots", archive.ArchivePagesAtOnce,
-			archive.ArchiveBytesPerSecond, archive.ArchivePageBytes),
+		exports: newReadLimiter("reads for snapshots", snapfile.ArchivePagesAtOnce,
+			snapfile.ArchiveBytesPerSecond, snapfile.ArchivePageBytes),
 	}
 }
 

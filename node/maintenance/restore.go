@@ -19,10 +19,10 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/platform"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -176,8 +176,8 @@ func writeStore(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored
 		return nil, err
 	}
 	defer f.Close()
-	visitor := &archive.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}
-	if _, err := archive.Read(f, visitor); err != nil {
+	visitor := &snapfile.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}
+	if _, err := snapfile.Read(f, visitor); err != nil {
 		return nil, err
 	}
 	return &Restored{ClusterID: id.ClusterId, File: contents, Ahead: r.ahead}, r.finish()
@@ -269,7 +269,7 @@ func (r *restorer) writeLease(rec *kvpb.LeaseRecord) error {
 	return r.set(keys.RangeLease(r.rangeID(), rec.Id), raw)
 }
 
-func (r *restorer) version(v *archive.Version, rec *eval.Record) error {
+func (r *restorer) version(v *snapfile.Version, rec *eval.Record) error {
 	newest := !r.hasLastKey || !bytes.Equal(v.Key, r.lastKey)
 	if newest {
 		r.hasLastKey, r.lastKey = true, append(r.lastKey[:0], v.Key...)

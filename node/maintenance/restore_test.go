@@ -11,10 +11,10 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -28,7 +28,7 @@ func writeSnapshot(t *testing.T) string {
 	path := filepath.Join(t.TempDir(), "sample.snap")
 	f, err := os.Create(path)
 	must(t, err)
-	w, err := archive.NewWriter(f, &kvpb.Beginning{ClusterId: 7, ClusterCreatedUnixMicros: 1000})
+	w, err := snapfile.NewWriter(f, &kvpb.Beginning{ClusterId: 7, ClusterCreatedUnixMicros: 1000})
 	must(t, err)
 	must(t, w.Keyspace(&kvpb.Keyspace{
 		Name:       "default",
@@ -55,8 +55,8 @@ func writeSnapshot(t *testing.T) string {
 	return path
 }
 
-func put(key string, rev base.Revision, lease int64) *archive.Version {
-	return &archive.Version{
+func put(key string, rev base.Revision, lease int64) *snapfile.Version {
+	return &snapfile.Version{
 		Key:      []byte(key),
 		Revision: rev,
 		Record: eval.AppendRecord(nil, &eval.Record{
@@ -69,17 +69,17 @@ func put(key string, rev base.Revision, lease int64) *archive.Version {
 	}
 }
 
-func gone(key string, rev base.Revision) *archive.Version {
-	return &archive.Version{
+func gone(key string, rev base.Revision) *snapfile.Version {
+	return &snapfile.Version{
 		Key:      []byte(key),
 		Revision: rev,
 		Record:   eval.AppendRecord(nil, &eval.Record{Mod: rev, Tombstone: true}),
 	}
 }
 
-func versions(t *testing.T, w *archive.Writer, all ...*archive.Version) {
+func versions(t *testing.T, w *snapfile.Writer, all ...*snapfile.Version) {
 	t.Helper()
-	var e archive.Encoder
+	var e snapfile.Encoder
 	for _, v := range all {
 		e.Add(v)
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/node/store"
 )
 
@@ -45,7 +45,7 @@ type keyspaceAt struct {
 	conversion metapb.Conversion
 }
 
-// Save writes a snapshot of the clients' data in a whole cluster to a stream, in the format of kv/archive. It uses
+// Save writes a snapshot of the clients' data in a whole cluster to a stream, in the format of kv/snapfile. It uses
 // memory for a few pages, whatever the size of the data. restore.go creates the store of a new cluster from a snapshot.
 //
 // A snapshot contains `default` and every keyspace created by users, each at one revision: all versions from the last
@@ -63,7 +63,7 @@ func Save(ctx context.Context, src *Source, w io.Writer) error {
 	}
 	pin := src.Pin()
 	defer pin.Close()
-	out, err := archive.NewWriter(w, src.Beginning)
+	out, err := snapfile.NewWriter(w, src.Beginning)
 	if err != nil {
 		return err
 	}
@@ -127,7 +127,7 @@ func runStep(ctx context.Context, step func(context.Context) error) error {
 }
 
 // save writes a keyspace.
-func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, out *archive.Writer) error {
+func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, out *snapfile.Writer) error {
 	err := out.Keyspace(&kvpb.Keyspace{
 		Name:       k.name,
 		Single:     k.id.Single(),
@@ -153,7 +153,7 @@ type keyspaceSaver struct {
 	cluster   BackupCluster
 	keyspace  *keyspaceAt
 	pin       *store.Pin
-	out       *archive.Writer
+	out       *snapfile.Writer
 	compacted int64 // highest compacted revision seen
 }
 

@@ -12,9 +12,9 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -32,7 +32,7 @@ func SaveLocal(ctx context.Context, r engine.Reader, tails *store.Tails, b *kvpb
 	if err != nil {
 		return err
 	}
-	out, err := archive.NewWriter(w, b)
+	out, err := snapfile.NewWriter(w, b)
 	if err != nil {
 		return err
 	}
@@ -109,7 +109,7 @@ func localKeyspaces(ctx context.Context, local *LocalReader) ([]*kvpb.Keyspace, 
 const listedReplicas = 10_000
 
 func saveLocalKeyspace(
-	ctx context.Context, r engine.Reader, k *kvpb.Keyspace, replicas []*clusterpb.Replica, out *archive.Writer,
+	ctx context.Context, r engine.Reader, k *kvpb.Keyspace, replicas []*clusterpb.Replica, out *snapfile.Writer,
 ) error {
 	views := make([]apply.View, len(replicas))
 	first := eval.FirstCounters()
@@ -151,7 +151,7 @@ func saveLocalKeyspace(
 	return out.EndKeyspace(compacted)
 }
 
-func saveLocalLeases(r engine.Reader, id base.RangeID, out *archive.Writer) error {
+func saveLocalLeases(r engine.Reader, id base.RangeID, out *snapfile.Writer) error {
 	for from := int64(0); ; {
 		leases, next, err := store.ExportLeases(r, id, from)
 		if err != nil {
@@ -169,11 +169,11 @@ func saveLocalLeases(r engine.Reader, id base.RangeID, out *archive.Writer) erro
 	}
 }
 
-func saveLocalVersions(ctx context.Context, r engine.Reader, v *apply.View, out *archive.Writer) error {
+func saveLocalVersions(ctx context.Context, r engine.Reader, v *apply.View, out *snapfile.Writer) error {
 	page := apply.Page{
 		Revision:  v.Counters.Revision,
 		Compacted: v.Counters.Compacted,
-		Bytes:     archive.ArchivePageBytes,
+		Bytes:     snapfile.ArchivePageBytes,
 		Bulk:      v.Bulk,
 	}
 	for {

@@ -14,7 +14,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/lineage"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -208,7 +207,7 @@ func (n *newcomer) checkReturn(rec *metapb.NodeRecord) error {
 	if !mayReturn(rec) {
 		return RemovedError(rec)
 	}
-	if err := lineage.CheckStarts(n.lineage, lineage.RecordedStart(rec)); err != nil {
+	if err := liveness.CheckStarts(n.lineage, liveness.RecordedStart(rec)); err != nil {
 		return OutdatedStoreError(base.NodeID(rec.NodeId), err, "the cluster")
 	}
 	return nil
@@ -217,7 +216,7 @@ func (n *newcomer) checkReturn(rec *metapb.NodeRecord) error {
 // OutdatedStoreError returns the refusal for a node that runs on an old copy of its store. missing describes a start of
 // the node that the store does not remember, and source names the node or cluster that has recorded that start.
 func OutdatedStoreError(node base.NodeID, missing error, source string) error {
-	var m *lineage.MissingStart
+	var m *liveness.MissingStart
 	if errors.As(missing, &m) && m.Start.DeclaredLost {
 		return Refusef(
 			"%s was declared lost, and ranges were recovered without it (recorded by %s): its store is outdated; "+

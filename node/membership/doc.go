@@ -2,7 +2,7 @@
 //
 // Members combines the parts that a member runs. Registry holds the records and addresses of all nodes, and Gossip
 // spreads them. Monitor sends heartbeats, and on the leader of `sys` judges them (meta/liveness). StartChecker refuses
-// old copies of a store (meta/lineage).
+// old copies of a store (meta/liveness).
 //
 // A node joins once, to get its id. It announces itself, to update its record, at every start and after it was declared
 // failed. Until then, Fence keeps it from serving.

@@ -32,7 +32,7 @@ type JoinConfig struct {
 	Store Store
 	// Self is this node's record, with address, locality, version and incarnation. The ids come from the store.
 	Self *metapb.NodeRecord
-	// Lineage is the store's lineage, including this start (meta/lineage).
+	// Lineage is the store's lineage, including this start (meta/liveness).
 	Lineage *metapb.Lineage
 	// Addresses are the elements of --join: addresses, which may include this node's own, and names to resolve
 	// (CheckSources).

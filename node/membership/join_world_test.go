@@ -27,7 +27,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -214,7 +214,7 @@ func addresses(ms []*machine) []string {
 // start starts the node. It advertises its own address, unless cfg.Self has another one.
 func (m *machine) start() {
 	m.t.Helper()
-	m.lineage = lineage.AddStart(m.lineage, m.lineage.GetCount(), mrand.Uint64())
+	m.lineage = liveness.AddStart(m.lineage, m.lineage.GetCount(), mrand.Uint64())
 	cfg := m.cfg
 	cfg.Store, cfg.Lineage = m.store, m.lineage
 	cfg.RetryMin, cfg.RetryMax = 2*time.Millisecond, 20*time.Millisecond
@@ -223,7 +223,7 @@ func (m *machine) start() {
 		cfg.Self = &metapb.NodeRecord{Address: m.address, Version: "0.1.0"}
 	}
 	cfg.Self = proto.CloneOf(cfg.Self)
-	cfg.Self.Incarnation, cfg.Self.Start = m.lineage.Count, lineage.NewestStart(m.lineage)
+	cfg.Self.Incarnation, cfg.Self.Start = m.lineage.Count, liveness.NewestStart(m.lineage)
 	var err error
 	if m.joiner, err = NewJoiner(cfg); err != nil {
 		m.t.Fatal(err)

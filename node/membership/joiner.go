@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/sysrecords"
 )

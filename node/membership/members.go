@@ -10,9 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/status"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -20,7 +19,6 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/internal/periodic"
-	"github.com/cairndb/cairn/meta/lineage"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
@@ -331,7 +329,7 @@ func (m *Members) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cluste
 func (m *Members) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 	id := base.NodeID(req.GetNode().GetNodeId())
 	if err := m.disk.Starts.Admit(id, req.Lineage); err != nil {
-		var missing *lineage.MissingStart
+		var missing *liveness.MissingStart
 		if errors.As(err, &missing) {
 			err = OutdatedStoreError(id, err, m.disk.Node().String())
 		}

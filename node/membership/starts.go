@@ -5,7 +5,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/transport"
 )
@@ -32,7 +32,7 @@ func NewStartChecker(d *store.Disk, r *Registry, outdated func(error), log *slog
 // Newest implements transport.StartChecker.
 func (c *StartChecker) Newest(id base.NodeID) *metapb.Start {
 	seen := c.disk.Starts.Newest(id)
-	if announced := lineage.RecordedStart(c.registry.Record(id)); announced.Count > seen.GetCount() {
+	if announced := liveness.RecordedStart(c.registry.Record(id)); announced.Count > seen.GetCount() {
 		return announced
 	}
 	return seen
@@ -40,7 +40,7 @@ func (c *StartChecker) Newest(id base.NodeID) *metapb.Start {
 
 // Admit implements transport.StartChecker.
 func (c *StartChecker) Admit(id base.NodeID, l *metapb.Lineage) error {
-	if err := lineage.CheckStarts(l, lineage.RecordedStart(c.registry.Record(id))); err != nil {
+	if err := liveness.CheckStarts(l, liveness.RecordedStart(c.registry.Record(id))); err != nil {
 		return err
 	}
 	return c.disk.Starts.Admit(id, l)
@@ -49,7 +49,7 @@ func (c *StartChecker) Admit(id base.NodeID, l *metapb.Lineage) error {
 // Judge implements transport.StartChecker. A node that runs on an older copy of its store stops sending at once and
 // shuts down. Its store is marked as outdated, since the peer that recognized it may be down at the next start.
 func (c *StartChecker) Judge(peer base.NodeID, recorded *metapb.Start) error {
-	err := lineage.CheckStarts(c.disk.Lineage(), recorded)
+	err := liveness.CheckStarts(c.disk.Lineage(), recorded)
 	if err == nil {
 		return nil
 	}

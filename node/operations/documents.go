@@ -11,7 +11,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -20,7 +19,7 @@ import (
 func (m *Manager) SetConfig(
 	ctx context.Context, req *clusterpb.SetConfigRequest,
 ) (resp *clusterpb.SetConfigResponse, err error) {
-	if err := config.CheckDocumentName(req.Name); err != nil {
+	if err := rollout.CheckDocumentName(req.Name); err != nil {
 		return nil, malformed(err)
 	}
 	if len(req.Author)+len(req.Comment) > maxCommentBytes {
@@ -30,7 +29,7 @@ func (m *Manager) SetConfig(
 		s := r.rolloutState()
 		doc := &metapb.Document{Name: req.Name}
 		proto.Merge(doc, s.Document(req.Name))
-		if doc.Latest == 0 && len(s.Documents) >= config.MaxDocuments {
+		if doc.Latest == 0 && len(s.Documents) >= rollout.MaxDocuments {
 			return false, refuse(fmt.Sprintf("the cluster has %d documents, which is the limit", len(s.Documents)),
 				"delete one with cairn config rm")
 		}
@@ -117,8 +116,8 @@ func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) err
 }
 
 // parse parses a version, and checks it against its schema for the given nodes.
-func parse(name string, v *metapb.DocumentVersion, nodes []*metapb.NodeRecord) (*config.Document, error) {
-	d, err := config.ParseDocument(v.Text)
+func parse(name string, v *metapb.DocumentVersion, nodes []*metapb.NodeRecord) (*rollout.Document, error) {
+	d, err := rollout.ParseDocument(v.Text)
 	if err == nil {
 		err = d.Validate(v.Schema, nodes)
 	}
@@ -138,7 +137,7 @@ func (m *Manager) pruneVersions(ctx context.Context, s *rollout.State, doc *meta
 	versions, err := sysrecords.DocumentVersions(ctx, m.cfg.Cluster, doc.Name)
 	for _, v := range versions {
 		rollsOut := func(op *metapb.Operation) bool { return op.Rollout.Document == doc.Name && op.Rollout.To == v }
-		if v+config.VersionsKept <= doc.Latest && v != doc.Stable && v != doc.Previous &&
+		if v+rollout.VersionsKept <= doc.Latest && v != doc.Stable && v != doc.Previous &&
 			!slices.ContainsFunc(s.Rollouts(), rollsOut) {
 			t.Delete(sysrecords.DocumentVersionKey(doc.Name, v))
 		}
@@ -231,7 +230,7 @@ func (m *Manager) withDocument(
 	if err != nil {
 		return nil, err
 	}
-	from, err := config.ParseDocument(stable.Text)
+	from, err := rollout.ParseDocument(stable.Text)
 	if err != nil {
 		return nil, err
 	}

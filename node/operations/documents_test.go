@@ -7,7 +7,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -69,7 +69,7 @@ func TestAmbiguousSetStoresOneVersion(t *testing.T) {
 
 func TestHistoryKeepsVersionsInUse(t *testing.T) {
 	w, m := finalizedWorld(t)
-	for i := 1; i <= config.VersionsKept+5; i++ {
+	for i := 1; i <= rollout.VersionsKept+5; i++ {
 		if setConfig(t, m, fmt.Sprint("x: ", i), nil); i == 4 {
 			w.set(sysrecords.DocumentKey("db"), &metapb.Document{Name: "db", Latest: 4, Stable: 2, Previous: 1})
 			if _, _, err := m.Begin(t.Context(), rollOut(4), false); err != nil {
@@ -78,9 +78,9 @@ func TestHistoryKeepsVersionsInUse(t *testing.T) {
 		}
 	}
 	versions, err := sysrecords.DocumentVersions(t.Context(), w, "db")
-	if err != nil || len(versions) != config.VersionsKept+3 || fmt.Sprint(versions[:4]) != "[1 2 4 6]" {
+	if err != nil || len(versions) != rollout.VersionsKept+3 || fmt.Sprint(versions[:4]) != "[1 2 4 6]" {
 		t.Errorf("got %v, error %v; want the previous, the stable, the one being rolled out, and the last %d",
-			versions, err, config.VersionsKept)
+			versions, err, rollout.VersionsKept)
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/meta/replacement"
+	"github.com/cairndb/cairn/meta/shards/replacement"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 

@@ -16,12 +16,12 @@ import (
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/meta/replacement"
+	"github.com/cairndb/cairn/meta/shards/replacement"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// This file drives restores and upgrades of shards, which meta/replacement decides. Each has its own goroutine, because
-// clients wait during some steps, and must not also wait for other operations.
+// This file drives restores and upgrades of shards, which meta/shards/replacement decides. Each has its own goroutine,
+// because clients wait during some steps, and must not also wait for other operations.
 
 // BeginReplacement is Begin for a restore or an upgrade. It first lets the copies check the request, until ctx ends.
 func (m *Manager) BeginReplacement(

@@ -11,8 +11,8 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/merge"
 )
 
 // Merge merges the range that holds key with its right neighbor, after moving the neighbor's replicas to the same
@@ -103,22 +103,22 @@ func (m *Keyspaces) awaitStable(ctx context.Context, ks base.KeyspaceID, key []b
 func (m *Keyspaces) MergeNow(
 	ctx context.Context, left, right *metapb.RangeDescriptor,
 ) (*metapb.RangeDescriptor, error) {
-	return m.drive(ctx, merge.BeginMerge(left, right))
+	return m.drive(ctx, change.BeginMerge(left, right))
 }
 
 // ResolveMerge abandons the merge that has frozen the given right-hand range, unless the left range has already
 // subsumed it. It returns nil if the merge was abandoned.
 func (m *Keyspaces) ResolveMerge(ctx context.Context, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
-	return m.drive(ctx, merge.ResumeMerge(right))
+	return m.drive(ctx, change.ResumeMerge(right))
 }
 
 // FinishMerge lets a range change again after it has subsumed its neighbor.
 func (m *Keyspaces) FinishMerge(ctx context.Context, left *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
-	return m.drive(ctx, merge.FinishMerge(left))
+	return m.drive(ctx, change.FinishMerge(left))
 }
 
 // drive executes the steps of a merge.
-func (m *Keyspaces) drive(ctx context.Context, run *merge.Merge) (*metapb.RangeDescriptor, error) {
+func (m *Keyspaces) drive(ctx context.Context, run *change.Merge) (*metapb.RangeDescriptor, error) {
 	for {
 		switch step := run.Next(); {
 		case step.Propose != nil:
@@ -135,7 +135,7 @@ func (m *Keyspaces) drive(ctx context.Context, run *merge.Merge) (*metapb.RangeD
 
 // confirm asks c.Nodes in parallel whether they have applied c.Generation. It returns the number of confirmations, as
 // soon as there are c.Need of them, and at the latest after MergeConfirmTime.
-func (m *Keyspaces) confirm(ctx context.Context, c *merge.MergeConfirm) int {
+func (m *Keyspaces) confirm(ctx context.Context, c *change.MergeConfirm) int {
 	ctx, cancel := context.WithTimeout(ctx, MergeConfirmTime)
 	defer cancel()
 	var confirmed atomic.Int64

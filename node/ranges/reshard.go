@@ -13,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/merge"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/router"
@@ -78,7 +77,7 @@ func (c *Controller) MergeShards(
 	defer c.merging.Delete(id)
 	c.router.Learn(left)
 	c.router.Learn(right)
-	return c.keyspaces.drive(ctx, merge.BeginShardMerge(left, right, leftStop, rightStop))
+	return c.keyspaces.drive(ctx, change.BeginShardMerge(left, right, leftStop, rightStop))
 }
 
 // CheckPlacement returns a *base.Refused if a split or merge would work against the placement of the shards. For a

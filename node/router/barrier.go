@@ -10,7 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -24,8 +24,8 @@ var errRefused = errors.New("barrier refused")
 
 // blockWrites sets a barrier on the range that holds a key.
 func (r *Router) blockWrites(
-	ctx context.Context, ks base.KeyspaceID, a *multirange.ReadRequest,
-) (*multirange.BarrierGrant, error) {
+	ctx context.Context, ks base.KeyspaceID, a *txn.ReadRequest,
+) (*txn.BarrierGrant, error) {
 	body, err := proto.Marshal(&kvpb.BlockWritesRequest{Id: encodeBarrier(a.ID), KeyspaceId: uint64(ks), Key: a.Key})
 	if err != nil {
 		return nil, err
@@ -60,7 +60,7 @@ func (r *Router) blockWrites(
 	case err != nil:
 		return nil, err
 	}
-	return &multirange.BarrierGrant{
+	return &txn.BarrierGrant{
 		Node:       node,
 		Descriptor: granted.Descriptor_,
 		Revision:   granted.Revision,
@@ -71,7 +71,7 @@ func (r *Router) blockWrites(
 
 // bumpBlocked raises the revision of a range with a proposal that passes through the write barrier and releases it.
 // Only the node that granted the barrier can make this proposal.
-func (r *Router) bumpBlocked(ctx context.Context, a *multirange.ReadRequest) error {
+func (r *Router) bumpBlocked(ctx context.Context, a *txn.ReadRequest) error {
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	cmd, err := proto.Marshal(a.Command(r.SinceCreation()))
 	if err != nil {
@@ -90,7 +90,7 @@ func (r *Router) bumpBlocked(ctx context.Context, a *multirange.ReadRequest) err
 }
 
 // unblockWrites removes a barrier without waiting for a response. If the message is lost, the barrier expires.
-func (r *Router) unblockWrites(a *multirange.ReadRequest) {
+func (r *Router) unblockWrites(a *txn.ReadRequest) {
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	if a.Grant.Node == r.cfg.Node {
 		r.store.UnblockWrites(id, a.ID)

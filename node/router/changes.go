@@ -13,8 +13,8 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -171,7 +171,7 @@ func (r *Router) CloseRevisions(ctx context.Context, ks base.KeyspaceID, idle []
 			closed++
 		}
 	}
-	raises := map[uint64]*multirange.ReadRequest{} // by range, because one range may hold several of the keys
+	raises := map[uint64]*txn.ReadRequest{} // by range, because one range may hold several of the keys
 	for _, q := range idle {
 		d, err := r.findDescriptor(ctx, ks, q.Key)
 		if err != nil {
@@ -180,7 +180,7 @@ func (r *Router) CloseRevisions(ctx context.Context, ks base.KeyspaceID, idle []
 		}
 		a := raises[d.RangeId]
 		if a == nil {
-			a = &multirange.ReadRequest{Kind: multirange.BumpBlocked, Key: q.Key, Revision: now}
+			a = &txn.ReadRequest{Kind: txn.BumpBlocked, Key: q.Key, Revision: now}
 			raises[d.RangeId] = a
 		}
 		a.Revision = max(a.Revision, int64(q.Above))

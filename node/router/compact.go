@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
-	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 )
 
 // Compact compacts all ranges of a keyspace at one revision. The ranges are independent of each other. It is
@@ -82,7 +82,7 @@ func (r *Router) compactRange(
 // mayBeBehind reports whether refusal is a "future revision" error in a sharded keyspace. The revision may then be
 // valid, because another range of the keyspace may have reached it.
 func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal error) bool {
-	if !multirange.IsFutureRevision(refusal) {
+	if !txn.IsFutureRevision(refusal) {
 		return false
 	}
 	splits, _ := r.CanSplit(ctx, ks) // after an error splits is false, and the refusal stands
@@ -91,10 +91,10 @@ func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal er
 
 // BumpRevision makes all later writes of the range that holds key get revisions above the given one.
 func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byte, revision int64) error {
-	bump := multirange.ReadRequest{Kind: multirange.BumpRevision, Key: key, Revision: revision}
+	bump := txn.ReadRequest{Kind: txn.BumpRevision, Key: key, Revision: revision}
 	// The revision of a transaction may be ahead of the clock.
 	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.CeilingAhead))
-	if multirange.IsFutureRevision(err) && r.anyRangeReached(ctx, ks, revision) {
+	if txn.IsFutureRevision(err) && r.anyRangeReached(ctx, ks, revision) {
 		_, err = r.Write(ctx, ks, key, bump.Command(revision))
 	}
 	return err

@@ -8,7 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 )
 
 const (
@@ -51,14 +51,14 @@ func (r *Router) ChangesHere(
 }
 
 func (r *Router) BlockWrites(
-	ctx context.Context, ks base.KeyspaceID, a *multirange.ReadRequest,
-) (*multirange.BarrierGrant, error) {
+	ctx context.Context, ks base.KeyspaceID, a *txn.ReadRequest,
+) (*txn.BarrierGrant, error) {
 	return r.blockWrites(ctx, ks, a)
 }
 
-func (r *Router) UnblockWrites(a *multirange.ReadRequest) { r.unblockWrites(a) }
+func (r *Router) UnblockWrites(a *txn.ReadRequest) { r.unblockWrites(a) }
 
-func (r *Router) BumpBlocked(ctx context.Context, a *multirange.ReadRequest) error {
+func (r *Router) BumpBlocked(ctx context.Context, a *txn.ReadRequest) error {
 	return r.bumpBlocked(ctx, a)
 }
 

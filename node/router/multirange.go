@@ -13,24 +13,23 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Reads of several ranges. meta/multirange contains the protocol, and explains why the result is a consistent snapshot.
+// Reads of several ranges. meta/txn contains the protocol, and explains why the result is a consistent snapshot.
 // This file executes its requests, each on its own goroutine.
 
 // readSeveral reads keys of several ranges.
 func (r *Router) readSeveral(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-	return r.runMultiRange(ctx, ks, multirange.NewRead(ks, req, r.newBarrier()))
+	return r.runMultiRange(ctx, ks, txn.NewRead(ks, req, r.newBarrier()))
 }
 
 // FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes
 // all writes completed before the request.
 func (r *Router) FixRevision(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (int64, error) {
-	resp, err := r.runMultiRange(ctx, ks, multirange.NewRevisionRead(ks, req, r.newBarrier()))
+	resp, err := r.runMultiRange(ctx, ks, txn.NewRevisionRead(ks, req, r.newBarrier()))
 	return resp.GetHeader().GetRevision(), err
 }
 
@@ -87,12 +86,12 @@ func (r *Router) newBarrier() raftgroup.BarrierID {
 
 // runMultiRange runs a read of several ranges to completion.
 func (r *Router) runMultiRange(
-	ctx context.Context, ks base.KeyspaceID, read *multirange.Read,
+	ctx context.Context, ks base.KeyspaceID, read *txn.Read,
 ) (*pb.RangeResponse, error) {
 	find := func(key []byte) *metapb.RangeDescriptor { return r.routes.find(ks, key) }
 	type answered struct {
-		ask    multirange.ReadRequest
-		answer multirange.ReadResponse
+		ask    txn.ReadRequest
+		answer txn.ReadResponse
 	}
 	requestCtx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
@@ -108,7 +107,7 @@ func (r *Router) runMultiRange(
 	}
 	for {
 		for _, a := range read.Next(find) {
-			if a.Kind == multirange.Release {
+			if a.Kind == txn.Release {
 				r.unblockWrites(&a)
 				continue
 			}
@@ -126,7 +125,7 @@ func (r *Router) runMultiRange(
 		select {
 		case x := <-answers:
 			read.OnResponse(x.ask, x.answer)
-			if account != nil && x.ask.Kind == multirange.ReadPart { // no other request runs beside a part
+			if account != nil && x.ask.Kind == txn.ReadPart { // no other request runs beside a part
 				account.Rewind(min(account.Used(), usedBefore+int64(read.KeptBytes())))
 			}
 			continue
@@ -144,22 +143,22 @@ func (r *Router) runMultiRange(
 }
 
 // execute executes one request of a read of several ranges.
-func (r *Router) execute(ctx context.Context, ks base.KeyspaceID, a *multirange.ReadRequest) (x multirange.ReadResponse) {
+func (r *Router) execute(ctx context.Context, ks base.KeyspaceID, a *txn.ReadRequest) (x txn.ReadResponse) {
 	switch a.Kind {
-	case multirange.Block:
+	case txn.Block:
 		x.Grant, x.Err = r.blockWrites(ctx, ks, a)
-	case multirange.BumpBlocked:
+	case txn.BumpBlocked:
 		x.Err = r.bumpBlocked(ctx, a)
-	case multirange.BumpRevision:
+	case txn.BumpRevision:
 		x.Err = r.BumpRevision(ctx, ks, a.Key, a.Revision)
-	case multirange.ReadPart:
+	case txn.ReadPart:
 		x.Response = &pb.RangeResponse{}
 		x.Err = r.read(ctx, ks, a.Key, a.Request, x.Response)
-	case multirange.Lock:
+	case txn.Lock:
 		x.Revision, x.Err = coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) {
 			return txn.FixRevision(x, a.Request.Key, a.Request.RangeEnd)
 		})
-	case multirange.Pause:
+	case txn.Pause:
 		timer := time.NewTimer(a.For)
 		defer timer.Stop()
 		select {

@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
-	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/router/routertest"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -178,9 +178,9 @@ func TestSeveralRangesAreSortedAndLimited(t *testing.T) {
 }
 
 // blockRequest asks for a barrier of node 2 on the range that holds key.
-func blockRequest(seq uint64, key string) *multirange.ReadRequest {
-	return &multirange.ReadRequest{
-		Kind: multirange.Block,
+func blockRequest(seq uint64, key string) *txn.ReadRequest {
+	return &txn.ReadRequest{
+		Kind: txn.Block,
 		ID:   raftgroup.BarrierID{Began: 1, Node: 2, Seq: seq, Try: 1},
 		Key:  []byte(key),
 	}
@@ -201,8 +201,8 @@ func TestBarrierExpires(t *testing.T) {
 	if took := time.Since(began); took < raftgroup.BarrierDuration/2 {
 		t.Errorf("a write passed the barrier after %s, want at least %s", took, raftgroup.BarrierDuration/2)
 	}
-	bump := &multirange.ReadRequest{
-		Kind:     multirange.BumpBlocked,
+	bump := &txn.ReadRequest{
+		Kind:     txn.BumpBlocked,
 		ID:       ask.ID,
 		Grant:    grant,
 		Key:      grant.Descriptor.Start,
@@ -227,7 +227,7 @@ func TestRemovedBarrierDelaysNoWrite(t *testing.T) {
 		must(t, err)
 		var write sync.WaitGroup
 		write.Go(func() { put(t, c, c.Nodes[1], sharded, key+"/a", "x") })
-		n.UnblockWrites(&multirange.ReadRequest{ID: ask.ID, Grant: grant})
+		n.UnblockWrites(&txn.ReadRequest{ID: ask.ID, Grant: grant})
 		write.Wait()
 		if took := time.Since(began); took > raftgroup.BarrierDuration-50*time.Millisecond {
 			t.Errorf("a write of %q took %s although the barrier was removed", key, took)
@@ -253,7 +253,7 @@ func TestOnlyOwnBumpPassesBarrier(t *testing.T) {
 			t.Errorf("command %x at a barrier = %v, want InvalidArgument", command, err)
 		}
 	}
-	bump := multirange.ReadRequest{Kind: multirange.BumpBlocked, Key: grant.Descriptor.Start, Revision: grant.Revision}
+	bump := txn.ReadRequest{Kind: txn.BumpBlocked, Key: grant.Descriptor.Start, Revision: grant.Revision}
 	var throttled *base.Throttled
 	if err := pass(3, routertest.Encode(bump.Command(1))); !errors.As(err, &throttled) {
 		t.Errorf("bump of n3 at a barrier of n2 = %v, want a Throttled", err)
@@ -345,7 +345,7 @@ func TestSerializableReadAtRevisionOfOtherRange(t *testing.T) {
 		Revision:     1 << 60,
 		Serializable: true,
 	})
-	if !multirange.IsFutureRevision(err) {
+	if !txn.IsFutureRevision(err) {
 		t.Errorf("Range() at a future revision = %v, want it rejected as such", err)
 	}
 }

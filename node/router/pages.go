@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
-	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/store"
 )
 
@@ -106,7 +106,7 @@ func (p *onePage) readLocal(ctx context.Context, id base.RangeID) (bool, error) 
 	}
 	err = p.router.store.ReadCharged(id, pageReq, p.out, memory.AccountOf(ctx))
 	var moved *base.RangeMoved
-	return !errors.As(err, &moved) && !multirange.IsFutureRevision(err), err
+	return !errors.As(err, &moved) && !txn.IsFutureRevision(err), err
 }
 
 // requestFor returns the request for that part of the span which lies in the range.
@@ -124,7 +124,7 @@ func (p *onePage) requestFor(desc *metapb.RangeDescriptor) (*kvpb.PageRequest, e
 
 // endsWithin reports whether a range ends before the end of a request that starts in it.
 func endsWithin(desc *metapb.RangeDescriptor, end []byte) bool {
-	return len(desc.End) > 0 && len(end) > 0 && (multirange.IsToEnd(end) || bytes.Compare(desc.End, end) < 0)
+	return len(desc.End) > 0 && len(end) > 0 && (txn.IsToEnd(end) || bytes.Compare(desc.End, end) < 0)
 }
 
 func pageRequest(req *pb.RangeRequest, maxBytes uint64) (*kvpb.PageRequest, error) {

@@ -20,7 +20,6 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
@@ -248,7 +247,7 @@ func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeReq
 			var moved *base.RangeMoved
 			err := r.store.ReadCharged(id, req, out, memory.AccountOf(ctx))
 			// Unlike mayBeBehind, this asks no leader: a serializable read of a single keyspace must work without one.
-			behind := multirange.IsFutureRevision(err) && desc.CanSplit(r.routes.find(ks, req.Key))
+			behind := txn.IsFutureRevision(err) && desc.CanSplit(r.routes.find(ks, req.Key))
 			if !behind && !errors.As(err, &moved) {
 				return out, err
 			}

@@ -17,7 +17,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/memory"
-	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -36,8 +35,8 @@ type Acceptor interface {
 type acceptedConn struct {
 	net.Conn // for reading and writing
 	caller   caller.Caller
-	slot     *openfiles.FileSlot // counts against the limit of connections; nil for an in-process connection
-	budget   *connBudget         // limits the unread responses; nil for an in-process connection
+	slot     *platform.FileSlot // counts against the limit of connections; nil for an in-process connection
+	budget   *connBudget        // limits the unread responses; nil for an in-process connection
 }
 
 // Close implements net.Conn.
@@ -67,22 +66,22 @@ func connOf(ctx context.Context) *acceptedConn {
 // it sets TCP options, and the authenticated connection only from ServerHandshake.
 type connGate struct {
 	credentials.TransportCredentials
-	acceptor Acceptor             // nil: all connections are plain
-	waiting  *sync.Map            // maps the net.Conn that a server will receive to its *acceptedConn
-	slots    *openfiles.FileTable // limits the connections of all listeners together
+	acceptor Acceptor            // nil: all connections are plain
+	waiting  *sync.Map           // maps the net.Conn that a server will receive to its *acceptedConn
+	slots    *platform.FileTable // limits the connections of all listeners together
 	backlog  *backlog
 }
 
 func newConnGate(a Acceptor, responses *memory.Budget, logger *slog.Logger) connGate {
 	files := platform.MaxOpenFiles()
-	slots := openfiles.NewFileTable(files/openfiles.ClientsShare, files/openfiles.SpareShare, logger)
+	slots := platform.NewFileTable(files/platform.ClientsShare, files/platform.SpareShare, logger)
 	return connGate{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(responses, logger)}
 }
 
 // accept verifies the caller of a connection that starts with the given protocol. It returns the connection to hand to
 // a server, and the protocol that selects the server.
 func (d connGate) accept(
-	ctx context.Context, raw net.Conn, slot *openfiles.FileSlot, first protocol,
+	ctx context.Context, raw net.Conn, slot *platform.FileSlot, first protocol,
 ) (handed net.Conn, _ protocol, err error) {
 	a := &acceptedConn{
 		Conn: raw, caller: caller.Caller{Kind: caller.Insecure, Address: raw.RemoteAddr().String()}, slot: slot,

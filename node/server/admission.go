@@ -14,9 +14,9 @@ import (
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // worksBeforeJoin reports whether a node answers method before it has joined a cluster: identity, health, and the calls
@@ -197,7 +197,7 @@ func (s *Server) answer(
 
 // handle runs the handler of an admitted call, and checks that the caller may see the response.
 func (s *Server) handle(
-	ctx context.Context, pass *auth.Pass, room *reservation, handler grpc.UnaryHandler,
+	ctx context.Context, pass *authz.Pass, room *reservation, handler grpc.UnaryHandler,
 ) (any, error) {
 	method, req := pass.Method.Name, pass.Request
 	if isClientRequest(method) {
@@ -281,14 +281,14 @@ func (s *Server) answerStream(
 		return handler(srv, ss)
 	}
 	defer func() { pass.End(err) }()
-	if pass.Method.Needs == auth.Node {
+	if pass.Method.Needs == authz.Node {
 		return s.handleStream(srv, ss, info, handler) // nothing to check in its messages
 	}
 	room := s.newReservation(ss.Context(), info.FullMethod)
 	ctx := pass.MarkLongLived(withPass(context.WithValue(ss.Context(), reservationKey{}, &room), pass))
 	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass, room: &room}, info, handler)
-	if err != nil && context.Cause(ctx) == auth.ErrPermissionLost {
-		return auth.ErrPermissionLost
+	if err != nil && context.Cause(ctx) == authz.ErrPermissionLost {
+		return authz.ErrPermissionLost
 	}
 	return err
 }

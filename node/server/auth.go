@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // authService implements etcd's Auth service on the users and roles of each request's keyspace.
@@ -24,14 +24,14 @@ type authService struct {
 }
 
 // read returns the realm of the request's keyspace.
-func (s *authService) read(ctx context.Context) (auth.Realm, *pb.ResponseHeader, error) {
+func (s *authService) read(ctx context.Context) (authz.Realm, *pb.ResponseHeader, error) {
 	ks := passOf(ctx).Keyspace
 	r, err := s.services.node().Users.Realm(ctx, ks)
 	return r, s.services.fillHeader(ks, nil), err
 }
 
 // change edits the realm of the request's keyspace.
-func (s *authService) change(ctx context.Context, edit func(auth.Realm) error) (*pb.ResponseHeader, error) {
+func (s *authService) change(ctx context.Context, edit func(authz.Realm) error) (*pb.ResponseHeader, error) {
 	ks := passOf(ctx).Keyspace
 	return s.services.fillHeader(ks, nil), s.services.node().Users.Change(ctx, ks, edit)
 }
@@ -59,7 +59,7 @@ func (s *authService) AuthStatus(ctx context.Context, _ *pb.AuthStatusRequest) (
 	r, h, err := s.read(ctx)
 	return &pb.AuthStatusResponse{
 		Header:       h,
-		Enabled:      auth.Enabled(r.Realm, passOf(ctx).Caller),
+		Enabled:      authz.Enabled(r.Realm, passOf(ctx).Caller),
 		AuthRevision: 1 + r.GetChanges(),
 	}, err
 }
@@ -67,7 +67,7 @@ func (s *authService) AuthStatus(ctx context.Context, _ *pb.AuthStatusRequest) (
 // AuthEnable makes roles apply to all callers. As in etcd it needs the user root, unless the caller has a certificate
 // and so cannot lock itself out.
 func (s *authService) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (*pb.AuthEnableResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error {
+	h, err := s.change(ctx, func(r authz.Realm) error {
 		r.Enabled = new(true)
 		if passOf(ctx).Caller.Kind != caller.Insecure {
 			return nil
@@ -81,7 +81,7 @@ func (s *authService) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (
 // so that the keyspace is protected once the cluster is secured.
 func (s *authService) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest) (*pb.AuthDisableResponse, error) {
 	who := passOf(ctx).Caller
-	h, err := s.change(ctx, func(r auth.Realm) error {
+	h, err := s.change(ctx, func(r authz.Realm) error {
 		if who.Kind == caller.Insecure {
 			r.Enabled = nil
 		} else {
@@ -101,7 +101,7 @@ func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (
 			return nil, err
 		}
 	}
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.AddUser(req.Name, password) })
+	h, err := s.change(ctx, func(r authz.Realm) error { return r.AddUser(req.Name, password) })
 	return &pb.AuthUserAddResponse{Header: h}, err
 }
 
@@ -114,7 +114,7 @@ func (s *authService) UserChangePassword(
 	if err != nil {
 		return nil, err
 	}
-	h, err := s.change(ctx, func(r auth.Realm) error {
+	h, err := s.change(ctx, func(r authz.Realm) error {
 		u, err := r.User(req.Name)
 		if err == nil {
 			u.Password = password
@@ -128,7 +128,7 @@ func (s *authService) UserChangePassword(
 func (s *authService) UserDelete(
 	ctx context.Context, req *pb.AuthUserDeleteRequest,
 ) (*pb.AuthUserDeleteResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error {
+	h, err := s.change(ctx, func(r authz.Realm) error {
 		if err := r.ProtectRoot(req.Name); err != nil {
 			return err
 		}
@@ -141,7 +141,7 @@ func (s *authService) UserDelete(
 func (s *authService) UserGrantRole(
 	ctx context.Context, req *pb.AuthUserGrantRoleRequest,
 ) (*pb.AuthUserGrantRoleResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.GrantRole(req.User, req.Role) })
+	h, err := s.change(ctx, func(r authz.Realm) error { return r.GrantRole(req.User, req.Role) })
 	return &pb.AuthUserGrantRoleResponse{Header: h}, err
 }
 
@@ -149,8 +149,8 @@ func (s *authService) UserGrantRole(
 func (s *authService) UserRevokeRole(
 	ctx context.Context, req *pb.AuthUserRevokeRoleRequest,
 ) (*pb.AuthUserRevokeRoleResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error {
-		if err := r.ProtectRoot(req.Name); err != nil && req.Role == auth.RootName {
+	h, err := s.change(ctx, func(r authz.Realm) error {
+		if err := r.ProtectRoot(req.Name); err != nil && req.Role == authz.RootName {
 			return err
 		}
 		return r.RevokeRole(req.Name, req.Role)
@@ -180,7 +180,7 @@ func (s *authService) UserList(ctx context.Context, _ *pb.AuthUserListRequest) (
 
 // RoleAdd implements pb.AuthServer.
 func (s *authService) RoleAdd(ctx context.Context, req *pb.AuthRoleAddRequest) (*pb.AuthRoleAddResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.AddRole(req.Name) })
+	h, err := s.change(ctx, func(r authz.Realm) error { return r.AddRole(req.Name) })
 	return &pb.AuthRoleAddResponse{Header: h}, err
 }
 
@@ -188,7 +188,7 @@ func (s *authService) RoleAdd(ctx context.Context, req *pb.AuthRoleAddRequest) (
 func (s *authService) RoleDelete(
 	ctx context.Context, req *pb.AuthRoleDeleteRequest,
 ) (*pb.AuthRoleDeleteResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.DeleteRole(req.Role) })
+	h, err := s.change(ctx, func(r authz.Realm) error { return r.DeleteRole(req.Role) })
 	return &pb.AuthRoleDeleteResponse{Header: h}, err
 }
 
@@ -206,7 +206,7 @@ func (s *authService) RoleGrantPermission(
 		Read:     p.PermType != authpb.Permission_WRITE,
 		Write:    p.PermType != authpb.Permission_READ,
 	}
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.GrantKeys(req.Name, g) })
+	h, err := s.change(ctx, func(r authz.Realm) error { return r.GrantKeys(req.Name, g) })
 	return &pb.AuthRoleGrantPermissionResponse{Header: h}, err
 }
 
@@ -214,7 +214,7 @@ func (s *authService) RoleGrantPermission(
 func (s *authService) RoleRevokePermission(
 	ctx context.Context, req *pb.AuthRoleRevokePermissionRequest,
 ) (*pb.AuthRoleRevokePermissionResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.RevokeKeys(req.Role, req.Key, req.RangeEnd) })
+	h, err := s.change(ctx, func(r authz.Realm) error { return r.RevokeKeys(req.Role, req.Key, req.RangeEnd) })
 	return &pb.AuthRoleRevokePermissionResponse{Header: h}, err
 }
 
@@ -229,7 +229,7 @@ func (s *authService) RoleGet(ctx context.Context, req *pb.AuthRoleGetRequest) (
 		return nil, err
 	}
 	resp := &pb.AuthRoleGetResponse{Header: h}
-	if role.Name == auth.RootName {
+	if role.Name == authz.RootName {
 		resp.Perm = []*authpb.Permission{{PermType: authpb.Permission_READWRITE, RangeEnd: []byte{0}}}
 		return resp, nil
 	}

@@ -20,20 +20,20 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
-	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/rest"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
-// This file puts the node's auth.Guard in front of every call, every message of a stream, and every HTTP request.
+// This file puts the node's authz.Guard in front of every call, every message of a stream, and every HTTP request.
 
 // declareMethods returns the permissions of all registered methods, or an error if one has none.
-func (s *Server) declareMethods() (map[string]*auth.Method, error) {
-	methods := make(map[string]*auth.Method)
+func (s *Server) declareMethods() (map[string]*authz.Method, error) {
+	methods := make(map[string]*authz.Method)
 	var errs []error
 	for service, info := range s.GetServiceInfo() {
 		for _, m := range info.Methods {
 			name := "/" + service + "/" + m.Name
-			declared, err := auth.LookupMethod(name)
+			declared, err := authz.LookupMethod(name)
 			methods[name], errs = declared, append(errs, err)
 		}
 	}
@@ -59,7 +59,7 @@ func (s *Server) checkBeforeRead(ctx context.Context, info *tap.Info) (context.C
 	if fields > headerFieldsMax {
 		return ctx, status.Error(codes.InvalidArgument, errManyHeaders.Error())
 	}
-	done, err := s.services.Guard.CheckBeforeRead(&auth.Call{Method: method, Caller: conn.caller, Token: tokenOf(ctx)})
+	done, err := s.services.Guard.CheckBeforeRead(&authz.Call{Method: method, Caller: conn.caller, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
@@ -72,22 +72,22 @@ func (s *Server) checkBeforeRead(ctx context.Context, info *tap.Info) (context.C
 // markUsed records a request on the connection, which protects the connection from being evicted as unused. Anonymous
 // calls of public methods do not count. Connections of nodes are exempt from the limit of connections; without TLS, a
 // node is recognized only by the methods that it calls.
-func (a *acceptedConn) markUsed(needs auth.Permissions) {
+func (a *acceptedConn) markUsed(needs authz.Permissions) {
 	switch {
-	case a.caller.Kind == caller.Insecure && needs&^(auth.Node|auth.Joiner) == 0:
+	case a.caller.Kind == caller.Insecure && needs&^(authz.Node|authz.Joiner) == 0:
 		a.slot.Release()
-	case needs != auth.Public || a.caller.Kind != caller.Anonymous:
+	case needs != authz.Public || a.caller.Kind != caller.Anonymous:
 		a.slot.Use()
 	}
 }
 
-// screen builds the auth.Call for a request, and refuses it if its kind of caller may never call the method.
-func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call, error) {
+// screen builds the authz.Call for a request, and refuses it if its kind of caller may never call the method.
+func (s *Server) screen(ctx context.Context, method string, req any) (authz.Call, error) {
 	methods, err := s.methods()
 	if err != nil {
-		return auth.Call{}, err
+		return authz.Call{}, err
 	}
-	c := auth.Call{Method: methods[method], Caller: originalCaller(ctx), Request: req, Keyspaces: s.services}
+	c := authz.Call{Method: methods[method], Caller: originalCaller(ctx), Request: req, Keyspaces: s.services}
 	if c.Method.Etcd {
 		c.Token = tokenOf(ctx)
 	}
@@ -98,7 +98,7 @@ func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call,
 }
 
 // authorize admits a call, once the node may answer it and knows the users. The pass's End must be called.
-func (s *Server) authorize(ctx context.Context, method string, req any) (*auth.Pass, error) {
+func (s *Server) authorize(ctx context.Context, method string, req any) (*authz.Pass, error) {
 	c, err := s.screen(ctx, method, req)
 	if err != nil {
 		return nil, err
@@ -116,13 +116,13 @@ func (s *Server) authorize(ctx context.Context, method string, req any) (*auth.P
 
 type passKey struct{}
 
-func withPass(ctx context.Context, pass *auth.Pass) context.Context {
+func withPass(ctx context.Context, pass *authz.Pass) context.Context {
 	return context.WithValue(caller.NewContext(ctx, pass.Caller), passKey{}, pass)
 }
 
 // passOf returns the pass of a call, or nil before it is admitted.
-func passOf(ctx context.Context) *auth.Pass {
-	pass, _ := ctx.Value(passKey{}).(*auth.Pass)
+func passOf(ctx context.Context) *authz.Pass {
+	pass, _ := ctx.Value(passKey{}).(*authz.Pass)
 	return pass
 }
 
@@ -144,9 +144,9 @@ func tokenOfHTTP(r *http.Request) string {
 	return strings.TrimPrefix(r.Header.Get("Authorization"), bearer+" ")
 }
 
-// KeyspaceOf implements auth.Keyspaces. Calls about the whole cluster work even if the client's keyspace does not
+// KeyspaceOf implements authz.Keyspaces. Calls about the whole cluster work even if the client's keyspace does not
 // exist.
-func (c *services) KeyspaceOf(ctx context.Context, m *auth.Method) (base.KeyspaceID, string, error) {
+func (c *services) KeyspaceOf(ctx context.Context, m *authz.Method) (base.KeyspaceID, string, error) {
 	name := c.keyspaceName(ctx)
 	switch m.Name {
 	case pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName, pb.Watch_Watch_FullMethodName:
@@ -169,7 +169,7 @@ func concernsCluster(method string) bool {
 		method == pb.Maintenance_Alarm_FullMethodName || method == pb.Maintenance_Snapshot_FullMethodName
 }
 
-// LeaseKeys implements auth.Keyspaces.
+// LeaseKeys implements authz.Keyspaces.
 func (c *services) LeaseKeys(ctx context.Context, ks base.KeyspaceID, id int64) ([][]byte, bool, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, c.RequestTimeout, errServerTimeout)
 	defer cancel()
@@ -185,7 +185,7 @@ func (c *services) LeaseKeys(ctx context.Context, ks base.KeyspaceID, id int64) 
 type checkedStream struct {
 	grpc.ServerStream
 	ctx  context.Context
-	pass *auth.Pass
+	pass *authz.Pass
 	room *reservation
 }
 
@@ -296,19 +296,19 @@ func isGateway(ctx context.Context) bool {
 // authorizeHTTP wraps a handler with a check of the caller's permissions. The JSON gateway and the REST API turn each
 // request into a gRPC call, which is checked like any other. So on their routes, authorizeHTTP only refuses callers
 // without any credentials, before the request is parsed.
-func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
-	method := &auth.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
+func (s *Server) authorizeHTTP(route string, needs authz.Permissions, next http.Handler) http.Handler {
+	method := &authz.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if needs == auth.Public {
-			r.Body = http.MaxBytesReader(w, r.Body, auth.PublicRequestBytes)
+		if needs == authz.Public {
+			r.Body = http.MaxBytesReader(w, r.Body, authz.PublicRequestBytes)
 		}
-		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
+		c := authz.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
 		done, err := s.services.Guard.CheckBeforeRead(&c)
 		if done != nil {
 			defer done()
 		}
 		if err == nil && !method.Etcd && route != rest.Prefix {
-			var pass *auth.Pass
+			var pass *authz.Pass
 			if pass, err = s.services.Guard.Admit(r.Context(), c); err == nil {
 				defer pass.End(nil)
 				r = r.WithContext(context.WithValue(r.Context(), passKey{}, pass))

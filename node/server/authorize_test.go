@@ -12,7 +12,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 func TestServerRefusesUndeclaredMethod(t *testing.T) {
@@ -30,7 +30,7 @@ func TestPublicRequestsAreNotBuffered(t *testing.T) {
 	health := healthpb.NewHealthClient(serveFake(t, newFakeNode()))
 	for _, opt := range []grpc.CallOption{grpc.EmptyCallOption{}, grpc.UseCompressor("gzip")} {
 		_, err := health.Check(t.Context(),
-			&healthpb.HealthCheckRequest{Service: strings.Repeat("x", auth.PublicRequestBytes)}, opt)
+			&healthpb.HealthCheckRequest{Service: strings.Repeat("x", authz.PublicRequestBytes)}, opt)
 		if status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("Check with %T: got %v, want ResourceExhausted", opt, err)
 		}
@@ -59,11 +59,11 @@ func TestPublicRequestsAreNotBuffered(t *testing.T) {
 	s := newServer(t, newFakeNode(), Config{})
 	defer s.Stop()
 	var read int64
-	h := s.authorizeHTTP("/public", auth.Public, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+	h := s.authorizeHTTP("/public", authz.Public, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		read, _ = io.Copy(io.Discard, r.Body)
 	}))
 	respond(h, httptest.NewRequest(http.MethodPost, "/public", strings.NewReader(strings.Repeat("x", 1<<20))))
-	if read != auth.PublicRequestBytes {
-		t.Errorf("the handler has read %d bytes, want %d", read, auth.PublicRequestBytes)
+	if read != authz.PublicRequestBytes {
+		t.Errorf("the handler has read %d bytes, want %d", read, authz.PublicRequestBytes)
 	}
 }

@@ -9,7 +9,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -129,7 +128,7 @@ func (s *connMux) accept() {
 }
 
 // dispatch waits for the first bytes of a connection, and reports whether it has handed it to the right server.
-func (s *connMux) dispatch(c net.Conn, slot *openfiles.FileSlot) bool {
+func (s *connMux) dispatch(c net.Conn, slot *platform.FileSlot) bool {
 	if !s.track(c) {
 		return false
 	}

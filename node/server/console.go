@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/console"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // streamConsole serves the stream of the console until the server stops, or the caller loses a permission.
@@ -32,8 +32,8 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 	}()
 	n.Console.Stream(w, r.WithContext(ctx), console.Viewer{
 		Name:       pass.Caller.String(),
-		MayOperate: pass.Has(auth.Operator),
-		MayAdmin:   pass.Has(auth.Admin),
+		MayOperate: pass.Has(authz.Operator),
+		MayAdmin:   pass.Has(authz.Admin),
 	})
 }
 

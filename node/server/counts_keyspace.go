@@ -12,7 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // otherKeyspaces is the label of the keyspaces beyond MaxMetricsKeyspaces. No keyspace can have this name.
@@ -40,8 +40,8 @@ type KeyspaceCount struct {
 
 // record counts an admitted call with the status that its client gets. It leaves out Lock and Campaign, whose duration
 // depends on other clients.
-func (k *keyspaceCounts) record(pass *auth.Pass, took time.Duration, err error) {
-	if pass.Method.Needs == auth.Keys && !waitsForClients(pass.Method.Name) {
+func (k *keyspaceCounts) record(pass *authz.Pass, took time.Duration, err error) {
+	if pass.Method.Needs == authz.Keys && !waitsForClients(pass.Method.Name) {
 		k.of(cmp.Or(pass.KeyspaceName(), base.KeyspaceDefault.String())).record(took, err)
 	}
 }

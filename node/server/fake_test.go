@@ -26,11 +26,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/watchhub"
-	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/security/authz"
 	nodeshards "github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/watch"
 )
@@ -119,7 +119,7 @@ func (n *fakeNode) parts() Parts {
 // noUsers is a cluster without users. The tests of package node have real ones.
 type noUsers struct{ Users }
 
-func (noUsers) Await(context.Context, *auth.Call) error   { return nil }
+func (noUsers) Await(context.Context, *authz.Call) error  { return nil }
 func (noUsers) DeleteDroppedRealms(context.Context) error { return nil }
 
 // Bootstrap

@@ -15,9 +15,9 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
-	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/rest"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/raftgroup"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -52,7 +52,7 @@ type HTTPConfig struct {
 	// Console serves the stream of the console; nil: there is no console.
 	Console http.Handler
 	// Authorize returns a handler that refuses callers without the permission.
-	Authorize func(route string, needs auth.Permissions, next http.Handler) http.Handler
+	Authorize func(route string, needs authz.Permissions, next http.Handler) http.Handler
 	Logger    *slog.Logger
 }
 
@@ -72,7 +72,7 @@ func (c *HTTPConfig) Validate() error {
 // that all rules for clients apply: admission, the choice of the keyspace, and time limits.
 type HTTPHandler struct {
 	http.Handler
-	routes                map[string]auth.Permissions
+	routes                map[string]authz.Permissions
 	healthy, unhealthy    atomic.Uint64
 	leader, leaderChanges atomic.Uint64 // of the default keyspace's first range
 }
@@ -104,28 +104,28 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	if err != nil {
 		return nil, err
 	}
-	h := &HTTPHandler{routes: make(map[string]auth.Permissions)}
+	h := &HTTPHandler{routes: make(map[string]authz.Permissions)}
 	mux := http.NewServeMux()
-	handle := func(route string, needs auth.Permissions, next http.Handler) {
+	handle := func(route string, needs authz.Permissions, next http.Handler) {
 		h.routes[route] = needs
 		mux.Handle(route, cfg.Authorize(route, needs, next))
 	}
-	handle(gatewayRoute, auth.User, overWebSocket(gateway))
-	handle("/v3/auth/authenticate", auth.Public, gateway)
-	handle(rest.Prefix, auth.Viewer, api)
+	handle(gatewayRoute, authz.User, overWebSocket(gateway))
+	handle("/v3/auth/authenticate", authz.Public, gateway)
+	handle(rest.Prefix, authz.Viewer, api)
 	docs := rest.NewDocs()
-	handle("GET "+rest.DocsPath, auth.Public, docs)
-	handle("GET "+rest.OpenAPIPath, auth.Public, docs)
-	handle("/version", auth.Public, onlyGET(cfg.serveVersion))
-	handle("/metrics", auth.Viewer, cfg.Metrics)
-	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.serveConfig))
+	handle("GET "+rest.DocsPath, authz.Public, docs)
+	handle("GET "+rest.OpenAPIPath, authz.Public, docs)
+	handle("/version", authz.Public, onlyGET(cfg.serveVersion))
+	handle("/metrics", authz.Viewer, cfg.Metrics)
+	handle("GET /config/{name}", authz.Viewer, http.HandlerFunc(cfg.serveConfig))
 	if cfg.Console != nil {
-		handle("GET /{$}", auth.Public, http.HandlerFunc(console.ServeFile))
-		handle("GET /console/{name}", auth.Public, http.HandlerFunc(console.ServeFile))
-		handle("GET /console/stream", auth.Viewer, cfg.Console)
+		handle("GET /{$}", authz.Public, http.HandlerFunc(console.ServeFile))
+		handle("GET /console/{name}", authz.Public, http.HandlerFunc(console.ServeFile))
+		handle("GET /console/stream", authz.Viewer, cfg.Console)
 	}
 	k := &checker{cfg: &cfg}
-	probe := func(route string, f http.HandlerFunc) { handle(route, auth.Public, asAdmin(onlyGET(f))) }
+	probe := func(route string, f http.HandlerFunc) { handle(route, authz.Public, asAdmin(onlyGET(f))) }
 	probe("/health", h.health(k))
 	k.install(probe, "livez", k.livez())
 	k.install(probe, "readyz", k.readyz())
@@ -134,7 +134,7 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 }
 
 // Routes returns the patterns that the handler serves, with their permissions.
-func (h *HTTPHandler) Routes() iter.Seq2[string, auth.Permissions] { return maps.All(h.routes) }
+func (h *HTTPHandler) Routes() iter.Seq2[string, authz.Permissions] { return maps.All(h.routes) }
 
 // HealthChecks returns how often /health answered healthy and unhealthy.
 func (h *HTTPHandler) HealthChecks() (healthy, unhealthy uint64) {

@@ -24,7 +24,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
@@ -97,7 +97,7 @@ func (n *grpcNode) serve(t *testing.T) http.Handler {
 		Metrics: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = io.WriteString(w, "metrics\n")
 		}),
-		Authorize: func(_ string, _ auth.Permissions, next http.Handler) http.Handler { return next },
+		Authorize: func(_ string, _ authz.Permissions, next http.Handler) http.Handler { return next },
 		Logger:    slog.New(slog.DiscardHandler),
 	})
 	if err != nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/watchhub"
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // queueNode stores the keys of one lock queue, and evaluates the requests of a lockQueue.
@@ -126,7 +126,7 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
 			queues := queueService{services: s.services, kv: kvService{services: s.services}}
 			locks, elections := &lockService{queueService: queues}, &electionService{queueService: queues}
 			admit := func(ctx context.Context) context.Context {
-				return context.WithValue(ctx, passKey{}, &auth.Pass{Keyspace: base.KeyspaceDefault})
+				return context.WithValue(ctx, passKey{}, &authz.Pass{Keyspace: base.KeyspaceDefault})
 			}
 			c := &lockCalls{queueNode: n}
 			c.call = func(value string) error { return c.acquire(t.Context(), value) }

@@ -16,9 +16,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/internal/memory"
-	"github.com/cairndb/cairn/meta/backup"
-	"github.com/cairndb/cairn/meta/triggers"
-	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/meta/shards/reshard"
+	"github.com/cairndb/cairn/node/security/authn"
 )
 
 // This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a
@@ -112,7 +112,7 @@ type Group struct {
 	Bytes                   uint64
 	Rate                    float64
 	Backups                 backup.Summary
-	Triggers                triggers.LoadSummary
+	Triggers                reshard.LoadSummary
 
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
 	DisconnectedObservers                            uint32

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/backup"
-	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/node/security/authn"
 )
 
 // This file defines the series. Names are only added, never changed or removed; deploy/monitoring has the alerts and

@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/histogram"
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // testReading returns a reading with a value for almost every series.
@@ -236,7 +236,7 @@ func TestSeriesOfKeyspacesAndGroupsAreBounded(t *testing.T) {
 
 func TestCountingByKeyspaceAllocatesNothing(t *testing.T) {
 	var counts keyspaceCounts
-	pass := &auth.Pass{Call: auth.Call{Method: &auth.Method{Needs: auth.Keys}}}
+	pass := &authz.Pass{Call: authz.Call{Method: &authz.Method{Needs: authz.Keys}}}
 	if n := testing.AllocsPerRun(100, func() { counts.record(pass, time.Millisecond, nil) }); n != 0 {
 		t.Errorf("got %v allocations, want 0", n)
 	}

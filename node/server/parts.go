@@ -13,12 +13,12 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/watch"
 )
 
@@ -112,12 +112,12 @@ type Members interface {
 	IsFounding() bool
 }
 
-// Users keeps the users and roles of keyspaces, and those of the cluster. auth.Store implements it.
+// Users keeps the users and roles of keyspaces, and those of the cluster. authz.Store implements it.
 type Users interface {
-	Await(context.Context, *auth.Call) error
-	Realm(context.Context, base.KeyspaceID) (auth.Realm, error)
+	Await(context.Context, *authz.Call) error
+	Realm(context.Context, base.KeyspaceID) (authz.Realm, error)
 	Realms(context.Context) ([]*clusterpb.Realm, error)
-	Change(ctx context.Context, ks base.KeyspaceID, edit func(auth.Realm) error) error
+	Change(ctx context.Context, ks base.KeyspaceID, edit func(authz.Realm) error) error
 	DeleteDroppedRealms(context.Context) error
 }
 

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // This file limits the requests of public methods, which anyone may call. gRPC has one limit for all methods, so each
@@ -35,13 +35,13 @@ type publicStream struct {
 }
 
 var errLargePublic = status.Errorf(codes.ResourceExhausted,
-	"a request of this method may have at most %d bytes", auth.PublicRequestBytes)
+	"a request of this method may have at most %d bytes", authz.PublicRequestBytes)
 
 // RegisterService implements grpc.ServiceRegistrar.
 func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	isPublic := func(name string) bool {
-		method, err := auth.LookupMethod("/" + desc.ServiceName + "/" + name) // Serve reports the error
-		return err == nil && method.Needs == auth.Public
+		method, err := authz.LookupMethod("/" + desc.ServiceName + "/" + name) // Serve reports the error
+		return err == nil && method.Needs == authz.Public
 	}
 	limited := *desc
 	limited.Methods, limited.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
@@ -94,7 +94,7 @@ func readPublic(source messageSource) ([]byte, error) {
 		return nil, err
 	}
 	size := binary.BigEndian.Uint32(prefix[1:])
-	if size > auth.PublicRequestBytes {
+	if size > authz.PublicRequestBytes {
 		return nil, errLargePublic
 	}
 	buffers, err := source.Read(int(size))
@@ -122,8 +122,8 @@ func readPublic(source messageSource) ([]byte, error) {
 	if closer, ok := plain.(io.Closer); ok {
 		defer closer.Close()
 	}
-	message, err = io.ReadAll(io.LimitReader(plain, auth.PublicRequestBytes+1))
-	if len(message) > auth.PublicRequestBytes {
+	message, err = io.ReadAll(io.LimitReader(plain, authz.PublicRequestBytes+1))
+	if len(message) > authz.PublicRequestBytes {
 		return nil, errLargePublic
 	}
 	return message, err

@@ -35,9 +35,9 @@ import (
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
-	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/operations"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
@@ -52,7 +52,7 @@ type Config struct {
 	// Responses limits the memory of responses. Default: a budget for memory.DefaultLimit.
 	Responses *memory.Budget
 	// Guard admits calls. Default: one that knows no users.
-	Guard *auth.Guard
+	Guard *authz.Guard
 	// UnixMicros reads the wall clock. Default: that of the machine.
 	UnixMicros func() int64
 	// KeyspaceByPort maps listener ports to keyspaces. A request that names no keyspace gets the keyspace of its port.
@@ -89,7 +89,7 @@ func (c *Config) EnsureDefaults() {
 		c.Responses = memory.NewBudget(memory.DefaultLimit)
 	}
 	if c.Guard == nil {
-		c.Guard = auth.NewGuard(c.Logger, c.UnixMicros)
+		c.Guard = authz.NewGuard(c.Logger, c.UnixMicros)
 	}
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)
@@ -123,7 +123,7 @@ type Server struct {
 	lastRequest atomic.Int64 // when the last unary request of a client began, in Unix nanoseconds
 	// methods returns the permissions by full method name. It is first called by Serve, when all services are
 	// registered.
-	methods func() (map[string]*auth.Method, error)
+	methods func() (map[string]*authz.Method, error)
 
 	traffic traffic
 	web     web

@@ -6,8 +6,8 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/heat"
 	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 )
 
 // maxLoadBands limits a response of ListShardLoad to about 2 MB. Each node gets an equal share of the bands.
@@ -32,7 +32,7 @@ func (s *clusterService) ListShardLoad(
 	query := &clusterpb.LoadQuery{KeyspaceId: rec.KeyspaceId, Seconds: req.Seconds, Limit: uint32(share)}
 	resp := &clusterpb.ListShardLoadResponse{
 		UnixMicros: s.services.UnixMicros(),
-		StepMillis: uint32(heat.HeatStep.Milliseconds()),
+		StepMillis: uint32(reshard.HeatStep.Milliseconds()),
 	}
 	for _, a := range s.services.askAll(ctx, &clusterpb.NodeStatusRequest{Load: query}) {
 		if a.err != nil && !liveness.IsFinal(a.record.State) {

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 )
 
 // SplitShard asks the leader of a shard to split it.

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/cairndb/cairn/internal/histogram"
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/tracing"
 )
 
@@ -25,7 +25,7 @@ func (s *Server) isTraced(ctx context.Context, method string) bool {
 	}
 	methods, _ := s.methods() // Serve has checked the error
 	now, last := time.Now().Unix(), &s.counts.methods[method].tracedAt
-	return methods[method].Needs&(auth.Node|auth.Public) == 0 && last.Load() != now && last.Swap(now) != now
+	return methods[method].Needs&(authz.Node|authz.Public) == 0 && last.Load() != now && last.Swap(now) != now
 }
 
 // answerTraced answers a call within a span, which becomes an exemplar of the method's latency.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 )
 
 // usersService implements Cairn's Users service.
@@ -26,8 +26,8 @@ const readWriteRole = "readwrite"
 
 // realmOf returns the realm to which a role belongs.
 func (s *usersService) realmOf(ctx context.Context, role, keyspace string) (base.KeyspaceID, error) {
-	if keyspace == "" && auth.IsClusterRole(role) {
-		return auth.Cluster, nil
+	if keyspace == "" && authz.IsClusterRole(role) {
+		return authz.Cluster, nil
 	}
 	return s.services.findKeyspace(ctx, keyspace)
 }
@@ -40,7 +40,7 @@ func (s *usersService) GrantRole(
 	if err != nil {
 		return nil, err
 	}
-	err = s.services.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+	err = s.services.node().Users.Change(ctx, ks, func(r authz.Realm) error {
 		if err := r.AddUser(req.User, nil); err != nil && !errors.Is(err, rpctypes.ErrGRPCUserAlreadyExist) {
 			return err
 		}
@@ -72,8 +72,8 @@ func (s *usersService) RevokeRole(
 	if err != nil {
 		return nil, err
 	}
-	err = s.services.node().Users.Change(ctx, ks, func(r auth.Realm) error {
-		if err := r.RevokeRole(req.User, req.Role); err != nil || ks != auth.Cluster {
+	err = s.services.node().Users.Change(ctx, ks, func(r authz.Realm) error {
+		if err := r.RevokeRole(req.User, req.Role); err != nil || ks != authz.Cluster {
 			return err
 		}
 		return r.DeleteUser(req.User) // a user has only one cluster role, so none is left
@@ -98,11 +98,11 @@ func (s *usersService) RemoveUser(
 	}
 	resp := &clusterpb.RemoveUserResponse{}
 	for _, r := range realms {
-		if _, err := (auth.Realm{Realm: r}).User(req.User); err != nil {
+		if _, err := (authz.Realm{Realm: r}).User(req.User); err != nil {
 			continue
 		}
 		resp.Existed = true
-		deleteUser := func(r auth.Realm) error { return r.DeleteUser(req.User) }
+		deleteUser := func(r authz.Realm) error { return r.DeleteUser(req.User) }
 		if err := s.services.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), deleteUser); err != nil {
 			return nil, err
 		}
@@ -122,7 +122,7 @@ func (s *usersService) ListUsers(
 	if err != nil {
 		return nil, err
 	}
-	names := map[uint64]string{uint64(auth.Cluster): "", uint64(base.KeyspaceDefault): base.KeyspaceDefault.String()}
+	names := map[uint64]string{uint64(authz.Cluster): "", uint64(base.KeyspaceDefault): base.KeyspaceDefault.String()}
 	for _, k := range keyspaces {
 		names[k.KeyspaceId] = k.Name
 	}
@@ -156,7 +156,7 @@ func (s *usersService) SetLimits(
 	if err != nil {
 		return nil, err
 	}
-	err = s.services.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+	err = s.services.node().Users.Change(ctx, ks, func(r authz.Realm) error {
 		if req.User == "" {
 			r.Limits = mergeLimits(r.Limits, req.Limits)
 			return nil

@@ -17,7 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
-	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/watch"
 )
 
@@ -86,7 +86,7 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 type watchStream struct {
 	server     *Server
 	stream     grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchResponse]
-	pass       *auth.Pass
+	pass       *authz.Pass
 	keyspace   base.KeyspaceID
 	nodeStream watch.Stream
 	ended      chan struct{} // closed when the node ends the stream, after err is set

@@ -19,13 +19,13 @@ import (
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/dial"
-	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
 )
 
 // agent is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket.
-// docs/how-to/agents.md describes the protocol, and meta/lending decides what the agent may serve.
+// docs/how-to/agents.md describes the protocol, and meta/shards/leadership decides what the agent may serve.
 type agent struct {
 	group   *Group
 	lender  *store.Lender
@@ -63,7 +63,7 @@ func newAgent(g *Group, s *store.Store) (a *agent, err error) {
 	a.conn, err = dial.Direct("unix:"+g.Socket,
 		grpc.WithUnaryInterceptor(a.inSession),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.LoanTimeout}))
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: leadership.LoanTimeout}))
 	if err != nil {
 		return nil, fmt.Errorf("storage agent of %s: %w", g.Name, err)
 	}
@@ -83,7 +83,7 @@ func (c *localCopy) setServing(v *servingRight) {
 	if a, ok := c.group.Storage.(*agent); ok && v == nil {
 		a.lender.Revoke(c.id)
 	} else if ok {
-		a.lender.Grant(c.id, lending.Right{Shard: c.slot.Load(), Epoch: v.epoch, Term: v.term})
+		a.lender.Grant(c.id, leadership.Right{Shard: c.slot.Load(), Epoch: v.epoch, Term: v.term})
 	}
 }
 
@@ -108,8 +108,8 @@ func (a *agent) awaitLend(ctx context.Context) {
 // run keeps the agent attached until the node stops.
 func (a *agent) run(s *Shards) {
 	defer a.conn.Close()
-	silenceTimer := time.AfterFunc(lending.LoanTimeout, func() {
-		a.reportNotAttached(s, clusterpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.LoanTimeout))
+	silenceTimer := time.AfterFunc(leadership.LoanTimeout, func() {
+		a.reportNotAttached(s, clusterpb.Kind_KIND_AGENT_DETACHED, noAnswer(leadership.LoanTimeout))
 	})
 	for refusal := ""; s.ctx.Err() == nil; {
 		notBefore := time.After(base.RetryMax)
@@ -238,7 +238,7 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (stopping bool, err error) {
 	failoverAfter := s.failoverAfter(a.group)
 	req.FailoverAfter = uint64(failoverAfter)
-	ctx, cancel := context.WithTimeout(ctx, lending.LoanTimeout+failoverAfter)
+	ctx, cancel := context.WithTimeout(ctx, leadership.LoanTimeout+failoverAfter)
 	defer cancel()
 	// Convert the deadline from the store's clock to the time since boot, which the agent uses. A pause between the two
 	// readings only shortens the loan.
@@ -247,7 +247,7 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 	req.Until = uint64(max(0, sinceBoot+remaining))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {
-		return false, noAnswer(lending.LoanTimeout + failoverAfter)
+		return false, noAnswer(leadership.LoanTimeout + failoverAfter)
 	} else if err != nil {
 		return false, err
 	}

@@ -10,13 +10,13 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
-	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/backup"
 	"github.com/cairndb/cairn/shard"
 )
 
-// backupRunner takes the backups of a copy for as long as the copy serves. meta/backup decides when. Only a shard with
-// a repository or a schedule has a runner.
+// backupRunner takes the backups of a copy for as long as the copy serves. meta/shards/backup decides when. Only a
+// shard with a repository or a schedule has a runner.
 type backupRunner struct {
 	epoch uint64
 	stop  context.CancelFunc

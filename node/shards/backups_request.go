@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
-	"github.com/cairndb/cairn/meta/backup"
-	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // This file has both sides of the operators' requests about backups, which any node passes to a node with a copy.

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -24,7 +24,7 @@ import (
 //   - A group that is created again under the same name never sees the data of its predecessor.
 //   - If the storage lacks a copy that it once had, the node knows that the copy is lost and not new.
 //
-// In a partitioned group, a claim also has the shard's span and the copy's slot: see meta/claims.
+// In a partitioned group, a claim also has the shard's span and the copy's slot: see meta/shards/reshard.
 
 const replicaRemoved = "the shard has moved, or its group was dropped"
 

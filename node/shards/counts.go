@@ -5,10 +5,10 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/backup"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
-	"github.com/cairndb/cairn/meta/triggers"
+	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -22,7 +22,7 @@ type GroupCounts struct {
 	Bytes                   uint64
 	Rate                    float64 // requests per second
 	Backups                 backup.Summary
-	Triggers                triggers.LoadSummary
+	Triggers                reshard.LoadSummary
 
 	// The remaining fields cover the shards whose ranges this node leads. See clusterpb.AgentStatus.
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32

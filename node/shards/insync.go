@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // The leader of a shard with an in-sync set reviews that set whenever it learns something about the other copies: from

@@ -13,22 +13,22 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/claims"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/leadership"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
 )
 
 // A copy of a partitioned shard is outdated if no local replica stands for its shard: the shard has split, merged or
-// moved. This file cuts or drops such copies, as meta/claims decides.
+// moved. This file cuts or drops such copies, as meta/shards/reshard decides.
 //
 // An outdated copy takes these steps in the goroutine of its ordinary steps, so they never overtake a Follow or a Lead.
 
 // outdated is the state of an outdated copy.
 type outdated struct {
-	step        claims.ClaimStep          // the latest decision
+	step        reshard.ClaimStep         // the latest decision
 	basis       []*metapb.RangeDescriptor // from which step was decided
 	cutFailedAt time.Time                 // when the first failed Cut began
 	cutErr      error                     // of the latest Cut
@@ -59,7 +59,7 @@ func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
 	c.role, c.action, c.cancel, c.started = role{}, leadership.Idle, cancel, false // a new replica ends the lookup
 	cutFailed := c.outdated.cutErr != nil
 	c.mu.Unlock()
-	f := &claims.ClaimFacts{Node: s.cfg.Node}
+	f := &reshard.ClaimFacts{Node: s.cfg.Node}
 	err := c.withRecord(ctx, func() error {
 		if f.Claim = c.record; f.Claim == nil || c.group == nil {
 			s.retire(c)
@@ -79,14 +79,14 @@ func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
 	}
 	f.Descriptors = s.localDescriptors(c)
 	if !cutFailed {
-		if step, err := s.decide(ctx, c, f); err != nil || step.Action != claims.WaitForClaim && step.Action != claims.KeepCopy {
+		if step, err := s.decide(ctx, c, f); err != nil || step.Action != reshard.WaitForClaim && step.Action != reshard.KeepCopy {
 			return err
 		}
 	}
 	lookupErr := s.readIndex(lookup, f)
 	f.Elsewhere = s.findHolders(lookup, f.Cover())
 	step, err := s.decide(ctx, c, f)
-	if err == nil && (step.Action == claims.WaitForClaim || step.Action == claims.KeepCopy) {
+	if err == nil && (step.Action == reshard.WaitForClaim || step.Action == reshard.KeepCopy) {
 		return errors.Join(errors.New("the outdated copy is kept: "+step.Reason), lookupErr)
 	}
 	return err
@@ -118,7 +118,7 @@ func (s *Shards) localDescriptors(c *localCopy) (out []*metapb.RangeDescriptor) 
 }
 
 // readIndex adds what the index knows about the span of a claim.
-func (s *Shards) readIndex(ctx context.Context, f *claims.ClaimFacts) (err error) {
+func (s *Shards) readIndex(ctx context.Context, f *reshard.ClaimFacts) (err error) {
 	for key := f.Claim.Start; ; {
 		if key, err = s.readIndexPage(ctx, f, key); len(key) == 0 || !desc.EndAfter(f.Claim.End, key) {
 			return err
@@ -127,7 +127,7 @@ func (s *Shards) readIndex(ctx context.Context, f *claims.ClaimFacts) (err error
 }
 
 // readIndexPage adds the descriptors from a key on, and returns the end of the last one.
-func (s *Shards) readIndexPage(ctx context.Context, f *claims.ClaimFacts, key []byte) (next []byte, _ error) {
+func (s *Shards) readIndexPage(ctx context.Context, f *reshard.ClaimFacts, key []byte) (next []byte, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, indexTimeout)
 	defer cancel()
 	ks := base.KeyspaceID(f.Claim.KeyspaceId)
@@ -151,27 +151,27 @@ func (s *Shards) readIndexPage(ctx context.Context, f *claims.ClaimFacts, key []
 }
 
 // decide completes the facts, and carries out the decision.
-func (s *Shards) decide(ctx context.Context, c *localCopy, f *claims.ClaimFacts) (step claims.ClaimStep, err error) {
+func (s *Shards) decide(ctx context.Context, c *localCopy, f *reshard.ClaimFacts) (step reshard.ClaimStep, err error) {
 	sources := s.sourcesOf(c, f.Origin())
 	err = withRecords(ctx, sources, func() error {
 		if c.record == nil { // the other source of a merge has cut both
-			step.Action = claims.ReleaseCopy
+			step.Action = reshard.ReleaseCopy
 			return nil
 		}
 		if err := s.readSources(ctx, c, sources, f); err != nil {
 			return err
 		}
-		step = claims.DecideClaim(f)
+		step = reshard.DecideClaim(f)
 		s.updateOutdated(c, func(o *outdated) { o.step, o.basis = step, slices.Clone(f.Descriptors) })
 		switch step.Action {
-		case claims.CutCopy:
+		case reshard.CutCopy:
 			return s.cut(ctx, c, sources, f.Origin())
-		case claims.DropCopy:
+		case reshard.DropCopy:
 			return s.dropResults(ctx, c.group, f.Overlapping)
 		}
 		return nil
 	})
-	if err == nil && (step.Action == claims.DropCopy || step.Action == claims.ReleaseCopy) {
+	if err == nil && (step.Action == reshard.DropCopy || step.Action == reshard.ReleaseCopy) {
 		err = s.drop(ctx, c, step.Reason)
 	}
 	return step, err
@@ -193,7 +193,7 @@ func (s *Shards) sourcesOf(c *localCopy, origin *metapb.ShardCut) (out []*localC
 }
 
 // readSources adds the local state to the facts. The recordLock of each source is held.
-func (s *Shards) readSources(ctx context.Context, c *localCopy, sources []*localCopy, f *claims.ClaimFacts) error {
+func (s *Shards) readSources(ctx context.Context, c *localCopy, sources []*localCopy, f *reshard.ClaimFacts) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	ids := agentwire.ConvertAll(sources, func(c *localCopy) shard.ID { return c.shard })
@@ -201,14 +201,14 @@ func (s *Shards) readSources(ctx context.Context, c *localCopy, sources []*local
 	if err != nil {
 		return err
 	}
-	f.Claim, f.Overlapping, f.Copies = c.record, s.overlapping(c), map[uint32]claims.OutdatedCopy{}
+	f.Claim, f.Overlapping, f.Copies = c.record, s.overlapping(c), map[uint32]reshard.OutdatedCopy{}
 	for _, source := range sources {
 		i := slices.IndexFunc(all, func(st shard.Status) bool { return st.ID == source.shard && !st.Held.Missing })
 		if i < 0 || source.record == nil {
 			continue
 		}
 		source.mu.Lock()
-		f.Copies[uint32(source.shard)] = claims.OutdatedCopy{
+		f.Copies[uint32(source.shard)] = reshard.OutdatedCopy{
 			Position: positionOf(all[i].Held.Position),
 			Whole:    all[i].Held.Whole,
 			InUse:    source.outdated == nil,

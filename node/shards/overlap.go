@@ -9,7 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/claims"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -18,7 +18,7 @@ import (
 
 // spans lists the parts of a partitioned group that the storage holds. Shards.mu guards it.
 type spans struct {
-	claims.CopyTable
+	reshard.CopyTable
 	changed chan struct{} // closed and replaced when a claim ends, or an outdated copy takes a step
 	// unclaimed has the copies that the storage held without a claim when it was last asked. It is nil if unknown.
 	unclaimed []*shard.Status
@@ -121,7 +121,7 @@ func (s *Shards) lastingOverlap(c *localCopy, claim *metapb.ShardCopy, wake bool
 	if acceptsLoss(d) && !slices.ContainsFunc(state.basis, acceptsLoss) {
 		return nil // the next decision may cut a copy that was kept so far
 	}
-	cannotCut := state.step.Action == claims.KeepCopy || d != nil && !claims.IsSource(claim, d)
+	cannotCut := state.step.Action == reshard.KeepCopy || d != nil && !reshard.IsSource(claim, d)
 	if cannotCut && state.step.Reason != "" && claim.Generation < c.part.Generation && s.owner(c.shardName) == nil {
 		return fmt.Errorf("%w, and keeps its copy of %s: %s", errNotCut, other.shardName, state.step.Reason)
 	}
@@ -179,14 +179,14 @@ func (c *localCopy) conflictsWith(st *shard.Status) bool {
 func (s *Shards) dropAncestor(ctx context.Context, c *localCopy, st *shard.Status) error {
 	found := &metapb.ShardCopy{KeyspaceId: c.part.KeyspaceId, Shard: uint32(st.ID)}
 	found.Start, found.End = []byte(st.Span.Start), []byte(st.Span.End)
-	f := &claims.ClaimFacts{Node: s.cfg.Node, Claim: found}
-	f.Copies = map[uint32]claims.OutdatedCopy{found.Shard: {Position: positionOf(st.Held.Position)}}
+	f := &reshard.ClaimFacts{Node: s.cfg.Node, Claim: found}
+	f.Copies = map[uint32]reshard.OutdatedCopy{found.Shard: {Position: positionOf(st.Held.Position)}}
 	if err := s.readIndex(ctx, f); err != nil {
 		return err
 	}
 	f.Elsewhere = s.findHolders(ctx, f.Cover())
-	step := claims.DecideUnclaimed(f)
-	if step.Action != claims.DropCopy {
+	step := reshard.DecideUnclaimed(f)
+	if step.Action != reshard.DropCopy {
 		return errors.New(step.Reason)
 	}
 	if err := c.group.Storage.Drop(ctx, st.ID); err != nil {

@@ -13,9 +13,9 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
-	"github.com/cairndb/cairn/meta/claims"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
@@ -124,8 +124,8 @@ func (s *Shards) knownRecoveries(c *localCopy) (recoveries uint64, _ error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.outdated != nil && c.outdated.step.Action == claims.DropCopy {
-		facts := claims.ClaimFacts{Claim: c.record, Descriptors: c.outdated.basis}
+	if c.outdated != nil && c.outdated.step.Action == reshard.DropCopy {
+		facts := reshard.ClaimFacts{Claim: c.record, Descriptors: c.outdated.basis}
 		for _, d := range facts.Cover() {
 			recoveries = max(recoveries, d.Recovery)
 		}

@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/store"
 )
 

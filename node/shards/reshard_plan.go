@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 )
 
 // This file has the steps of a split or merge during which the shards still serve.

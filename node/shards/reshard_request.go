@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/reshard"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 )

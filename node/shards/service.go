@@ -13,7 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
 )
@@ -21,8 +21,8 @@ import (
 // service is the storage of a dataless group whose owner is a separate process that calls Own in a loop. It is a
 // shard.Owner whose function stands in for that process: the function returns when the process has released the shard.
 //
-// The process borrows the leases as a storage agent does (meta/lending), but with the directions reversed. Each
-// response is a request of the lender, and the next request is the answer to it.
+// The process borrows the leases as a storage agent does (meta/shards/leadership), but with the directions reversed.
+// Each response is a request of the lender, and the next request is the answer to it.
 type service struct {
 	shard.Storage
 	shard.Splitter
@@ -145,7 +145,7 @@ func (v *service) runTask(ctx context.Context, o shard.Ownership) error {
 		t.released <- errNoService
 	} else {
 		v.session.tasks[uint32(o.ID)] = t
-		v.lender.Grant(c.id, lending.Right{Shard: uint32(o.ID), Epoch: right.epoch, Term: right.term})
+		v.lender.Grant(c.id, leadership.Right{Shard: uint32(o.ID), Epoch: right.epoch, Term: right.term})
 	}
 	v.mu.Unlock()
 	defer context.AfterFunc(ctx, func() { signal(v.changed) })()
@@ -184,7 +184,7 @@ func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait ti
 	}
 	session := v.session
 	session.cursor, wait = 0, time.Until(session.renewAt)
-	session.silence.Reset(lending.LoanTimeout + v.shards.failoverAfter(v.group))
+	session.silence.Reset(leadership.LoanTimeout + v.shards.failoverAfter(v.group))
 	for id, t := range session.tasks {
 		t.AddLoad(min(req.Load[id], maxServiceLoad))
 		if t.announced && req.Running[id] != uint64(t.Epoch) {
@@ -262,7 +262,7 @@ func (v *service) release(t *task, failure string) {
 func (v *service) attach() {
 	session := &serviceSession{tasks: map[uint32]*task{}, leased: map[uint32]uint64{}}
 	session.ctx, session.end = context.WithCancelCause(v.shards.ctx)
-	session.silence = time.AfterFunc(lending.LoanTimeout, func() { session.end(errServiceSilent) })
+	session.silence = time.AfterFunc(leadership.LoanTimeout, func() { session.end(errServiceSilent) })
 	context.AfterFunc(session.ctx, v.detach)
 	v.session = session
 	v.lender.OnAttached()

@@ -1,8 +1,8 @@
 // Package shards manages the copies of shards on this node: it tells the database which copies to open, follow and
 // drop, and which of them leads.
 //
-// meta/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so idle
-// shards cost nothing.
+// meta/shards/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so
+// idle shards cost nothing.
 //
 //	copy.go      the loop of one copy; start here
 //	steps.go     follow, lead, propose

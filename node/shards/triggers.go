@@ -8,10 +8,9 @@ import (
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -19,27 +18,26 @@ import (
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
-	"github.com/cairndb/cairn/meta/reshard"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/meta/triggers"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
 
-// resizer starts the automatic splits and merges of the shards of one group that this node leads. meta/triggers decides
-// when they are due. A node runs one split and one merge of a group at a time, so that a lowered limit does not pause
-// all shards at once.
+// resizer starts the automatic splits and merges of the shards of one group that this node leads. meta/shards/reshard
+// decides when they are due. A node runs one split and one merge of a group at a time, so that a lowered limit does not
+// pause all shards at once.
 type resizer struct {
 	shards *Shards
 
 	mu                 sync.Mutex
 	led                map[shard.ID]*ledShard
 	splitting, merging bool
-	done               map[triggers.TriggerAction]uint64
+	done               map[reshard.TriggerAction]uint64
 }
 
 // ledShard is a partitioned shard that this node leads, or has led within resizerMemory. resizer.mu guards it.
 type ledShard struct {
-	core        triggers.Triggers
+	core        reshard.Triggers
 	copy        *localCopy
 	opened      *metapb.RangeDescriptor // as of the start of the epoch
 	openedAt    time.Time
@@ -48,7 +46,7 @@ type ledShard struct {
 }
 
 func newResizer(s *Shards) *resizer {
-	return &resizer{shards: s, led: make(map[shard.ID]*ledShard), done: make(map[triggers.TriggerAction]uint64)}
+	return &resizer{shards: s, led: make(map[shard.ID]*ledShard), done: make(map[reshard.TriggerAction]uint64)}
 }
 
 // onLeading starts to measure a shard after Lead has returned, unless the epoch is the same as before.
@@ -79,7 +77,7 @@ func (z *resizer) onLeading(c *localCopy, d *metapb.RangeDescriptor) {
 func (z *resizer) onTick() (active []shard.ID) {
 	type candidate struct {
 		*ledShard
-		action triggers.TriggerAction
+		action reshard.TriggerAction
 	}
 	var split, merge candidate
 	z.mu.Lock()
@@ -98,10 +96,10 @@ func (z *resizer) onTick() (active []shard.ID) {
 		}
 		f := z.facts(l, p)
 		action, best := l.core.Observe(f), &split
-		if action == triggers.MergeCold {
+		if action == reshard.MergeCold {
 			best = &merge
 		}
-		if action != triggers.NoAction && (best.ledShard == nil || l.core.Precedes(action, &best.core, best.action)) {
+		if action != reshard.NoAction && (best.ledShard == nil || l.core.Precedes(action, &best.core, best.action)) {
 			*best = candidate{l, action}
 		}
 		if f.Load > 0 || time.Since(l.openedAt) < sweepTicks*monitorInterval {
@@ -120,9 +118,9 @@ func (c *localCopy) hasStatusSince(t time.Time) bool {
 	return !c.statusAt.Before(t)
 }
 
-func (z *resizer) facts(l *ledShard, p *metapb.PlacementPolicy) triggers.TriggerFacts {
+func (z *resizer) facts(l *ledShard, p *metapb.PlacementPolicy) reshard.TriggerFacts {
 	s := z.shards
-	f := triggers.TriggerFacts{Now: s.store.Now(), Limits: policy.SplitLimitsOf(p), Bytes: s.Bytes(l.copy.id)}
+	f := reshard.TriggerFacts{Now: s.store.Now(), Limits: policy.SplitLimitsOf(p), Bytes: s.Bytes(l.copy.id)}
 	f.Load, f.LatestLoad = s.store.RecentRates(l.copy.id)
 	for _, part := range l.opened.Shard.Origin.GetTo() {
 		if other := z.serving(shard.ID(part.Id)); other != nil && other != l {
@@ -149,20 +147,20 @@ func (z *resizer) reportHot(l *ledShard) {
 }
 
 // start runs an action in the background, unless another of its kind is running. z.mu is held.
-func (z *resizer) start(l *ledShard, a triggers.TriggerAction, running *bool) {
+func (z *resizer) start(l *ledShard, a reshard.TriggerAction, running *bool) {
 	if l == nil || *running {
 		return
 	}
 	*running = true
-	req := reshard.Request{Automatic: true, ByLoad: a == triggers.SplitByLoad, Reason: l.core.Begin(a)}
+	req := reshard.Request{Automatic: true, ByLoad: a == reshard.SplitByLoad, Reason: l.core.Begin(a)}
 	attempt := z.split
-	if a == triggers.MergeCold {
+	if a == reshard.MergeCold {
 		attempt = z.merge
 	}
 	z.shards.wg.Go(func() {
 		ctx, cancel := context.WithTimeout(z.shards.ctx, base.RequestTimeout)
 		defer cancel()
-		outcome := triggers.TriggerBlocked
+		outcome := reshard.TriggerBlocked
 		d, err := z.checkReady(ctx, l.copy)
 		if err == nil {
 			req.Sources = []*metapb.RangeDescriptor{d}
@@ -171,7 +169,7 @@ func (z *resizer) start(l *ledShard, a triggers.TriggerAction, running *bool) {
 		z.mu.Lock()
 		defer z.mu.Unlock()
 		*running = false
-		if l.core.End(z.shards.store.Now(), outcome, reasonOf(err)); outcome == triggers.TriggerDone {
+		if l.core.End(z.shards.store.Now(), outcome, reasonOf(err)); outcome == reshard.TriggerDone {
 			z.done[a]++
 		}
 	})
@@ -203,34 +201,34 @@ func (z *resizer) checkReady(ctx context.Context, c *localCopy) (*metapb.RangeDe
 }
 
 // split splits the source of a request. ctx limits only the checks before the split.
-func (z *resizer) split(ctx context.Context, req reshard.Request) (triggers.TriggerResult, error) {
+func (z *resizer) split(ctx context.Context, req reshard.Request) (reshard.TriggerResult, error) {
 	s, d := z.shards, req.Sources[0]
 	start, end := route.IndexSpan(base.KeyspaceID(d.KeyspaceId), nil /* key */)
 	all, err := s.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true})
 	if err != nil {
-		return triggers.TriggerDeclined, fmt.Errorf("cannot count the shards: %w", err)
+		return reshard.TriggerDeclined, fmt.Errorf("cannot count the shards: %w", err)
 	}
 	if limit := policy.SplitLimitsOf(s.policyOf(d)).MaxShards; all.Count >= int64(limit) {
-		return triggers.TriggerDeclined, fmt.Errorf("the group has reached max_shards=%d", limit)
+		return reshard.TriggerDeclined, fmt.Errorf("the group has reached max_shards=%d", limit)
 	}
-	return triggers.TriggerResultOf(d, s.Reshard(s.ctx, req))
+	return reshard.TriggerResultOf(d, s.Reshard(s.ctx, req))
 }
 
 // merge merges the source of a request with a neighbor that accepts. ctx limits only the offers.
-func (z *resizer) merge(ctx context.Context, req reshard.Request) (triggers.TriggerResult, error) {
+func (z *resizer) merge(ctx context.Context, req reshard.Request) (reshard.TriggerResult, error) {
 	d := req.Sources[0]
 	if len(d.Start)+len(d.End) == 0 {
-		return triggers.TriggerDeclined, errors.New("it is the only shard")
+		return reshard.TriggerDeclined, errors.New("it is the only shard")
 	}
 	if right, rightErr := z.offer(ctx, d, true /* fromLeft */); rightErr == nil {
 		req.Sources = []*metapb.RangeDescriptor{d, right}
 	} else if left, leftErr := z.offer(ctx, d, false /* fromLeft */); leftErr == nil {
 		req.Sources = []*metapb.RangeDescriptor{left, d}
 	} else {
-		return triggers.TriggerDeclined, fmt.Errorf("left neighbor: %s; right neighbor: %s",
+		return reshard.TriggerDeclined, fmt.Errorf("left neighbor: %s; right neighbor: %s",
 			reasonOf(leftErr), reasonOf(rightErr))
 	}
-	return triggers.TriggerResultOf(d, z.shards.Reshard(z.shards.ctx, req))
+	return reshard.TriggerResultOf(d, z.shards.Reshard(z.shards.ctx, req))
 }
 
 // offer offers a merge to one neighbor of a shard, and returns the neighbor's descriptor if it accepts.
@@ -247,7 +245,7 @@ func (z *resizer) offer(
 		left, right = other, d
 	}
 	group := policy.Of(*s.policies.Load(), base.KeyspaceID(d.KeyspaceId))
-	if err := triggers.CheckBoundary(left, right, group); err != nil {
+	if err := reshard.CheckBoundary(left, right, group); err != nil {
 		return nil, err
 	}
 	req := &nodepb.OfferMergeRequest{
@@ -327,13 +325,13 @@ func (z *resizer) explain(id shard.ID) (text string, hot bool) {
 	return "", false
 }
 
-func (z *resizer) summary() triggers.LoadSummary {
+func (z *resizer) summary() reshard.LoadSummary {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	sum := triggers.LoadSummary{
-		SplitsBySize: z.done[triggers.SplitBySize],
-		SplitsByLoad: z.done[triggers.SplitByLoad],
-		Merges:       z.done[triggers.MergeCold],
+	sum := reshard.LoadSummary{
+		SplitsBySize: z.done[reshard.SplitBySize],
+		SplitsByLoad: z.done[reshard.SplitByLoad],
+		Merges:       z.done[reshard.MergeCold],
 	}
 	for id := range z.led {
 		switch l := z.serving(id); {

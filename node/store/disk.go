@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
-	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 )
 
 // Disk is the part of a store that exists even before its node joins a cluster: the store's identity, and what it knows
@@ -40,11 +40,11 @@ func OpenDisk(eng engine.Engine) (*Disk, error) {
 }
 
 // Lineage returns the history of process starts on this store, including the current start. Peers use it to detect a
-// store that was restored from an old copy (meta/lineage). The result must not be modified.
+// store that was restored from an old copy (meta/liveness). The result must not be modified.
 func (d *Disk) Lineage() *metapb.Lineage { return d.lineage }
 
 // Start returns the lineage's record of the current process start.
-func (d *Disk) Start() *metapb.Start { return lineage.NewestStart(d.lineage) }
+func (d *Disk) Start() *metapb.Start { return liveness.NewestStart(d.lineage) }
 
 // Incarnation returns how often a process has started on this store, including this one.
 func (d *Disk) Incarnation() base.Incarnation { return base.Incarnation(d.lineage.Count) }

@@ -6,9 +6,9 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
-	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/meta/apply"
 )
 
@@ -88,7 +88,7 @@ func export(
 		Revision:  base.Revision(req.Revision),
 		Compacted: v.Counters.Compacted,
 		After:     position(req.After),
-		Bytes:     archive.ArchivePageBytes,
+		Bytes:     snapfile.ArchivePageBytes,
 		Bulk:      v.Bulk,
 	}
 	e, err := apply.ExportVersions(snap, v.Descriptor, page, pace)

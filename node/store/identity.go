@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
-	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 )
 
 // FormatVersion is the version of a store's layout on disk. A store with a later version is rejected.
@@ -27,7 +27,7 @@ func ReadIdentity(r engine.Reader) (*metapb.StoreIdentity, error) {
 	return id, nil
 }
 
-// OpenIdentity reads the store's identity, and records this process start in its lineage (meta/lineage). A new store
+// OpenIdentity reads the store's identity, and records this process start in its lineage (meta/liveness). A new store
 // gets a UUID. The process must send no messages until OpenIdentity has made these writes durable and returned. It
 // fails if the store is known to have been restored from an old copy.
 func OpenIdentity(eng engine.Engine) (*metapb.StoreIdentity, *metapb.Lineage, error) {
@@ -80,7 +80,7 @@ func RecordStart(r engine.Reader, w engine.Writer, id uint64) (*metapb.Lineage, 
 	if _, err := getProto(r, keys.StoreLineage(), l); err != nil {
 		return nil, err
 	}
-	l = lineage.AddStart(l, count, id)
+	l = liveness.AddStart(l, count, id)
 	if err := w.Set(keys.StoreIncarnation(), appendUint64(nil, l.Count)); err != nil {
 		return nil, err
 	}

@@ -6,12 +6,12 @@ import (
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
 // lenders lends leader leases to storage agents in other processes. A loan lets an agent act as the leader of a shard
-// until a deadline, without asking this node (meta/lending).
+// until a deadline, without asking this node (meta/shards/leadership).
 type lenders struct {
 	// These two fields do not change after the store has started.
 	byGroup     map[string]*Lender
@@ -20,12 +20,12 @@ type lenders struct {
 	mu sync.Mutex // guards all lenders, and changes of replica.lease
 }
 
-// Lender lends the store's leases to one storage agent. It wraps a lending.Lender, and tells it about the lease changes
-// of the loops. See that type for details of the methods. Lender is safe for concurrent use.
+// Lender lends the store's leases to one storage agent. It wraps a leadership.Lender, and tells it about the lease
+// changes of the loops. See that type for details of the methods. Lender is safe for concurrent use.
 type Lender struct {
 	store    *Store
 	due      chan struct{} // capacity 1
-	core     *lending.Lender
+	core     *leadership.Lender
 	attached bool
 }
 
@@ -33,9 +33,9 @@ type Lender struct {
 func (s *Store) NewLender(group string) *Lender {
 	all := &s.supports.lenders
 	if s.cfg.Incarnation > 1 {
-		all.oldLoansEnd = s.cfg.LockedAt.Add(lending.MaxLoan)
+		all.oldLoansEnd = s.cfg.LockedAt.Add(leadership.MaxLoan)
 	}
-	all.byGroup[group] = &Lender{store: s, due: make(chan struct{}, 1), core: lending.NewLender()}
+	all.byGroup[group] = &Lender{store: s, due: make(chan struct{}, 1), core: leadership.NewLender()}
 	return all.byGroup[group]
 }
 
@@ -46,7 +46,7 @@ func (s *Store) LentUntil(id base.RangeID) base.Instant { return s.supports.Lent
 func (l *Lender) Due() <-chan struct{} { return l.due }
 
 // Grant lends the lease of a range. It does nothing while the agent is detached.
-func (l *Lender) Grant(id base.RangeID, right lending.Right) {
+func (l *Lender) Grant(id base.RangeID, right leadership.Right) {
 	r := l.store.replica(id)
 	l.update(func() {
 		if r != nil && l.attached {

@@ -19,9 +19,9 @@ import (
 	"github.com/cairndb/cairn/kv/engine/enginetest"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/apply"
+	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
-	"github.com/cairndb/cairn/meta/merge"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -44,7 +44,7 @@ func (n *splitNode) splitAndFreeze() *kvpb.FrozenRange {
 	n.t.Helper()
 	n.split()
 	left, right := n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor
-	cmd := merge.BeginMerge(left, right).Next().Propose.Command
+	cmd := change.BeginMerge(left, right).Next().Propose.Command
 	return n.execute(rightRange, cmd).(*kvpb.FreezeResponse).Right
 }
 
@@ -52,7 +52,7 @@ func (n *splitNode) splitAndFreeze() *kvpb.FrozenRange {
 func (n *splitNode) merge() {
 	n.t.Helper()
 	left, right := n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor
-	frozen := n.execute(rightRange, merge.BeginMerge(left, right).Next().Propose.Command).(*kvpb.FreezeResponse).Right
+	frozen := n.execute(rightRange, change.BeginMerge(left, right).Next().Propose.Command).(*kvpb.FreezeResponse).Right
 	n.execute(leftRange, n.mergeCommand(frozen))
 }
 
@@ -409,7 +409,7 @@ func TestMergedRangeIsCompacted(t *testing.T) {
 	compact(leftRange)
 	n.stepped.Compact()
 	right := n.execute(rightRange,
-		merge.BeginMerge(n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor).Next().
+		change.BeginMerge(n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor).Next().
 			Propose.Command).(*kvpb.FreezeResponse).Right
 	n.execute(leftRange, n.mergeCommand(right))
 	n.stepped.Compact()

@@ -11,11 +11,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
-	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 )
 
 // StartLog records the latest process start of every node that connects to this node. If a node later runs on an old
-// copy of its store, its lineage lacks that start, and the StartLog rejects it (meta/lineage). It is safe for
+// copy of its store, its lineage lacks that start, and the StartLog rejects it (meta/liveness). It is safe for
 // concurrent use.
 type StartLog struct {
 	eng engine.Engine
@@ -62,17 +62,17 @@ func (w *StartLog) Newest(id base.NodeID) *metapb.Start {
 	return w.seen[id]
 }
 
-// Admit durably records the latest start of a node's store. It returns *lineage.MissingStart if an earlier start of the
-// node happened on another copy of the store.
+// Admit durably records the latest start of a node's store. It returns *liveness.MissingStart if an earlier start of
+// the node happened on another copy of the store.
 func (w *StartLog) Admit(id base.NodeID, l *metapb.Lineage) error {
-	start := lineage.NewestStart(l)
+	start := liveness.NewestStart(l)
 	if proto.Equal(w.Newest(id), start) {
 		return nil
 	}
 	w.admitting.Lock()
 	defer w.admitting.Unlock()
 	seen := w.Newest(id)
-	if err := lineage.CheckStarts(l, seen); err != nil || proto.Equal(seen, start) {
+	if err := liveness.CheckStarts(l, seen); err != nil || proto.Equal(seen, start) {
 		return err
 	}
 	b := w.eng.NewBatch()

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/kv/engine"
-	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 )
 
 // openLineage starts a node on its store. It returns the number of the start, and a function that asks a StartLog to
@@ -42,7 +42,7 @@ func TestStartLogRecognizesCopyAfterCrash(t *testing.T) {
 	if got := w.Newest(3); got.GetCount() != count {
 		t.Errorf("after the crash: got start %v, want %d", got, count)
 	}
-	var missing *lineage.MissingStart
+	var missing *liveness.MissingStart
 	if _, admit := openLineage(t, copied); !errors.As(admit(w), &missing) || missing.Start.Count != count {
 		t.Errorf("copy with as many starts: got %v, want start %d missing", missing, count)
 	}

@@ -73,7 +73,7 @@
 //
 // A lease that is lent to a storage agent cannot be revoked at once, and may outlast the process. Then the node delays
 // its votes, releases and, after a restart, its requests for support until the loan ends: see raftgroup/lent.go and
-// meta/lending.
+// meta/shards/leadership.
 //
 // # Why no follower stays bound forever
 //

@@ -23,7 +23,7 @@ import (
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/dial"
-	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -93,7 +93,7 @@ func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (
 	defer rpc.Stop()
 	agentpb.RegisterAgentServer(rpc, a)
 	failed := make(chan error, 1)
-	go func() { failed <- rpc.Serve(openfiles.LimitListener(l, slog.Default())) }()
+	go func() { failed <- rpc.Serve(platform.LimitListener(l, slog.Default())) }()
 	select {
 	case err := <-failed:
 		return err

@@ -1,4 +1,9 @@
 // Package transporttest is the conformance suite for implementations of transport.Transport.
+//
+// # Network
+//
+// A Network is an in-memory transport for tests. A test can cut a link, or delay its frames. Frames are only
+// delivered by calls to Deliver, in deterministic order.
 package transporttest
 
 import (
@@ -168,7 +173,7 @@ func testClasses(t *testing.T, c *Cluster, _, two *Recorder) {
 		t.Fatal(err)
 	}
 	done := make(chan struct{})
-	go func() { // memnet delivers from one goroutine, which the blocked handler would stop
+	go func() { // Network delivers from one goroutine, which the blocked handler would stop
 		defer close(done)
 		c.Pump()
 	}()

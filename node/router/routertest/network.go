@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/transport"
-	"github.com/cairndb/cairn/transport/memnet"
+	"github.com/cairndb/cairn/transport/transporttest"
 )
 
 // Message is on its way from one node to another. It is a frame of requests or of responses, or a unary call or its
@@ -47,7 +47,7 @@ const (
 
 // network carries everything that the nodes send to each other.
 type network struct {
-	mem  *memnet.Network
+	mem  *transporttest.Network
 	wake chan struct{} // capacity 1; signals frames of Raft or support
 
 	mu            sync.Mutex
@@ -63,7 +63,7 @@ type network struct {
 
 func newNetwork() *network {
 	return &network{
-		mem:          memnet.NewNetwork(),
+		mem:          transporttest.NewNetwork(),
 		wake:         make(chan struct{}, 1),
 		requests:     make(map[kvpb.RequestKind]int),
 		calls:        make(map[string]int),
@@ -138,7 +138,7 @@ func (n *network) disconnect(id base.NodeID) {
 
 // link is the transport of one node.
 type link struct {
-	*memnet.Node
+	*transporttest.Node
 	network *network
 	from    base.NodeID
 }

@@ -1,2 +1,0 @@
-// Package models defines a porcupine model of etcd's KV service.
-package models

@@ -1,9 +1,0 @@
-// Package txnmodel is an abstract model of transactions that share ranges (RFC 33). Its tests visit every state of
-// small configurations, and show that the protocol fails if any one of its rules is removed.
-//
-// A range applies a command in one step, so the model has no replicas. It also omits splits, merges and leases, whose
-// rules do not depend on the number of intents. TestModel in meta/txn covers those with the real code, in random runs.
-//
-//	go test ./linearizability/txnmodel -v          two transactions, and all mistakes
-//	go test ./linearizability/txnmodel -v -large   also three transactions
-package txnmodel

@@ -1,0 +1,71 @@
+package liveness
+
+import (
+	"fmt"
+
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// AddStart returns the lineage of a store after a new start with the given id. count is the number of the store's
+// earlier starts. It may exceed the lineage's count, because older versions of Cairn generated no IDs; such starts get
+// the ID 0.
+func AddStart(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
+	ids := l.GetIds()
+	if missing := count - min(count, l.GetCount()); len(ids) > 0 && missing > 0 {
+		ids = append(ids[:len(ids):len(ids)], make([]uint64, min(missing, maxStarts))...)
+	}
+	ids = append(ids[:len(ids):len(ids)], id)
+	return &metapb.Lineage{Count: count + 1, Ids: ids[max(0, len(ids)-maxStarts):]}
+}
+
+// NewestStart returns the newest start of a lineage.
+func NewestStart(l *metapb.Lineage) *metapb.Start {
+	s := &metapb.Start{Count: l.GetCount()}
+	if n := len(l.GetIds()); n > 0 {
+		s.Id = l.Ids[n-1]
+	}
+	return s
+}
+
+// RecordedStart returns the latest start according to a node's record, or start 0 if r is nil. Older versions of Cairn
+// update only the record's incarnation. If that has happened, the result has the incarnation as its count, and no ID.
+func RecordedStart(r *metapb.NodeRecord) *metapb.Start {
+	if s := r.GetStart(); s != nil && s.Count == r.Incarnation {
+		return s
+	}
+	return &metapb.Start{Count: r.GetIncarnation()}
+}
+
+// MissingStart reports that a start of the node happened on another copy of its store.
+type MissingStart struct {
+	Start *metapb.Start // recorded by another node
+	Own   *metapb.Start // latest start of the store
+}
+
+func (e *MissingStart) Error() string {
+	if e.Start.DeclaredLost {
+		return "the node was declared lost, and ranges were recovered without it"
+	}
+	return fmt.Sprintf("start %d (id %016x) happened on another copy of the store, whose newest start is %d (id %016x)",
+		e.Start.Count, e.Start.Id, e.Own.Count, e.Own.Id)
+}
+
+// CheckStarts returns *MissingStart if recorded, a start of the node that other nodes have seen, is not in the lineage
+// l of its store. A start that cannot be compared, because it has no ID or is older than the whole lineage, is accepted
+// if the store has reached its count. If the node was declared lost, CheckStarts always fails.
+func CheckStarts(l *metapb.Lineage, recorded *metapb.Start) error {
+	if recorded.GetDeclaredLost() {
+		return &MissingStart{Start: recorded, Own: NewestStart(l)}
+	}
+	n, ids := recorded.GetCount(), l.GetIds()
+	if n <= l.GetCount() {
+		age := l.GetCount() - n
+		if recorded.GetId() == 0 || age >= uint64(len(ids)) {
+			return nil
+		}
+		if id := ids[uint64(len(ids))-1-age]; id == 0 || id == recorded.Id {
+			return nil
+		}
+	}
+	return &MissingStart{Start: recorded, Own: NewestStart(l)}
+}

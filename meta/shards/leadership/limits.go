@@ -1,0 +1,56 @@
+package leadership
+
+import (
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Limits and intervals, each with its reason.
+const (
+	// faultGrace is how long a leader must see a fault, while it holds its lease, before it removes a copy from the
+	// in-sync set. After a pause of the leader itself, all other copies look faulty until their next messages arrive.
+	// Together with shard.StallTimeout, it leaves a third of a second to resume writes within one second.
+	faultGrace = 150 * time.Millisecond
+	// banPatience is how long an election waits for further answers before it chooses a copy that never_lead excludes.
+	// It allows for several attempts, because a node may answer only when it has learned of the new term.
+	banPatience = 2 * time.Second
+	// comparePatience is how long a restarted copy waits for the positions of the other copies that are in sync. It
+	// allows for several attempts, and prolongs the outage if the database of such a copy is down while its node is up.
+	comparePatience = time.Second
+	// lossPatience is how long an election after an accepted loss keeps asking a storage that returns errors, before it
+	// continues without that copy. It outlasts the restart of a storage agent.
+	lossPatience = 10 * time.Second
+	// lostLeaders is how many numbers of ShardLeader.History a recovery skips. The lost nodes may have elected leaders
+	// that no survivor has heard of, and an archive still has their logs. It is small, because PostgreSQL needs a file
+	// for each skipped timeline.
+	lostLeaders = 50
+	// leaveTTL is how long the request of a copy to leave the set counts. The copy repeats it more often than that.
+	leaveTTL = 2 * base.RetryMax
+	// A copy that has left the set stays out for minRejoinDelay. Each of its failures interrupts the writes, so the
+	// delay doubles up to maxRejoinDelay, until the copy has not failed for flapMemory.
+	minRejoinDelay = 500 * time.Millisecond
+	maxRejoinDelay = 30 * time.Second
+	flapMemory     = 2 * maxRejoinDelay
+	// A replica that can neither lead the shard nor name a successor keeps the range's leadership for minRelayDelay.
+	// The delay doubles up to maxRelayDelay, because a shard may wait for days, and each transfer writes to all disks.
+	minRelayDelay = 250 * time.Millisecond
+	maxRelayDelay = 8 * time.Second
+)
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// MaxLoan limits how long an agent may serve without a new message of its node. A restarted node treats its leases
+	// as lent for that long. The loan of an active range is shorter than MaxLoan, because its lease rests on shorter
+	// periods of support than that of an idle range.
+	MaxLoan = 500 * time.Millisecond
+	// minLoan is the shortest loan. All shards share one deadline, so one lease that is about to expire would stop them
+	// all. Such a lease is not lent. A healthy lease has more than 100 ms left.
+	minLoan = 60 * time.Millisecond
+	// renewalsPerLoan is the number of renewals per loan period, so a renewal may be delayed by two thirds of the
+	// period.
+	renewalsPerLoan = 3
+	// LoanTimeout, plus failover_after, is the time after which an agent that does not answer is detached, and
+	// other nodes take over its shards.
+	LoanTimeout = time.Second
+)
