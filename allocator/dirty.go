@@ -41,7 +41,8 @@ func (s *Snapshot) markDirty(at row) {
 // markNodeDirty schedules all ranges of the node for classification.
 func (s *Snapshot) markNodeDirty(at slot) {
 	n := &s.nodes[at]
-	if n.classified = 0; !n.dirty {
+	n.classified = 0
+	if !n.dirty {
 		n.dirty = true
 		s.dirtyNodes = append(s.dirtyNodes, at)
 	}
@@ -169,7 +170,8 @@ func (p *pass) classify(at row) {
 	}
 	s.dequeue(at)
 	wasMovable := e.flags&isMovable != 0
-	if e.flags &^= isMovable; v.steady {
+	e.flags &^= isMovable
+	if v.steady {
 		e.flags |= isMovable
 	}
 	if v.steady && !wasMovable {

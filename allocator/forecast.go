@@ -56,7 +56,8 @@ func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished 
 		if !changed && !o.Unavailable && o.Blocked == "" {
 			continue
 		}
-		if o.After, _ = s.Range(id); !changed {
+		o.After, _ = s.Range(id)
+		if !changed {
 			initial = o.After
 		}
 		o.Before = initial

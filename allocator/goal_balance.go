@@ -162,7 +162,8 @@ func (p *pass) balanceReplicas() bool {
 		var v view
 		change := p.pickReplicaToMove(dests, from, &v, &visits)
 		if change == nil {
-			if imbalance.exclude(from); !dests.awaitsBusyNode {
+			imbalance.exclude(from)
+			if !dests.awaitsBusyNode {
 				p.markExhausted(levelReplicas, from)
 			}
 			continue

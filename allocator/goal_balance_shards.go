@@ -60,7 +60,8 @@ func (p *pass) balanceShardLeaders() bool {
 			continue
 		}
 		for _, at := range a.held {
-			if visits++; visits > balanceVisits || len(p.decisions) >= p.limit {
+			visits++
+			if visits > balanceVisits || len(p.decisions) >= p.limit {
 				return false
 			}
 			var v view

@@ -64,7 +64,8 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 		q.keep = change.voters
 		q.chosen = change.adds
 		found, why := p.findTarget(&q)
-		if blockedBy = why; why != reasonNone {
+		blockedBy = why
+		if why != reasonNone {
 			break
 		}
 		change.voters.add(found.node)

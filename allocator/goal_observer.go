@@ -95,7 +95,8 @@ func planObservers(p *pass, v *view) (change *proposal, blockedBy reason) {
 	}
 	for _, out := range v.observers.slice() {
 		if cause := s.whyObserverMustMove(v, out); cause != "" {
-			if change, blockedBy = p.vacateObserver(o, v, out, cause); change != nil {
+			change, blockedBy = p.vacateObserver(o, v, out, cause)
+			if change != nil {
 				return change, reasonNone
 			}
 		}
@@ -106,7 +107,8 @@ func planObservers(p *pass, v *view) (change *proposal, blockedBy reason) {
 		if v.rules.VotersObserve {
 			q.costLimit = &better
 		}
-		if change, blockedBy = p.placeObserver(&q, v, none, "an observer is missing"); change != nil {
+		change, blockedBy = p.placeObserver(&q, v, none, "an observer is missing")
+		if change != nil {
 			return change, reasonNone
 		}
 	}

@@ -186,7 +186,8 @@ func (s *Snapshot) Risk() float64 {
 			if !s.nodes[a].alive() || !s.nodes[b].alive() {
 				continue
 			}
-			if all++; fatalNodes[a] || fatalNodes[b] || fatalPairs[[2]slot{a, b}] {
+			all++
+			if fatalNodes[a] || fatalNodes[b] || fatalPairs[[2]slot{a, b}] {
 				fatal++
 			}
 		}

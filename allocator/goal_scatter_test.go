@@ -55,7 +55,8 @@ func checkScatter(t *testing.T, ranges base.RangeID) {
 	}
 	for id, at := range s.byRange {
 		var v view
-		if s.fillView(at, &v); s.costOf(&v, v.voters).proximity > 0 {
+		s.fillView(at, &v)
+		if s.costOf(&v, v.voters).proximity > 0 {
 			t.Fatalf("%s has two replicas in one zone", id)
 		}
 	}

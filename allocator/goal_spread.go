@@ -152,7 +152,8 @@ func (p *pass) exchange(v *view, g Goal, costLimit cost, cause string) (*proposa
 			newCost = p.snap.costOf(v, change.voters)
 		case why == reasonSourceBusy:
 			to, _ := p.findTarget(&q)
-			if newCost = to.cost; to.node == none {
+			newCost = to.cost
+			if to.node == none {
 				continue
 			}
 		default:

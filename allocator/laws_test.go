@@ -502,7 +502,8 @@ func (w *world) settle() {
 		}
 		unseen := w.snap[0].Unprocessed()
 		got := w.decide()
-		if idle++; len(got) > 0 || unseen > 0 {
+		idle++
+		if len(got) > 0 || unseen > 0 {
 			idle = 0
 		}
 		if round > w.idle*(100+60*len(w.ranges)) {

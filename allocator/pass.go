@@ -94,7 +94,8 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	for _, at := range slices.Backward(p.tentative) {
 		s.end(at)
 	}
-	if s.quietAt = 0; len(p.decisions) == 0 && s.resumeAt == [numBuckets]int{} {
+	s.quietAt = 0
+	if len(p.decisions) == 0 && s.resumeAt == [numBuckets]int{} {
 		s.quietAt = s.version + 1
 	}
 	p.tentative = nil
@@ -145,7 +146,8 @@ func (p *pass) serve(bucket int) {
 		p.accept(&v, change)
 		p.visits = before
 	}
-	if s.resumeAt[bucket] = from + seen; seen == len(list) {
+	s.resumeAt[bucket] = from + seen
+	if seen == len(list) {
 		s.resumeAt[bucket] = 0
 	}
 	for _, at := range stale {

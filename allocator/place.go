@@ -412,7 +412,8 @@ func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal,
 	q.lastResort = g == GoalDrain && p.snap.nodes[out].State == Leaving && p.snap.nodes[out].moves == 0
 	if g == GoalReplace || g == GoalQuorum {
 		var blockedBy reason
-		if q.zone, q.slow, blockedBy = p.replacementPace(out); blockedBy != reasonNone {
+		q.zone, q.slow, blockedBy = p.replacementPace(out)
+		if blockedBy != reasonNone {
 			return nil, blockedBy
 		}
 		q.slow = q.slow && g == GoalReplace

@@ -112,7 +112,8 @@ func (w *world) checkReplay(p *allocator.Pass, quiet bool) {
 	stored := p
 	if p.Seed%8 == 0 { // only sometimes, because encoding is slow
 		text, err := json.Marshal(p)
-		if stored = new(allocator.Pass); err != nil || json.Unmarshal(text, stored) != nil {
+		stored = new(allocator.Pass)
+		if err != nil || json.Unmarshal(text, stored) != nil {
 			w.t.Fatalf("a pass does not survive JSON: %v", err)
 		}
 	}

@@ -247,10 +247,12 @@ func (s *Snapshot) nodesForVoters(r *rules) (nodes int, asResilient bool) {
 		if !n.isStaying() || !mayVote {
 			continue
 		}
-		if note(&all, n); traits.forObservers {
+		note(&all, n)
+		if traits.forObservers {
 			continue
 		}
-		if note(&remaining, n); traits.admits[Copy] {
+		note(&remaining, n)
+		if traits.admits[Copy] {
 			nodes++
 		}
 	}

@@ -50,7 +50,8 @@ func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	f.byNode(listAlways, reasonFull, "space", "has enough disk space")
 	f.byNode(listIfExcluding, reasonRefused, "accepted", "has not refused the copy")
 	f.byClass()
-	if from = q.replacedVoter(); balancing {
+	from = q.replacedVoter()
+	if balancing {
 		f.byBalance(from)
 	} else if len(f.remaining) > 0 {
 		f.byDiversity(f.cost(slices.MinFunc(f.remaining, func(a, b slot) int { return f.cost(a).compare(f.cost(b)) })))
@@ -86,7 +87,8 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 	if i := slices.IndexFunc(v.voters.slice(), func(n slot) bool { return !stays(n) }); from == none && i >= 0 {
 		from = v.voters.slots[i]
 	}
-	if q = p.defaultSearch(v); from != none {
+	q = p.defaultSearch(v)
+	if from != none {
 		q.keep, q.kind = v.voters.without(from), v.voters.kindOf(from)
 	}
 	return q, q.replacedVoter() != none && stays(q.replacedVoter())
@@ -117,7 +119,8 @@ func (f *sieveBuilder) apply(alwaysList bool, r Rule, excludes func(slot) bool) 
 		}
 		return out
 	})
-	if slices.Sort(r.Excluded); alwaysList || len(r.Excluded) > 0 {
+	slices.Sort(r.Excluded)
+	if alwaysList || len(r.Excluded) > 0 {
 		f.rules = append(f.rules, r)
 	}
 }

@@ -44,7 +44,8 @@ func (c *spanCluster) settle() (steps int) {
 			c.Put(r)
 		}
 		decisions, _ := allocator.Decide(c.Snapshot, seed, 64)
-		if steps += len(decisions); len(decisions) == 0 {
+		steps += len(decisions)
+		if len(decisions) == 0 {
 			return steps
 		}
 		for _, d := range decisions {

@@ -116,7 +116,8 @@ func (s *Snapshot) State() *State {
 	}
 	for i := range s.entries {
 		e, r := &s.entries[i], &st.Ranges[i]
-		if r.Flags = e.flags; e.flags&inUse == 0 {
+		r.Flags = e.flags
+		if e.flags&inUse == 0 {
 			continue
 		}
 		r.Range, _ = s.Range(e.id)
@@ -142,7 +143,8 @@ func (st *State) restore() *Snapshot {
 	}
 	s.SetPolicy(st.Policy)
 	for _, n := range st.Nodes {
-		if s.slotOf(n.ID); n.Known {
+		s.slotOf(n.ID)
+		if n.Known {
 			s.SetNode(n.Node)
 		}
 	}

@@ -412,7 +412,8 @@ func (s *story) rest(t *testing.T) {
 	var held []allocator.BlockedGoal
 	for round := 0; ; round++ {
 		var got []allocator.Decision
-		if got, held = allocator.Decide(s.snap, uint64(round), 1000); len(got) == 0 {
+		got, held = allocator.Decide(s.snap, uint64(round), 1000)
+		if len(got) == 0 {
 			break
 		}
 		if round == 1000 {

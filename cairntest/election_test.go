@@ -33,7 +33,8 @@ func TestCampaignSucceedsExactlyIfSessionLeads(t *testing.T) {
 				next grpc.UnaryInvoker,
 				opts ...grpc.CallOption,
 			) error {
-				if countdown--; countdown == 0 {
+				countdown--
+				if countdown == 0 {
 					if err := fault(); err != nil {
 						return err
 					}

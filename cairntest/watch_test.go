@@ -49,7 +49,8 @@ func TestWatchReturnsEachRevisionOnceDespiteRestarts(t *testing.T) {
 							e.Key, e.ModRevision, e.Version, o.PrevKV, e.Prev)
 					}
 				}
-				if seen[i] = append(seen[i], u.Revision); len(seen[i]) == writes {
+				seen[i] = append(seen[i], u.Revision)
+				if len(seen[i]) == writes {
 					return
 				}
 			}
@@ -104,7 +105,8 @@ func TestWatchOfCompactedRevisionReturnsEarliestAvailable(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if seen = append(seen, u.Revision); u.Revision == last {
+		seen = append(seen, u.Revision)
+		if u.Revision == last {
 			break
 		}
 	}
@@ -138,7 +140,8 @@ func TestWatchKeepsOrderAcrossSplits(t *testing.T) {
 				close(watching)
 			}
 			for _, e := range u.Events {
-				if got = append(got, string(e.Value)); len(got) == writes {
+				got = append(got, string(e.Value))
+				if len(got) == writes {
 					return
 				}
 			}
@@ -186,7 +189,8 @@ func TestLockTokensIncrease(t *testing.T) {
 				}
 				mu.Lock()
 				inside++
-				if tokens = append(tokens, token); inside != 1 {
+				tokens = append(tokens, token)
+				if inside != 1 {
 					t.Errorf("got %d owners at once, want 1", inside)
 				}
 				mu.Unlock()

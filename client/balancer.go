@@ -141,7 +141,8 @@ func (b *shardBalancer) connect(endpoint string) (err error) {
 	}
 	address := []resolver.Address{{Addr: endpoint, ServerName: endpoint}}
 	//lint:ignore SA1019 Only passing several addresses is deprecated, and there is no other way to connect.
-	if c.sub, err = b.cc.NewSubConn(address, balancer.NewSubConnOptions{StateListener: onState}); err != nil {
+	c.sub, err = b.cc.NewSubConn(address, balancer.NewSubConnOptions{StateListener: onState})
+	if err != nil {
 		return err
 	}
 	b.conns[endpoint] = c

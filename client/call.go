@@ -66,7 +66,8 @@ func (c *Client) retry(ctx context.Context, try func(*retryState) error) error {
 		if err == nil {
 			return nil
 		}
-		if retry, next = retry.After(retryReason(err)); next.GiveUp {
+		retry, next = retry.After(retryReason(err))
+		if next.GiveUp {
 			return c.countAmbiguous(err)
 		}
 		pause(ctx, next.Wait)

@@ -59,7 +59,8 @@ func (k KV) Leaders(ctx context.Context, election string) iter.Seq2[KeyValue, er
 		for {
 			compacted := false
 			for u, err := range k.Watch(ctx, WatchOptions{Span: Prefix(election + "/")}) {
-				if compacted = errors.Is(err, ErrCompacted); compacted {
+				compacted = errors.Is(err, ErrCompacted)
+				if compacted {
 					break
 				}
 				var (

@@ -221,7 +221,8 @@ func (k *keeper) due() (ids []int64, next time.Duration, stuck bool) {
 		wait := third - since(s.renewedAt)
 		switch {
 		case s.pendingSince != nil:
-			if wait = third - since(*s.pendingSince); wait <= 0 {
+			wait = third - since(*s.pendingSince)
+			if wait <= 0 {
 				return nil, 0, true
 			}
 		case wait <= third/4: // batched with those that are due now, to save wakeups and frames

@@ -125,7 +125,8 @@ func (c *Client) retryAmbiguous(ctx context.Context, f func(context.Context) err
 		if !errors.As(err, &ambiguous) {
 			return err
 		}
-		if pause(ctx, wait); ctx.Err() != nil {
+		pause(ctx, wait)
+		if ctx.Err() != nil {
 			return err
 		}
 	}

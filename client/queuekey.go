@@ -70,7 +70,8 @@ func (s *Session) release(c *contender, gaveUp bool) {
 	if gaveUp && !c.sweeper && !qk.neededByOthersLocked(c) {
 		qk.deleting.Store(true)
 	}
-	if delete(qk.claims, c); len(qk.claims) == 0 && !qk.deleting.Load() {
+	delete(qk.claims, c)
+	if len(qk.claims) == 0 && !qk.deleting.Load() {
 		delete(s.queued, c.prefix)
 	}
 }

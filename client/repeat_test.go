@@ -17,7 +17,8 @@ func TestRepeatBacksOffUntilTimeout(t *testing.T) {
 		}
 		began, calls := time.Now(), 0
 		err = c.retryAmbiguous(context.Background(), func(context.Context) error {
-			if calls++; calls > 1000 {
+			calls++
+			if calls > 1000 {
 				return errors.New("repeated without a pause")
 			}
 			return &Ambiguous{Cause: context.DeadlineExceeded}

@@ -290,7 +290,8 @@ func (s *leaderSearch) next(route ShardRoute) (Target, bool) {
 	if route.ID != s.id || route.Epoch > s.epoch {
 		s.queue, s.redirect, s.sawNoCopy = nil, "", false
 	}
-	if s.id, s.epoch = route.ID, route.Epoch; len(s.queue) == 0 {
+	s.id, s.epoch = route.ID, route.Epoch
+	if len(s.queue) == 0 {
 		s.startRound(route)
 	}
 	to := Target{Shard: s.id, Epoch: s.epoch, Endpoint: s.redirect}

@@ -60,7 +60,8 @@ func scanPages[T any](
 				return false
 			}
 		}
-		if rest.Start = next; next == "" {
+		rest.Start = next
+		if next == "" {
 			break
 		}
 	}

@@ -54,7 +54,8 @@ func (r *routes) find(keyspace string, key []byte) (loc location) {
 	if !ok {
 		return loc
 	}
-	if loc.Range = r.ranges.Find(ks, key); loc.Range != nil {
+	loc.Range = r.ranges.Find(ks, key)
+	if loc.Range != nil {
 		loc.Leader = r.leaders[base.RangeID(loc.Range.RangeId)]
 		loc.Addr = r.nodes[loc.Leader]
 	}

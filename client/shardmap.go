@@ -93,7 +93,8 @@ func (c *Client) ShardMap(ctx context.Context, group, cache string) (*ShardMap, 
 		waiters:   make(map[shard.ID]chan struct{}),
 		unsaved:   make(chan struct{}, 1),
 	}
-	if m.table = readShardCache(cache, group); m.table == nil {
+	m.table = readShardCache(cache, group)
+	if m.table == nil {
 		m.table = &shardTable{}
 		err := m.load(ctx)
 		if err == nil {

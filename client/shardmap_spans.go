@@ -127,7 +127,8 @@ func (t *spanTable) count(s *spanShard, change int) {
 	if t.byID == nil {
 		t.byID = map[shard.ID]*spanShard{}
 	}
-	if s.segments += change; s.segments > 0 {
+	s.segments += change
+	if s.segments > 0 {
 		t.byID[s.id] = s
 	} else if t.byID[s.id] == s {
 		delete(t.byID, s.id)

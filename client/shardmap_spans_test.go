@@ -279,7 +279,8 @@ func checkScan(t *rapid.T) {
 	l, attempts := newLineage(), 0
 	router := NewRouter(spanMap(l.live...))
 	read := func(_ context.Context, to Target, rest shard.Span) (page []string, next string, err error) {
-		if attempts++; attempts < 50 {
+		attempts++
+		if attempts < 50 {
 			l.change(t)
 			err = rapid.SampledFrom([]error{nil, nil, &Ambiguous{Cause: io.EOF}}).Draw(t, "error")
 		}
@@ -291,7 +292,8 @@ func checkScan(t *rapid.T) {
 		default:
 			return nil, "", &NotLeader{NoCopy: true}
 		}
-		if page = keysIn(keysIn(spanKeys, rest), r.Span); len(page) > 2 {
+		page = keysIn(keysIn(spanKeys, rest), r.Span)
+		if len(page) > 2 {
 			return page[:2], page[2], err
 		}
 		return page, r.Span.End, err
@@ -299,7 +301,8 @@ func checkScan(t *rapid.T) {
 	bound := rapid.SampledFrom(spanKeys)
 	span, got := shard.Span{Start: bound.Draw(t, "start"), End: bound.Draw(t, "end")}, []string{}
 	for key, err := range ScanShards(t.Context(), router, span, read) {
-		if got = append(got, key); err != nil {
+		got = append(got, key)
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

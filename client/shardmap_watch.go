@@ -69,7 +69,8 @@ func (m *ShardMap) load(ctx context.Context) error {
 		t.entries = make([]shardEntry, rec.ShardGroup.Shards)
 	}
 	index := m.client.Keyspace(base.KeyspaceMeta.String())
-	if _, t.revision, err = index.Count(ctx, indexSpan(id)); err != nil {
+	_, t.revision, err = index.Count(ctx, indexSpan(id))
+	if err != nil {
 		return err
 	}
 	for kv, err := range index.Scan(ctx, ScanOptions{Span: indexSpan(id), Revision: t.revision}) {

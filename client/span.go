@@ -16,7 +16,8 @@ func Key(k string) Span { return Span{Start: k, End: k + "\x00"} }
 func Prefix(p string) Span {
 	end := []byte(p)
 	for len(end) > 0 {
-		if end[len(end)-1]++; end[len(end)-1] != 0 {
+		end[len(end)-1]++
+		if end[len(end)-1] != 0 {
 			return Span{Start: p, End: string(end)}
 		}
 		end = end[:len(end)-1] // 0xff overflowed: increment the byte before it

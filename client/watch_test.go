@@ -385,7 +385,8 @@ func TestWatchReturnsEachRevisionOnceDespiteNodeFailures(t *testing.T) {
 		if len(u.Events) != 3 {
 			t.Fatalf("revision %d: got %d events, want 3", u.Revision, len(u.Events))
 		}
-		if seen = append(seen, u.Revision); u.Revision == last {
+		seen = append(seen, u.Revision)
+		if u.Revision == last {
 			break
 		}
 	}

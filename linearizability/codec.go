@@ -192,7 +192,8 @@ func (w *Writer) appendTime(b []byte, t time.Duration) []byte {
 func (w *Writer) finishWithMessage(b []byte, field protowire.Number, m proto.Message) (err error) {
 	b = protowire.AppendTag(b, field, protowire.BytesType)
 	b = protowire.AppendVarint(b, uint64(proto.Size(m)))
-	if w.record, err = (proto.MarshalOptions{UseCachedSize: true}).MarshalAppend(b, m); err != nil {
+	w.record, err = (proto.MarshalOptions{UseCachedSize: true}).MarshalAppend(b, m)
+	if err != nil {
 		return fmt.Errorf("history: %w", err)
 	}
 	return w.flush()
@@ -397,7 +398,8 @@ func (r *reader) applyReturn(invoked int64, f *fields) error {
 		if err != nil {
 			return err
 		}
-		if _, op.Response, err = newMessages(kind); err != nil {
+		_, op.Response, err = newMessages(kind)
+		if err != nil {
 			return err
 		}
 		if err := proto.Unmarshal(f.bytes[fieldResponse], op.Response); err != nil {

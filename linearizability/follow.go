@@ -108,7 +108,8 @@ func (f *WatchRecorder) Events(at time.Duration, revision int64, events []*mvccp
 	for _, e := range events {
 		f.writeEvent(e)
 	}
-	if f.partial = 0; len(events) > 0 {
+	f.partial = 0
+	if len(events) > 0 {
 		if last := events[len(events)-1].Kv.GetModRevision(); fragment {
 			f.partial = last
 			f.resp.Next = max(f.resp.Next, last)

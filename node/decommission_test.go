@@ -48,7 +48,8 @@ func TestDecommissionedNodeFailsNoRequest(t *testing.T) {
 					for !done.Load() {
 						ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 						_, err := client.Put(ctx, "k", "v")
-						if cancel(); err != nil {
+						cancel()
+						if err != nil {
 							t.Errorf("Put: %v", err)
 							return
 						}

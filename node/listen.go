@@ -13,8 +13,10 @@ import (
 // listen opens the listeners.
 func (n *Node) listen(ctx context.Context) (err error) {
 	var lc net.ListenConfig
-	if n.listener = n.cfg.Listener; n.listener == nil {
-		if n.listener, err = lc.Listen(ctx, "tcp", n.cfg.Listen); err != nil {
+	n.listener = n.cfg.Listener
+	if n.listener == nil {
+		n.listener, err = lc.Listen(ctx, "tcp", n.cfg.Listen)
+		if err != nil {
 			return base.SettingErrorf("cannot listen on %s: %w: give another {listen}, or stop what uses it",
 				n.cfg.Listen, err)
 		}

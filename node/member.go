@@ -131,7 +131,8 @@ func (n *Node) addServingParts(m *member) (err error) {
 		Logger:   log,
 	})
 	shardsConfig := shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}
-	if m.shards, err = shards.New(shardsConfig, m.store, m.router, n.registry); err != nil {
+	m.shards, err = shards.New(shardsConfig, m.store, m.router, n.registry)
+	if err != nil {
 		return err
 	}
 	m.members, err = membership.New(membership.Config{

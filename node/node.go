@@ -162,13 +162,15 @@ func (n *Node) open() (err error) {
 	n.engine, n.lockedAt = eng, n.faults.clock()
 	disk, _ := platform.DiskOf(n.cfg.StoreDir) // a size of 0 means unknown
 	n.diskBytes = disk.Total
-	if n.disk, err = store.OpenDisk(eng); err != nil {
+	n.disk, err = store.OpenDisk(eng)
+	if err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
 	}
 	if err := n.disk.CheckRelease(n.cfg.Version); err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
 	}
-	if n.registry, err = membership.OpenRegistry(eng, n.cfg.Logger); err != nil {
+	n.registry, err = membership.OpenRegistry(eng, n.cfg.Logger)
+	if err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
 	}
 	if err := n.openCredentials(); err != nil {
@@ -189,7 +191,8 @@ func (n *Node) open() (err error) {
 	if err != nil {
 		return err
 	}
-	if n.tracer, err = tracing.New(n.cfg.Tracing, n.cfg.Advertise, n.cfg.Version, n.cfg.Logger); err != nil {
+	n.tracer, err = tracing.New(n.cfg.Tracing, n.cfg.Advertise, n.cfg.Version, n.cfg.Logger)
+	if err != nil {
 		return err
 	}
 	n.server, err = server.NewServer(server.Config{

@@ -46,7 +46,8 @@ func (n *Node) prepareOwners() bool {
 			n.fail(err)
 			return false
 		}
-		if n.unready.Store(&err); err == nil {
+		n.unready.Store(&err)
+		if err == nil {
 			return true
 		}
 		if err.Error() != logged {

@@ -232,7 +232,8 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 			}
 			defer resp.Body.Close()
 			raw, _ := io.ReadAll(resp.Body) // compared below
-			if code, body = resp.StatusCode, string(raw); code >= http.StatusInternalServerError {
+			code, body = resp.StatusCode, string(raw)
+			if code >= http.StatusInternalServerError {
 				return status.Error(codes.Unavailable, body)
 			}
 			return nil

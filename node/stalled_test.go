@@ -38,7 +38,8 @@ func TestReadsAvoidReplicaWithStalledDisk(t *testing.T) {
 	}
 	var leader, follower, gateway *Node
 	c.eventually("a leader that the node without a replica knows", func() error {
-		if leader, follower, gateway = c.roles(base.RangeDefault); leader == nil || follower == nil || gateway == nil {
+		leader, follower, gateway = c.roles(base.RangeDefault)
+		if leader == nil || follower == nil || gateway == nil {
 			return errors.New("the range does not have three voters and a leader")
 		}
 		return put(gateway)

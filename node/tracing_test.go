@@ -60,7 +60,8 @@ func (c *traceCollector) find(traceID, path string) error {
 			found = append(found, c.path(s))
 		}
 	}
-	if slices.Sort(found); !slices.Contains(found, path) {
+	slices.Sort(found)
+	if !slices.Contains(found, path) {
 		return fmt.Errorf("got %q, want %q", slices.Compact(found), path)
 	}
 	return nil

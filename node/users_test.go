@@ -163,8 +163,11 @@ func (c *testCluster) wantWatch(w clientv3.WatchChan, refusal string) {
 	resp := c.next(w)
 	if refusal == "" {
 		check(c.t, resp.Err())
-	} else if wantError(c.t, resp.Err(), refusal); len(resp.Events) > 0 {
-		c.t.Errorf("a refused watch has the events %v", resp.Events)
+	} else {
+		wantError(c.t, resp.Err(), refusal)
+		if len(resp.Events) > 0 {
+			c.t.Errorf("a refused watch has the events %v", resp.Events)
+		}
 	}
 }
 
@@ -287,7 +290,8 @@ func (c *testCluster) checkLeases(cl *clientv3.Client) {
 	for _, l := range retry(c, leases.LeaseLeases, &pb.LeaseLeasesRequest{}).Leases {
 		listed = append(listed, l.ID)
 	}
-	if slices.Sort(listed); !slices.Equal(listed, []int64{ownLease, readableLease}) {
+	slices.Sort(listed)
+	if !slices.Equal(listed, []int64{ownLease, readableLease}) {
 		t.Errorf("got the leases %v, want those without hidden keys", listed)
 	}
 }

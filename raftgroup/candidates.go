@@ -50,7 +50,8 @@ func (l *Loop) recordVoteRoundTrip(g *group) {
 
 // endCandidacy frees the candidate's slot, and reports whether the replica had one.
 func (l *Loop) endCandidacy(g *group) (wasCandidate bool) {
-	if wasCandidate = g.campaigning; wasCandidate {
+	wasCandidate = g.campaigning
+	if wasCandidate {
 		g.campaigning = false
 		l.candidates--
 	}

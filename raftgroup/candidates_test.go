@@ -66,7 +66,8 @@ func TestQueuedCandidatesWaitForLateVotes(t *testing.T) {
 	w.nodes[3].stopped = true
 	preVotes := 0
 	for began := w.now; w.nodes[1].loop.leaders+w.nodes[2].loop.leaders < many; w.settle() {
-		if w.now = w.now.Add(70 * time.Millisecond); w.now.Sub(began) > time.Minute {
+		w.now = w.now.Add(70 * time.Millisecond)
+		if w.now.Sub(began) > time.Minute {
 			t.Fatal("some ranges have no leader after a minute")
 		}
 		for _, m := range w.wire {
@@ -90,7 +91,8 @@ func TestStaleCopyAndWitnessCampaignLast(t *testing.T) {
 		g.log.desc.Replicas[1].Kind = metapb.ReplicaKind_REPLICA_KIND_WITNESS
 		g.log.desc.Replicas[3].Sync = metapb.SyncState_SYNC_STATE_IN_SYNC
 		for want, replica := range []base.ReplicaID{4, 3, 2} {
-			if g.replica = replica; g.takeoverOrder() != want {
+			g.replica = replica
+			if g.takeoverOrder() != want {
 				t.Errorf("%s, replica %d: got position %d, want %d", id, replica, g.takeoverOrder(), want)
 			}
 		}

@@ -137,7 +137,8 @@ func (w *world) start(n *testNode) {
 		w.config(&cfg)
 	}
 	var err error
-	if n.loop, err = NewLoop(cfg, w.now); err != nil {
+	n.loop, err = NewLoop(cfg, w.now)
+	if err != nil {
 		panic(err)
 	}
 	for _, id := range slices.Sorted(maps.Keys(n.disk.written)) {
@@ -181,7 +182,8 @@ func (d *disk) Entries(id base.RangeID, lo, hi, maxBytes uint64, terms Terms) ([
 		if e.GetIndex() != i || e.GetTerm() != terms.At(i) {
 			panic(fmt.Sprintf("%s: got entry %d/%d, want %d/%d", id, e.GetTerm(), e.GetIndex(), terms.At(i), i))
 		}
-		if size += uint64(proto.Size(e)); size > maxBytes && len(out) > 0 {
+		size += uint64(proto.Size(e))
+		if size > maxBytes && len(out) > 0 {
 			break
 		}
 		out = append(out, e)

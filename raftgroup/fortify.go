@@ -197,7 +197,8 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 	}
 	if m.Fortify.Kind == FortifyRelease {
 		// A release is valid even if its sender was removed from the range. Often the removal is why it stepped down.
-		if g = l.groupOrLoad(m.Range); g != nil && g.replica == m.ToReplica {
+		g = l.groupOrLoad(m.Range)
+		if g != nil && g.replica == m.ToReplica {
 			l.rejectIfSenderRemoved(g, m)
 			l.onFortifyRelease(g, m)
 		}
@@ -207,7 +208,8 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 		l.onFortifyGrant(g, m)
 		return
 	}
-	if g = l.resolveRecipient(g, m); g != nil && m.Fortify.Kind == FortifyRequest {
+	g = l.resolveRecipient(g, m)
+	if g != nil && m.Fortify.Kind == FortifyRequest {
 		l.onFortifyRequest(g, m)
 	}
 }

@@ -121,7 +121,8 @@ func (l *Loop) hibernate(g *group) {
 		}
 	}
 	r.nodes = slices.Clip(r.nodes)
-	if r.leaseVisible = g.lease.visible && base.KeyspaceID(g.log.desc.KeyspaceId).Managed(); !r.leaseVisible {
+	r.leaseVisible = g.lease.visible && base.KeyspaceID(g.log.desc.KeyspaceId).Managed()
+	if !r.leaseVisible {
 		l.revokeLeaseView(g)
 	}
 	l.endCandidacy(g)

@@ -284,7 +284,8 @@ func (l *Loop) fillLeaseStatus(g *group, s *Status) {
 	if until <= l.now {
 		return
 	}
-	if s.LeasePermanent = until == base.Never; !s.LeasePermanent {
+	s.LeasePermanent = until == base.Never
+	if !s.LeasePermanent {
 		s.LeaseLeft = until.Sub(l.now)
 	}
 	for _, id := range slices.Sorted(maps.Keys(g.lease.fortifications)) {

@@ -91,7 +91,8 @@ func TestSoleVoterStartsNewTerm(t *testing.T) {
 	before := l.gates[leaseRange].Term
 	l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: 1})
 	w.run(3 * time.Second)
-	if w.mustLead(t, l); l.gates[leaseRange].Term == before {
+	w.mustLead(t, l)
+	if l.gates[leaseRange].Term == before {
 		t.Errorf("got term %d, want a later one", before)
 	}
 }

@@ -88,7 +88,8 @@ func (l *Loop) receive(m *Message) {
 	if m.Raft == nil || m.Raft.GetType() == raftpb.MsgSnap {
 		return // a snapshot is passed to Raft only when its data has arrived (Admin.Received)
 	}
-	if g = l.resolveRecipient(g, m); g == nil {
+	g = l.resolveRecipient(g, m)
+	if g == nil {
 		return
 	}
 	l.recordContact(g, m)
@@ -146,7 +147,8 @@ func (g *group) maybeSuppressResponse(m *raftpb.Message) *raftpb.Message {
 // nil if the sender or the receiver was removed from the range.
 func (l *Loop) resolveRecipient(g *group, m *Message) *group {
 	if g == nil {
-		if g = l.load(m.Range); g == nil {
+		g = l.load(m.Range)
+		if g == nil {
 			return l.create(m)
 		}
 	}

@@ -193,7 +193,8 @@ func TestHeartbeatResponseFromBeforeHibernationIsIgnored(t *testing.T) {
 	}
 	for _, c := range [][]byte{nil, {1, 0, 0, 0, 0, 0, 0, 0}} { // none, or from a node that does not set it
 		m := &raftpb.Message{Context: c}
-		if now.untagHeartbeatResponse(m); len(m.GetContext()) > 0 {
+		now.untagHeartbeatResponse(m)
+		if len(m.GetContext()) > 0 {
 			t.Errorf("context %x counts as %x", c, m.GetContext())
 		}
 	}

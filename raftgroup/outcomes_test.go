@@ -65,7 +65,8 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 			t.Fatalf("got outcomes %v after other entries were committed", got)
 		}
 		var nl *base.NotLeader
-		if errors.As(eff.Failed[0].Err, &nl); nl.HintNode != 3 || nl.HintReplica != 3 {
+		errors.As(eff.Failed[0].Err, &nl)
+		if nl.HintNode != 3 || nl.HintReplica != 3 {
 			t.Errorf("got hint %+v", nl)
 		}
 	})
@@ -237,7 +238,8 @@ func TestReadsSeeCommittedEntries(t *testing.T) {
 	if got := l.answers(eff); len(got) > 0 {
 		t.Fatalf("got messages %v before the heartbeat", got)
 	}
-	if eff = l.step(ack(eff)); len(eff.ReadsReady) > 0 {
+	eff = l.step(ack(eff))
+	if len(eff.ReadsReady) > 0 {
 		t.Fatalf("got responses %v before entry 12 is applied", l.answers(eff))
 	}
 	eff = l.step(Events{Applied: []Applied{{Range: testRange, Index: 12}}})
@@ -259,7 +261,8 @@ func TestNewLeaderReadsAfterItsFirstEntry(t *testing.T) {
 	}
 	l.step(Events{Messages: []Message{message(2, msgAppResp(6, 11))}})
 	eff = l.step(Events{Applied: []Applied{{Range: testRange, Index: 11}}})
-	if eff = l.step(ack(eff)); !slices.Equal(l.answers(eff), []string{"1 ready"}) {
+	eff = l.step(ack(eff))
+	if !slices.Equal(l.answers(eff), []string{"1 ready"}) {
 		t.Fatal(l.answers(eff))
 	}
 	// With a single voter, Raft would respond at once. The read has to wait as well.
@@ -274,13 +277,15 @@ func TestNewLeaderReadsAfterItsFirstEntry(t *testing.T) {
 	})
 	ev := read(1)
 	ev.Messages = []Message{ask}
-	if eff = l.step(ev); len(eff.ReadsReady)+len(eff.Messages) > 0 {
+	eff = l.step(ev)
+	if len(eff.ReadsReady)+len(eff.Messages) > 0 {
 		t.Fatalf("before the first entry is applied: got responses %v, messages %v", l.answers(eff), sentMessages(eff))
 	}
 	l.step(l.durable())
-	if eff = l.step(Events{
+	eff = l.step(Events{
 		Applied: []Applied{{Range: testRange, Index: 11}},
-	}); !slices.Equal(l.answers(eff), []string{"1 ready"}) {
+	})
+	if !slices.Equal(l.answers(eff), []string{"1 ready"}) {
 		t.Fatal(l.answers(eff))
 	}
 }
@@ -304,7 +309,8 @@ func TestReadsShareConfirmations(t *testing.T) {
 	}
 	eff := l.step(ack(last))
 	all = l.answers(eff)
-	if eff = l.step(ack(eff)); len(all) != maxReadRounds || len(eff.ReadsReady) != 100-maxReadRounds {
+	eff = l.step(ack(eff))
+	if len(all) != maxReadRounds || len(eff.ReadsReady) != 100-maxReadRounds {
 		t.Fatalf("got %d, then %d of 100 responses", len(all), len(eff.ReadsReady))
 	}
 }
@@ -347,7 +353,8 @@ func TestEveryReadEnds(t *testing.T) {
 				Entries: eff.Messages[0].Raft.Entries,
 			})}})
 			l.world.now = l.world.now.Add(base.RequestTimeout - TickInterval)
-			if eff = l.step(Events{Messages: []Message{message(2, msgHeartbeat(6))}}); len(eff.ReadsReady) > 0 {
+			eff = l.step(Events{Messages: []Message{message(2, msgHeartbeat(6))}})
+			if len(eff.ReadsReady) > 0 {
 				l.t.Fatal("the read ended too early")
 			}
 			l.world.now = l.world.now.Add(2 * TickInterval)

@@ -68,7 +68,8 @@ func (l *Loop) onPromised(p *PromiseChange) {
 	if known, ok := l.promises[p.Node]; !p.Live && (!ok || known.Token != p.Token) {
 		return
 	}
-	if l.promises[p.Node] = *p; p.Live {
+	l.promises[p.Node] = *p
+	if p.Live {
 		return
 	}
 	for _, r := range l.hibernated {

@@ -40,12 +40,14 @@ func TestLeaderReturnsInItsTerm(t *testing.T) {
 		w, l := newPatientWorld(t, hibernated)
 		term := l.lastChange[leaseRange].Term
 		w.silence(l, true)
-		if w.run(4900 * time.Millisecond); w.leased(l) {
+		w.run(4900 * time.Millisecond)
+		if w.leased(l) {
 			t.Error("the leader has a lease without support")
 		}
 		w.silence(l, false)
 		w.run(2 * time.Second)
-		if w.mustLead(t, l); l.lastChange[leaseRange].Term != term {
+		w.mustLead(t, l)
+		if l.lastChange[leaseRange].Term != term {
 			t.Errorf("got term %d, want %d", l.lastChange[leaseRange].Term, term)
 		}
 	}
@@ -67,7 +69,8 @@ func TestTransferDoesNotProlongTermWithoutLease(t *testing.T) {
 	w.silence(l, true)
 	w.run(4900 * time.Millisecond)
 	l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(w.others(l)[0].id)})
-	if w.run(300 * time.Millisecond); l.lastChange[leaseRange].Role == Leader {
+	w.run(300 * time.Millisecond)
+	if l.lastChange[leaseRange].Role == Leader {
 		t.Errorf("the leader has not stepped down:\n%s", w.trace.String())
 	}
 }
@@ -80,13 +83,15 @@ func TestNewSupportAloneReturnsNoLease(t *testing.T) {
 	for _, n := range w.others(l) {
 		n.events.Promised[0].Cause = support.Refused
 	}
-	if w.run(200 * time.Millisecond); w.leader(leaseRange) == l {
+	w.run(200 * time.Millisecond)
+	if w.leader(leaseRange) == l {
 		t.Fatalf("the followers wait despite the resets:\n%s", w.trace.String())
 	}
 	for _, n := range w.others(l) {
 		w.support(n.id, l.id)
 	}
-	if w.run(time.Second); w.leased(l) {
+	w.run(time.Second)
+	if w.leased(l) {
 		t.Errorf("two leaders have a lease:\n%s", w.trace.String())
 	}
 }
@@ -114,7 +119,8 @@ func TestLeaderWithSupportButNoResponsesStepsDownLater(t *testing.T) {
 	w.propose(l, leaseRange, "unanswered", nil)
 	w.run(5 * time.Second)
 	w.mustLead(t, l)
-	if w.run(3 * time.Second); w.leader(leaseRange) == l {
+	w.run(3 * time.Second)
+	if w.leader(leaseRange) == l {
 		t.Errorf("the leader stays without a quorum:\n%s", w.trace.String())
 	}
 }
@@ -159,7 +165,8 @@ func TestLapseEndsWithoutEvent(t *testing.T) {
 		w.run(100 * time.Millisecond)
 	}
 	seq := w.propose(l, leaseRange, "b", nil)
-	if w.run(time.Second); !outcome(l, "proposal "+itoa(seq)+": applied") {
+	w.run(time.Second)
+	if !outcome(l, "proposal "+itoa(seq)+": applied") {
 		t.Errorf("got %v, want the proposal applied", l.outcomes)
 	}
 }

@@ -62,7 +62,8 @@ func (r *recentEntries) slice(lo, hi, maxBytes uint64) []*raftpb.Entry {
 	held := r.entries[from : from+hi-lo : from+hi-lo]
 	var size uint64
 	for i, e := range held {
-		if size += uint64(proto.Size(e)); size > maxBytes && i > 0 {
+		size += uint64(proto.Size(e))
+		if size > maxBytes && i > 0 {
 			return held[:i:i]
 		}
 	}

@@ -58,11 +58,13 @@ func TestResponsesWaitForPendingWrites(t *testing.T) {
 	if len(eff.Appends) > 0 || len(eff.Messages) > 0 {
 		t.Fatalf("duplicate append: got writes %v, messages %v", eff.Appends, sentMessages(eff))
 	}
-	if eff = l.step(Events{Durable: []Durable{{seq}}}); len(eff.Messages) != 2 {
+	eff = l.step(Events{Durable: []Durable{{seq}}})
+	if len(eff.Messages) != 2 {
 		t.Fatalf("after both are durable: got messages %v", sentMessages(eff))
 	}
 	// Without pending writes, the response follows at once.
-	if eff = l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 12, 10))}}); len(eff.Appends) > 0 ||
+	eff = l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 12, 10))}})
+	if len(eff.Appends) > 0 ||
 		len(eff.Messages) != 1 {
 		t.Fatalf("third append: got writes %v, messages %v", eff.Appends, sentMessages(eff))
 	}
@@ -151,13 +153,15 @@ func TestOnlyRemovedReplicasAreNotified(t *testing.T) {
 		t.Fatalf("vote request of a removed replica: got messages %+v, appends %+v", eff.Messages, eff.Appends)
 	}
 	// Replica 5 is newer than the descriptor applied here.
-	if eff = l.step(Events{Messages: []Message{message(5, msgVote(6, 9, 99))}}); len(eff.Messages) > 0 ||
+	eff = l.step(Events{Messages: []Message{message(5, msgVote(6, 9, 99))}})
+	if len(eff.Messages) > 0 ||
 		len(eff.Appends) != 1 {
 		t.Fatalf("vote request of a future replica: got messages %+v, appends %+v", eff.Messages, eff.Appends)
 	}
 	old := message(2, msgApp(6, 5, 10, 11, 10))
 	old.ToReplica, old.Raft.To = 0, new(uint64(0))
-	if eff = l.step(Events{Messages: []Message{old}}); len(eff.Messages)+len(eff.Appends) > 0 {
+	eff = l.step(Events{Messages: []Message{old}})
+	if len(eff.Messages)+len(eff.Appends) > 0 {
 		t.Fatalf("message to an older replica: got messages %+v, appends %+v", eff.Messages, eff.Appends)
 	}
 }
@@ -177,7 +181,8 @@ func TestTombstoneExcludesSuccessor(t *testing.T) {
 	}
 	from := message(3, msgVote(6, 9, 99))
 	from.FromNode = 4 // it had moved
-	if eff = l.step(Events{Messages: []Message{from}}); len(eff.Messages) != 1 || eff.Messages[0].StaleReplica != 7 {
+	eff = l.step(Events{Messages: []Message{from}})
+	if len(eff.Messages) != 1 || eff.Messages[0].StaleReplica != 7 {
 		t.Errorf("notification for a replica on a node without one: got %+v, want 7", eff.Messages)
 	}
 	// The same when a replica applies its own removal.
@@ -207,7 +212,8 @@ func TestSuccessorNotifiesRemovedReplica(t *testing.T) {
 		t.Errorf("notification for replica 3: got %+v, want that ids below 8 are removed", eff.Messages)
 	}
 	from.FromReplica = 6 // a member that does not know yet that this replica's predecessor was removed
-	if eff = l.step(Events{Messages: []Message{from}}); len(eff.Messages) != 0 {
+	eff = l.step(Events{Messages: []Message{from}})
+	if len(eff.Messages) != 0 {
 		t.Errorf("notification for a member: got %+v, want none", eff.Messages)
 	}
 }
@@ -357,7 +363,8 @@ func TestOnlyVotersCampaign(t *testing.T) {
 	for _, d := range []*metapb.RangeDescriptor{learner, nil} {
 		l := newLone(t, nil)
 		r := l.node.disk.written[testRange]
-		if r.desc = d; d == nil {
+		r.desc = d
+		if d == nil {
 			*r = diskReplica{id: 1, hard: &raftpb.HardState{}}
 		}
 		l.restart()
@@ -448,9 +455,10 @@ func TestRemovedReplicaIsDestroyedAfterRestart(t *testing.T) {
 	if a := eff.Appends; len(a) != 1 || a[0].Destroy != 4 || len(eff.Messages) > 0 {
 		t.Fatalf("got appends %+v, messages %v", a, sentMessages(eff))
 	}
-	if eff = l.step(Events{
+	eff = l.step(Events{
 		Messages: []Message{message(2, msgApp(6, 5, 10, 11, 10))},
-	}); len(eff.Appends)+len(eff.Messages) > 0 {
+	})
+	if len(eff.Appends)+len(eff.Messages) > 0 {
 		t.Fatalf("the replica was recreated: %+v, %v", eff.Appends, sentMessages(eff))
 	}
 }

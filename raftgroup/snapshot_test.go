@@ -165,7 +165,8 @@ func TestOneSnapshotAtATimePerReplica(t *testing.T) {
 		eff.SendSnapshot[0].Message.Raft.GetSnapshot().GetMetadata().GetIndex() != 11 {
 		t.Fatalf("got snapshots to send %+v, messages %v", eff.SendSnapshot, sentMessages(eff))
 	}
-	if eff = l.behind(6, 10); len(eff.SendSnapshot) > 0 {
+	eff = l.behind(6, 10)
+	if len(eff.SendSnapshot) > 0 {
 		t.Fatalf("while one is being sent: got snapshots to send %+v", eff.SendSnapshot)
 	}
 	// Another replica leads for a while. Then Raft no longer knows about the snapshot.
@@ -180,7 +181,8 @@ func TestOneSnapshotAtATimePerReplica(t *testing.T) {
 		Messages: []Message{message(3, &raftpb.Message{Type: raftpb.MsgVoteResp.Enum(), Term: new(uint64(8))})},
 	})
 	l.step(l.durable())
-	if eff = l.behind(8, 11); len(eff.SendSnapshot) > 0 {
+	eff = l.behind(8, 11)
+	if len(eff.SendSnapshot) > 0 {
 		t.Fatalf("leader again while the first snapshot is being sent: got snapshots to send %+v", eff.SendSnapshot)
 	}
 	l.step(Events{Admin: []Admin{{Range: testRange, Sent: &SnapshotSent{To: 2}}}})

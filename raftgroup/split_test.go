@@ -133,13 +133,16 @@ func TestSplitReplacesUninitializedReplica(t *testing.T) {
 	vote := message(3, msgVote(7, 6, 20))
 	vote.Range = bornRange
 	g.rawNode.ForgetLeader()
-	if eff = l.step(Events{Messages: []Message{vote}}); len(eff.Messages) > 0 {
+	eff = l.step(Events{Messages: []Message{vote}})
+	if len(eff.Messages) > 0 {
 		t.Errorf("sent before it is durable: %v", sentMessages(eff))
 	}
-	if eff = l.step(l.durable()); len(eff.Messages) == 0 {
+	eff = l.step(l.durable())
+	if len(eff.Messages) == 0 {
 		t.Error("no message after it is durable")
 	}
-	if l.step(Events{Admin: []Admin{{Range: bornRange, Initialized: true}}}); n.loop.groups[bornRange] != g {
+	l.step(Events{Admin: []Admin{{Range: bornRange, Initialized: true}}})
+	if n.loop.groups[bornRange] != g {
 		t.Error("the replica was replaced twice")
 	}
 }

@@ -67,7 +67,8 @@ func (o *ownerTest) status() Status {
 }
 
 func (o *ownerTest) want(got, want any) {
-	if o.Helper(); got != want {
+	o.Helper()
+	if got != want {
 		o.Errorf("got %v, want %v", got, want)
 	}
 }

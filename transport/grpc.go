@@ -270,7 +270,8 @@ func (t *GRPC) register(
 		stop()
 		cancel()
 		t.mu.Lock()
-		if delete(in.cancels, number); len(in.cancels) == 0 && t.inbound[from] == in {
+		delete(in.cancels, number)
+		if len(in.cancels) == 0 && t.inbound[from] == in {
 			delete(t.inbound, from)
 		}
 		t.mu.Unlock()

@@ -50,7 +50,8 @@ type member struct {
 func (a *addresses) set(id base.NodeID, address string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.byNode[id] = address; address == "" {
+	a.byNode[id] = address
+	if address == "" {
 		delete(a.byNode, id)
 	}
 }

@@ -178,7 +178,8 @@ func (p *peer) retireIfIdle(q *queue) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	idle := p.sent == q.sentBefore && len(q.frames) == 0
-	if q.sentBefore = p.sent; idle {
+	q.sentBefore = p.sent
+	if idle {
 		p.queues[q.class] = nil
 	}
 	return idle

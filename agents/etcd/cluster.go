@@ -41,7 +41,8 @@ func survey(ctx context.Context, p placement) (*view, error) {
 		if st == nil {
 			continue
 		}
-		if v.status[p.Replicas[i].PeerURL] = st; st.Leader == st.Header.MemberId {
+		v.status[p.Replicas[i].PeerURL] = st
+		if st.Leader == st.Header.MemberId {
 			leaders = append(leaders, p.Replicas[i])
 		}
 	}

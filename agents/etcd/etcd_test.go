@@ -63,11 +63,13 @@ func TestCairnManagesMembers(t *testing.T) {
 	_, followers = c.settle("the members agree")
 	for i, deleted := range []bool{false, true} {
 		n, old := followers[i], followers[i].member
-		if kill(n.agent); deleted {
+		kill(n.agent)
+		if deleted {
 			c.check(os.Rename(n.dir+"/etcd", n.dir+"/deleted-while-down"))
 		}
 		c.startAgent(n)
-		if c.settle("the agent has restarted"); (n.member != old) != deleted {
+		c.settle("the agent has restarted")
+		if (n.member != old) != deleted {
 			t.Fatalf("member %x has restarted as %x; data deleted: %t", old, n.member, deleted)
 		}
 	}

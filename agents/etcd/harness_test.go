@@ -220,7 +220,8 @@ func (c *cluster) settle(condition string) (leader *node, followers []*node) {
 // agrees compares a descriptor with the state of one etcd server.
 func (c *cluster) agrees(n *node, d *metapb.RangeDescriptor) error {
 	id, err := n.admin.Identity(c.ctx, &clusterpb.IdentityRequest{})
-	if n.id = id.GetNodeId(); err != nil {
+	n.id = id.GetNodeId()
+	if err != nil {
 		return err
 	}
 	return c.etcd(n.endpoint, func(ctx context.Context, etcd *clientv3.Client) error {

@@ -144,7 +144,8 @@ func startApplication(h harness, endpoint string) *application {
 	second := concurrency.NewMutex(a.session(), "lock")
 	wg.Go(func() { a.waiter <- second.Lock(ctx) })
 	h.await("the second session waits", func() (err error) {
-		if a.before, err = client.Get(ctx, "", clientv3.WithPrefix()); err != nil {
+		a.before, err = client.Get(ctx, "", clientv3.WithPrefix())
+		if err != nil {
 			return err
 		}
 		return unless(a.before.Count == 3, "got the keys %v", a.before.Kvs)

@@ -308,7 +308,8 @@ func (s *server) update(f func(*shard.Status)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	old, st := s.status, &s.status
-	if f(st); st.Leader != old.Leader || st.Term != old.Term || st.Failure != old.Failure ||
+	f(st)
+	if st.Leader != old.Leader || st.Term != old.Term || st.Failure != old.Failure ||
 		!slices.Equal(st.Followers, old.Followers) {
 		s.notify()
 	}

@@ -42,7 +42,8 @@ func (c *cluster) checkOne(x Expect) Check {
 	} else if x.Then && x.Before > 0 {
 		out.Text = fmt.Sprintf("after %s: %s", c.scenario.Events[x.Before-1].Text, x.Text)
 	}
-	if out.Was = format(x, value); x.Bound {
+	out.Was = format(x, value)
+	if x.Bound {
 		bound := p.Bound
 		if x.Scope == "total" {
 			bound = 0

@@ -117,7 +117,8 @@ func (c *cluster) sample() {
 	if n := len(c.samples); n > 0 && c.samples[n-1].Seconds == s.Seconds {
 		return
 	}
-	if c.samples = append(c.samples, s); len(c.samples) < maxSamples {
+	c.samples = append(c.samples, s)
+	if len(c.samples) < maxSamples {
 		return
 	}
 	kept := c.samples[:0]

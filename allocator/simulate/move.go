@@ -163,7 +163,8 @@ func (c *cluster) stepMoves() error {
 		}
 	}
 	clear(c.moves[len(kept):])
-	if c.moves = kept; len(kept) > 0 {
+	c.moves = kept
+	if len(kept) > 0 {
 		c.lastActive = c.now
 	}
 	return nil

@@ -50,7 +50,8 @@ func Parse(name, text string) (*Scenario, error) {
 		if err == nil {
 			continue
 		}
-		if errs = append(errs, fmt.Errorf("line %d: %w", i+1, err)); len(errs) == maxParseErrors {
+		errs = append(errs, fmt.Errorf("line %d: %w", i+1, err))
+		if len(errs) == maxParseErrors {
 			errs = append(errs, errors.New("too many errors"))
 			break
 		}
@@ -278,7 +279,8 @@ func (k *Keyspace) set(kv setting) (err error) {
 	case "load":
 		k.Load, err = parseDistribution(kv.value, parseNumber)
 	case "noise":
-		if k.Noise, err = parseNumber(kv.value); err == nil && (k.Noise < 0 || k.Noise > 1) {
+		k.Noise, err = parseNumber(kv.value)
+		if err == nil && (k.Noise < 0 || k.Noise > 1) {
 			err = fmt.Errorf("noise=%s: must be from 0 to 1", kv.value)
 		}
 	case "on":

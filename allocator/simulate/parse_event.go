@@ -60,7 +60,8 @@ func (e *Event) parse(word string, rest []string) (err error) {
 		return err
 	case slices.Contains(nodeVerbs, NodeVerb(word)):
 		e.Kind, e.Verb = EventNodes, NodeVerb(word)
-		if e.Nodes, err = parseSelectors(rest); err == nil && len(e.Nodes) == 0 {
+		e.Nodes, err = parseSelectors(rest)
+		if err == nil && len(e.Nodes) == 0 {
 			err = fmt.Errorf("%s: missing nodes, such as n4 or zone=b", word)
 		}
 		return err
@@ -72,7 +73,8 @@ func (e *Event) parse(word string, rest []string) (err error) {
 		return e.parseLoad(rest)
 	case word == "keyspace" && len(rest) > 1:
 		e.Kind, e.Keyspace = EventKeyspace, rest[0]
-		if e.Set, err = parseSettings(rest[1:]); err != nil {
+		e.Set, err = parseSettings(rest[1:])
+		if err != nil {
 			return err
 		}
 		for _, kv := range e.Set {
@@ -83,7 +85,8 @@ func (e *Event) parse(word string, rest []string) (err error) {
 		return nil
 	case word == "policy" && len(rest) > 0:
 		e.Kind = EventPolicy
-		if e.Set, err = parseSettings(rest); err != nil {
+		e.Set, err = parseSettings(rest)
+		if err != nil {
 			return err
 		}
 		return applyPolicy(&allocator.Policy{}, e.Set)
@@ -98,7 +101,8 @@ func (e *Event) parseRolling(rest []string) (err error) {
 	e.Kind, e.Down = EventRolling, 10*time.Second
 	for _, w := range rest {
 		if v, found := strings.CutPrefix(w, "down="); found {
-			if e.Down, err = parsePositiveDuration(v); err != nil {
+			e.Down, err = parsePositiveDuration(v)
+			if err != nil {
 				return err
 			}
 			continue
@@ -159,7 +163,8 @@ func (e *Event) parseLoad(rest []string) (err error) {
 	default:
 		return errors.New("invalid load event; the forms are: load k doubles, load k halves, load k x 1.5")
 	}
-	if e.Keyspace = rest[0]; err == nil && (e.Factor < 0 || e.Factor > 1e6) {
+	e.Keyspace = rest[0]
+	if err == nil && (e.Factor < 0 || e.Factor > 1e6) {
 		err = fmt.Errorf("load x %s: must be from 0 to 1000000", rest[2])
 	}
 	return err
@@ -342,7 +347,8 @@ func (s *Scenario) Validate() error {
 		}
 	}
 	for _, x := range s.Expects {
-		if last = max(last, x.At); s.For > 0 && x.At > s.For {
+		last = max(last, x.At)
+		if s.For > 0 && x.At > s.For {
 			addError(x.line, "the time is after the end of the run (%s)", s.For)
 		}
 		if x.Metric == "replicas" || x.Metric == "leaders" {

@@ -139,12 +139,14 @@ func parseConstraints(v string) (out []allocator.Constraint, err error) {
 		}
 		what, replicas, counted := strings.Cut(w[1:], ":")
 		if counted {
-			if c.Replicas, err = parseCount(replicas, base.MaxReplicas); err != nil {
+			c.Replicas, err = parseCount(replicas, base.MaxReplicas)
+			if err != nil {
 				return nil, err
 			}
 		}
 		key, value, tier := strings.Cut(what, "=")
-		if c.Value = key; tier {
+		c.Value = key
+		if tier {
 			c.Key, c.Value = key, value
 		}
 		if c.Value == "" || tier && c.Key == "" {
@@ -176,25 +178,31 @@ const (
 func parseDistribution(v string, value func(string) (float64, error)) (d Distribution, err error) {
 	name, args, found := strings.Cut(strings.TrimSuffix(v, ")"), "(")
 	if !found {
-		if d.A, err = value(v); err == nil && d.A < 0 {
+		d.A, err = value(v)
+		if err == nil && d.A < 0 {
 			err = fmt.Errorf("%q is negative", v)
 		}
 		return d, err
 	}
 	first, second, both := strings.Cut(args, ",")
 	kinds := map[string]distributionKind{"uniform": uniform, "lognormal": lognormal, "zipf": zipf}
-	if d.Kind = kinds[name]; d.Kind == fixed || !both || !strings.HasSuffix(v, ")") {
+	d.Kind = kinds[name]
+	if d.Kind == fixed || !both || !strings.HasSuffix(v, ")") {
 		return d, fmt.Errorf(
 			"invalid distribution %q: use a number, uniform(LOW,HIGH), lognormal(MEDIAN,SIGMA) or zipf(TOTAL,EXPONENT)",
 			v)
 	}
-	if d.A, err = value(first); err != nil {
+	d.A, err = value(first)
+	if err != nil {
 		return d, err
 	}
 	if d.Kind == uniform {
 		d.B, err = value(second)
-	} else if d.B, err = parseNumber(second); err == nil && (d.B < 0 || d.B > 10) {
-		err = fmt.Errorf("%q: the second value must be from 0 to 10", v)
+	} else {
+		d.B, err = parseNumber(second)
+		if err == nil && (d.B < 0 || d.B > 10) {
+			err = fmt.Errorf("%q: the second value must be from 0 to 10", v)
+		}
 	}
 	if err == nil && (d.A < 0 || d.Kind == uniform && d.B < d.A) {
 		err = fmt.Errorf("%q: the bounds must be ascending and not negative", v)

@@ -51,7 +51,8 @@ func Run(s *Scenario, planner Planner) (*Result, error) {
 			}
 		}
 		c.recordWorst()
-		if over = c.finished(event == len(s.Events)); over || c.due(c.sampleInterval) {
+		over = c.finished(event == len(s.Events))
+		if over || c.due(c.sampleInterval) {
 			c.sample()
 		}
 		if over {
@@ -125,7 +126,8 @@ func (c *cluster) converge() error {
 		if err := c.stepMoves(); err != nil {
 			return err
 		}
-		if idle++; c.moved+c.transfers > before {
+		idle++
+		if c.moved+c.transfers > before {
 			idle = 0
 		}
 	}

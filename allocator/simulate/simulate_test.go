@@ -25,7 +25,8 @@ func TestStories(t *testing.T) {
 			name, text := "scenario", d.Input
 			if d.Cmd == "example" {
 				var err error
-				if name = d.CmdArgs[0].Key; err == nil {
+				name = d.CmdArgs[0].Key
+				if err == nil {
 					text, err = Example(name)
 				}
 				if err != nil {

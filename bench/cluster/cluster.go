@@ -124,7 +124,8 @@ func (c *Cluster) AwaitReady(ctx context.Context) error {
 	defer giveUp()
 	var exited error // Poll ignores the error of a check whose context has ended
 	err := load.Poll(ctx, 100*time.Millisecond, readyTimeout, func(ctx context.Context) error {
-		if exited = c.checkProcesses(); exited != nil {
+		exited = c.checkProcesses()
+		if exited != nil {
 			giveUp()
 			return exited
 		}

@@ -54,13 +54,16 @@ func (c *Cluster) newNode(machine *Machine) (_ *Node, err error) {
 	if err := os.MkdirAll(node.Dir, 0o755); err != nil {
 		return nil, err
 	}
-	if node.Client, err = c.newAddress(machine, "7400"); err != nil {
+	node.Client, err = c.newAddress(machine, "7400")
+	if err != nil {
 		return nil, err
 	}
-	if node.Peer, err = c.newAddress(machine, "7401"); err != nil {
+	node.Peer, err = c.newAddress(machine, "7401")
+	if err != nil {
 		return nil, err
 	}
-	if node.Conn, err = dial(node.Client.Advertised, c.TLS); err != nil {
+	node.Conn, err = dial(node.Client.Advertised, c.TLS)
+	if err != nil {
 		return nil, err
 	}
 	c.closers = append(c.closers, node.Conn)

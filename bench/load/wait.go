@@ -79,7 +79,8 @@ func ForEach(ctx context.Context, n, goroutines int, do func(ctx context.Context
 func readAll(counters []Counter) (values []float64, err error) {
 	values = make([]float64, len(counters))
 	for i, read := range counters {
-		if values[i], err = read(); err != nil {
+		values[i], err = read()
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -82,7 +82,8 @@ func (e *Env) Start(ctx context.Context, server string, config cluster.Config) (
 	config.Profile = e.profileDir != ""
 
 	c := &Cluster{}
-	if c.Cluster, err = cluster.Start(ctx, config); err != nil {
+	c.Cluster, err = cluster.Start(ctx, config)
+	if err != nil {
 		return nil, err
 	}
 	e.clusters = append(e.clusters, c)
@@ -136,7 +137,8 @@ func (e *Env) run(ctx context.Context, s Suite) error {
 	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
 		return fmt.Errorf("another benchmark is running in this directory: %w", err)
 	}
-	if e.Dir, err = filepath.Abs("out/run"); err != nil {
+	e.Dir, err = filepath.Abs("out/run")
+	if err != nil {
 		return err
 	}
 	if err := errors.Join(os.RemoveAll(e.Dir), os.MkdirAll(e.Dir, 0o755)); err != nil {
@@ -145,7 +147,8 @@ func (e *Env) run(ctx context.Context, s Suite) error {
 	e.Command = "bench " + strings.Join(os.Args[1:], " ")
 	e.Date = time.Now()
 	e.Seed = cmp.Or(e.Seed, uint64(rand.Uint32()))
-	if e.Machine, err = proc.DescribeMachine(); err != nil {
+	e.Machine, err = proc.DescribeMachine()
+	if err != nil {
 		return err
 	}
 

@@ -30,7 +30,8 @@ func main() {
 	socket := flag.String("socket", "", "serve the Cairn node on the Unix socket `PATH` (required)")
 	program := flag.String("etcd", "etcd", "the etcd `PROGRAM`")
 	flag.Usage = func() { fmt.Fprint(os.Stderr, usage); flag.PrintDefaults() }
-	if flag.Parse(); *dir == "" || *socket == "" {
+	flag.Parse()
+	if *dir == "" || *socket == "" {
 		flag.Usage()
 		os.Exit(2)
 	}

@@ -97,7 +97,8 @@ func newStatus() *cobra.Command {
 			return json.NewEncoder(os.Stdout).Encode(all)
 		}
 		running := "an earlier version"
-		if _ = control(ctx, cfg, "/version", nil, &running); running != version { // old agents do not serve /version
+		_ = control(ctx, cfg, "/version", nil, &running)
+		if running != version { // old agents do not serve /version
 			fmt.Fprintf(os.Stderr,
 				"warning: the agent runs %s, and this program is %s: see cairn-postgres stop --help\n",
 				running, version)

@@ -163,7 +163,8 @@ func (b *bundleWriter) addNode(
 	if len(files) == 0 && isBundleRefusal(err) {
 		return err
 	}
-	if n.Files = len(files); !errors.Is(err, io.EOF) {
+	n.Files = len(files)
+	if !errors.Is(err, io.EOF) {
 		n.Problem = status.Convert(err).Message()
 	}
 	for _, f := range files {

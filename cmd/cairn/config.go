@@ -71,7 +71,8 @@ func addVersionFlag(c *cobra.Command, e env, name, usage string) *versionFlag {
 
 func (v *versionFlag) Set(s string) error {
 	n, err := strconv.ParseUint(strings.TrimPrefix(s, "v"), 10, 64)
-	if *v = versionFlag(n); err != nil || n == 0 {
+	*v = versionFlag(n)
+	if err != nil || n == 0 {
 		return errors.New("want a version such as v9")
 	}
 	return nil
@@ -114,11 +115,13 @@ A schema given with --schema also applies to later versions. The settings of eve
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
 		req := &clusterpb.SetConfigRequest{Name: args[0], Author: author(), Comment: *comment, DryRun: *dry}
 		// Refuse an empty document, because it usually means that an earlier command in a pipe has failed.
-		if req.Text, err = readDocument(c, *file); err == nil && strings.TrimSpace(req.Text) == "" {
+		req.Text, err = readDocument(c, *file)
+		if err == nil && strings.TrimSpace(req.Text) == "" {
 			err = fmt.Errorf("%s is empty: to remove all settings, write {}", *file)
 		}
 		if err == nil && c.Flags().Changed("schema") {
-			if req.Schema = new(string); *schema != "" {
+			req.Schema = new(string)
+			if *schema != "" {
 				*req.Schema, err = readDocument(c, *schema)
 			}
 		}

@@ -86,7 +86,8 @@ func TestHotSpotDemoPrintsSplit(t *testing.T) {
 		_ = in.Close()
 	}()
 	for lines := bufio.NewScanner(out); lines.Scan(); {
-		if t.Log(lines.Text()); strings.Contains(lines.Text(), "is above split_load") {
+		t.Log(lines.Text())
+		if strings.Contains(lines.Text(), "is above split_load") {
 			stop()
 		}
 	}

@@ -89,7 +89,8 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 	}
 	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n",
 		victim.Name, victim.PID, shardsLed[victim.Endpoint], total)
-	if running = slices.Delete(running, chosen, chosen+1); len(running) < 2 {
+	running = slices.Delete(running, chosen, chosen+1)
+	if len(running) < 2 {
 		_, err := fmt.Fprintf(e.out,
 			"no majority is left: the shards are unavailable until the processes restart, within %s\n",
 			demoRestartDelay)

@@ -113,7 +113,8 @@ func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*clusterpb.Fil
 	}
 	for _, name := range f.kinds {
 		k := clusterpb.Kind_value["KIND_"+strings.ToUpper(strings.ReplaceAll(name, "-", "_"))]
-		if out.Kinds = append(out.Kinds, clusterpb.Kind(k)); k == 0 {
+		out.Kinds = append(out.Kinds, clusterpb.Kind(k))
+		if k == 0 {
 			kindErr = fmt.Errorf("--kind: unknown kind %q (valid: %s)", name, strings.Join(eventKinds(), ", "))
 		}
 	}
@@ -145,8 +146,11 @@ func printEvents(
 				return err
 			}
 			req.After, req.Limit, unreachable, failures = resp.Next, 0, resp.Unreachable, 0
-		} else if failures++; req.After == nil || failures > waitTries {
-			return err
+		} else {
+			failures++
+			if req.After == nil || failures > waitTries {
+				return err
+			}
 		}
 		select {
 		case <-time.After(waitPause):

@@ -70,7 +70,8 @@ func (f *operateNode) StartOperation(
 ) (*clusterpb.StartOperationResponse, error) {
 	f.requests = append(f.requests, req)
 	op := proto.CloneOf(req.Operation)
-	if op.OpId = 7; req.DryRun {
+	op.OpId = 7
+	if req.DryRun {
 		op.OpId = 0
 	}
 	op.State, op.CreatedUnixMicros, op.ChangedUnixMicros = opRunning, sampleTime, sampleTime

@@ -178,7 +178,8 @@ appears next to the first rule that excludes it. If all nodes are excluded, the 
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		req := new(clusterpb.ExplainRangeRequest)
 		var rangeErr, nodeErr error
-		if req.RangeId, rangeErr = resolve(ctx, cl, args); *from != "" {
+		req.RangeId, rangeErr = resolve(ctx, cl, args)
+		if *from != "" {
 			req.FromNode, nodeErr = out.nodes.parse(*from)
 		}
 		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {

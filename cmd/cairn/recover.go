@@ -104,7 +104,8 @@ lost nodes are down, and that they stay down.`,
 			s.relayed = host.isStore()
 		}
 		out.nodes = s.names()
-		if s.lost, err = out.nodes.parseAll(*lost); err != nil {
+		s.lost, err = out.nodes.parseAll(*lost)
+		if err != nil {
 			return err
 		}
 		s.surveyKnown(c.Context(), host)

@@ -279,7 +279,8 @@ func checkAllMetricsListed(t *testing.T, page string) {
 			t.Fatal(err)
 		}
 		for _, match := range definition.FindAllStringSubmatch(string(source), -1) {
-			if found++; !strings.Contains(page, "\n| `"+match[1]+"`") {
+			found++
+			if !strings.Contains(page, "\n| `"+match[1]+"`") {
 				t.Errorf("%s is not listed: extend metricSections, or the reading in metricReference", match[1])
 			}
 		}

@@ -106,7 +106,8 @@ apply only to events. No cluster is needed.`,
 			}
 			r.until = end.UnixMicro()
 		}
-		if r.filter, err = f.filter(out.nodes, end); err != nil {
+		r.filter, err = f.filter(out.nodes, end)
+		if err != nil {
 			return err
 		}
 		for _, n := range m.Nodes {
@@ -246,7 +247,8 @@ func (r *replay) print() error {
 	}
 	decisions, differing := 0, 0
 	for _, p := range r.view.Passes {
-		if decisions += len(p.Recorded); !p.Same {
+		decisions += len(p.Recorded)
+		if !p.Same {
 			differing++
 			fmt.Fprintf(&text, "%s  %s\n", p.Time, r.out.nodes.name(p.Node))
 			writeDifference(&text, "only recorded", p.Recorded, p.Replayed)

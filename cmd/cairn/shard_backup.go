@@ -53,7 +53,8 @@ backups, set the policies full_backups and incremental_backups.`,
 	flags := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
 		req := &clusterpb.BackUpShardRequest{Incremental: *incremental, DryRun: *flags.dryRun}
-		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+		req.Group, req.Shard, err = parseShard(args[0])
+		if err != nil {
 			return err
 		}
 		resp, err := requestBackup(ctx, cl, req)

@@ -59,7 +59,8 @@ func changeShard(e env, result string, req *clusterpb.ChangeShardRequest, c *cob
 	c.Args = cobra.ExactArgs(1)
 	completeArgs(c, e, listShards)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
-		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+		req.Group, req.Shard, err = parseShard(args[0])
+		if err != nil {
 			return err
 		}
 		resp, err := cl.ChangeShard(ctx, req)

@@ -33,7 +33,8 @@ lost. Otherwise the promotion needs --accept-data-loss.`,
 		if *accepted {
 			req.AcceptLoss = accepted
 		}
-		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+		req.Group, req.Shard, err = parseShard(args[0])
+		if err != nil {
 			return err
 		}
 		if err := requireVersion(ctx, cl, base.VersionRoles); err != nil {

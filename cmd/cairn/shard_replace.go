@@ -100,7 +100,8 @@ func asReplacement(
 	w := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
 		req := &clusterpb.ReplaceShardDataRequest{Kind: string(kind), Options: *extra, DryRun: *w.dryRun}
-		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+		req.Group, req.Shard, err = parseShard(args[0])
+		if err != nil {
 			return err
 		}
 		options, err := parseFlags()

@@ -86,7 +86,8 @@ STATE:
 				First: first,
 				Limit: math.MaxUint32,
 			})
-			if cancel(); err != nil {
+			cancel()
+			if err != nil {
 				return err
 			}
 			for _, st := range resp.Shards {
@@ -228,7 +229,8 @@ func toCopyView(d *metapb.RangeDescriptor, r *metapb.Replica, c, leader *cluster
 	for _, f := range leader.GetFollowers() {
 		if f.ReplicaId == r.ReplicaId {
 			v.Replay = new(f.BytesLeft + f.BytesUnapplied)
-			if v.State, v.Lag = "behind", &f.BytesLeft; f.Stalled {
+			v.State, v.Lag = "behind", &f.BytesLeft
+			if f.Stalled {
 				v.State = "stalled"
 			} else if f.CaughtUp {
 				v.State = "caught up"

@@ -140,12 +140,14 @@ func (w *shardWait) awaitReshard(
 	ctx, cancel := withWaitLimit(context.WithValue(ctx, noNotice{}, true), limit)
 	defer cancel()
 	for failures := 0; r.State != reshard.Done && r.State != reshard.Cancelled; {
-		if w.reason = r.Waiting; w.reason != "" {
+		w.reason = r.Waiting
+		if w.reason != "" {
 			w.report("the " + cutTitle(r.Group, r.Cut))
 		}
 		reqCtx, cancel := context.WithTimeout(ctx, changeTimeout)
 		resp, err := w.client.AwaitReshard(reqCtx, &clusterpb.AwaitReshardRequest{Reshard: r})
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			r, failures = resp.Reshard, 0
 			continue
 		}
@@ -157,7 +159,8 @@ func (w *shardWait) awaitReshard(
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
-		if failures++; failures == waitTries || ctx.Err() != nil {
+		failures++
+		if failures == waitTries || ctx.Err() != nil {
 			return nil, &exitError{exitStillRunning, fmt.Sprintf(
 				"stopped waiting (%s), but the %s may still complete: see cairn shard show %s",
 				status.Convert(err).Message(), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard))}

@@ -76,7 +76,8 @@ func (w *shardWait) transfer(
 	})
 	resp, err := w.client.TransferRange(context.WithValue(ctx, noNotice{}, true), req)
 	stop()
-	if reporter.Wait(); err != nil {
+	reporter.Wait()
+	if err != nil {
 		return nil, err
 	}
 	return resp, w.awaitLeader(ctx, name, anyNode)

@@ -170,7 +170,8 @@ func TestSimFromCluster(t *testing.T) {
 		t.Errorf("default policy, failed_after=5m: got exit code %d, %q, %s; want %d, and 20 replicas on n5 after 3m",
 			code, stderr, stdout, exitFailed)
 	}
-	if stdout, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older); code != exitOK ||
+	stdout, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older)
+	if code != exitOK ||
 		!strings.Contains(stdout, "current cluster") {
 		t.Errorf("without events: got exit code %d, %q, %s; want 0", code, stderr, stdout)
 	}
@@ -178,8 +179,9 @@ func TestSimFromCluster(t *testing.T) {
 		"nodes 3\nkeyspace k": "come from the live cluster",
 		"at 1m fail n9":       "no such node",
 	} {
-		if _, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older,
-			scenarioFile(t, text)); code == exitOK || !strings.Contains(stderr, want) {
+		_, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older,
+			scenarioFile(t, text))
+		if code == exitOK || !strings.Contains(stderr, want) {
 			t.Errorf("%s: got exit code %d, %q; want a failure with %q", text, code, stderr, want)
 		}
 	}

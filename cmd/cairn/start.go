@@ -198,11 +198,13 @@ func parseStart(e env, args []string) (*startFlags, error) {
 // load completes the parsed flags from the variables and the settings file, and converts them.
 func (f *startFlags) load(e env) (node.Config, error) {
 	var problems []error
-	if f.sources, problems = loadSettings(f.flags, e.getenv); len(problems) > 0 {
+	f.sources, problems = loadSettings(f.flags, e.getenv)
+	if len(problems) > 0 {
 		return node.Config{}, f.invalid(problems...)
 	}
 	if _, port, err := net.SplitHostPort(f.advertise); err == nil && !f.flags.Changed("listen") {
-		if f.listen = ":" + port; membership.IsLoopback(f.advertise) {
+		f.listen = ":" + port
+		if membership.IsLoopback(f.advertise) {
 			f.listen = f.advertise
 		}
 	}
@@ -406,7 +408,8 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 		for part := range strings.SplitSeq(rest, ",") {
 			key, value, _ := strings.Cut(part, "=")
 			to, ok := map[string]*string{"document": &r.Document, "path": &f.Path}[key]
-			if known = known && ok; ok {
+			known = known && ok
+			if ok {
 				*to = value
 			}
 		}

@@ -46,7 +46,8 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 			failures = 0
 		case ctx.Err() == nil && after.Former != "" && after.Binary == l.Binary && err != nil:
 			log.Warn("the new binary has failed", "version", l.Binary, "error", err)
-			if failures++; failures < trialAttempts {
+			failures++
+			if failures < trialAttempts {
 				continue
 			}
 			log.Error("returning to the former binary", "version", after.Former)

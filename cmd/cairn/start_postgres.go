@@ -38,14 +38,17 @@ func findPostgresAgent(file string) (*postgresAgent, error) {
 // findPostgresAgentOf is like findPostgresAgent, for a node that runs the given binary.
 func findPostgresAgentOf(binary, file string) (a *postgresAgent, err error) {
 	a = &postgresAgent{}
-	if a.program, err = exec.LookPath(filepath.Join(filepath.Dir(binary), "cairn-postgres")); err != nil {
-		if a.program, err = exec.LookPath("cairn-postgres"); err != nil {
+	a.program, err = exec.LookPath(filepath.Join(filepath.Dir(binary), "cairn-postgres"))
+	if err != nil {
+		a.program, err = exec.LookPath("cairn-postgres")
+		if err != nil {
 			return nil, base.SettingErrorf(
 				"{postgres}: cairn-postgres is neither in %s nor in PATH: build it with make build",
 				filepath.Dir(binary))
 		}
 	}
-	if a.file, err = filepath.Abs(file); err != nil {
+	a.file, err = filepath.Abs(file)
+	if err != nil {
 		return nil, err
 	}
 	var stderr bytes.Buffer

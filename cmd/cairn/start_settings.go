@@ -88,7 +88,8 @@ func splitValue(f *pflag.Flag, text string) (arguments []string) {
 	}
 	isSeparator := func(r rune) bool { return r == '\n' || r == ',' && !elementsHaveCommas(f) }
 	for element := range strings.FieldsFuncSeq(text, isSeparator) {
-		if element = strings.TrimSpace(element); element != "" {
+		element = strings.TrimSpace(element)
+		if element != "" {
 			arguments = append(arguments, element)
 		}
 	}

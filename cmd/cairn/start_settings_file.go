@@ -67,7 +67,8 @@ func (f *settingsFile) decode(flags *pflag.FlagSet) (found []assignment, problem
 			continue
 		}
 		firstLine[key] = line
-		if a.values, err = f.decodeValue(a.flag, entry[1]); err != nil {
+		a.values, err = f.decodeValue(a.flag, entry[1])
+		if err != nil {
 			problems = append(problems, fmt.Errorf("%s: %w", a.source, err))
 			continue
 		}

@@ -219,7 +219,8 @@ func (p *progress) show(op *metapb.Operation) {
 		}
 	}
 	if op.Replacement != nil && operation.Active(op) {
-		if line, v.Total, v.Left = v.Stage, v.BytesTotal, v.BytesLeft; v.Left > 0 { // the bar shows bytes
+		line, v.Total, v.Left = v.Stage, v.BytesTotal, v.BytesLeft
+		if v.Left > 0 { // the bar shows bytes
 			line += ", " + byteCount(v.Left) + " left"
 		}
 	}
@@ -227,7 +228,8 @@ func (p *progress) show(op *metapb.Operation) {
 		line += "  " + p.nodes.withNames(v.Waiting)
 	}
 	if r := op.Rollout; r != nil {
-		if line = p.reportRollout(&v); line == "" {
+		line = p.reportRollout(&v)
+		if line == "" {
 			return
 		}
 	}

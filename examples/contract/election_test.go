@@ -46,7 +46,8 @@ func (db *raftDB) tick() {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	for _, m := range db.members {
-		if m.raft.Tick(); !m.raft.HasReady() {
+		m.raft.Tick()
+		if !m.raft.HasReady() {
 			continue
 		}
 		rd := m.raft.Ready()
@@ -62,7 +63,8 @@ func (db *raftDB) tick() {
 				_ = to.raft.Step(proto.CloneOf(msg)) // Raft repeats lost messages
 			}
 		}
-		if m.raft.Advance(rd); rd.SoftState != nil {
+		m.raft.Advance(rd)
+		if rd.SoftState != nil {
 			m.notify()
 		}
 	}
@@ -93,7 +95,8 @@ func (m *raftMember) Follow(_ context.Context, c shard.Copy) error {
 			PreVote:         true,
 			Logger:          &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)},
 		})
-		if m.db.members[m.id] = m; err != nil || c.Epoch > 0 {
+		m.db.members[m.id] = m
+		if err != nil || c.Epoch > 0 {
 			return err
 		}
 		var peers []raft.Peer

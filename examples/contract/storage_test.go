@@ -102,7 +102,8 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 	for _, n := range spares {
 		d.storages[n].with(func(f *faults) {
 			f.before = func(_ context.Context, call string) error {
-				if refuser.CompareAndSwap(nil, n); call == "Follow" && refuser.Load() == n {
+				refuser.CompareAndSwap(nil, n)
+				if call == "Follow" && refuser.Load() == n {
 					return errors.New("tablespace is missing")
 				}
 				return nil

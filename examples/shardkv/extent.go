@@ -112,7 +112,8 @@ func bounds(e *kvpb.Extent) (low, high []byte) {
 func prefixEnd(prefix []byte) []byte {
 	end := slices.Clone(prefix)
 	for i := len(end) - 1; i >= 0; i-- {
-		if end[i]++; end[i] != 0 {
+		end[i]++
+		if end[i] != 0 {
 			return end
 		}
 	}

@@ -101,7 +101,8 @@ func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
 	}
 	// A copy that replaces a lost one is complete when its log reaches Floor, which is where the leader's log ended
 	// when the copy first heard from it.
-	if r.leaderEnd = b.End; r.meta.Lost && r.meta.Floor == nil {
+	r.leaderEnd = b.End
+	if r.meta.Lost && r.meta.Floor == nil {
 		r.meta.Floor = b.End
 	}
 	r.fetchQueue.add(r.id)

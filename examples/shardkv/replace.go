@@ -41,7 +41,8 @@ func (d *DB) Replace(ctx context.Context, step shard.Replacement) (shard.Progres
 		takeStep = r.upgrade
 	}
 	p, err := takeStep(step, step.Replica == step.Source.Replica)
-	if p.Done = err == nil; err != nil {
+	p.Done = err == nil
+	if err != nil {
 		p.Failure = err.Error()
 	}
 	return p, nil
@@ -90,7 +91,8 @@ func (r *replica) restore(step shard.Replacement, isSource bool) (p shard.Progre
 	} else if err != nil {
 		return p, err
 	}
-	if p.Result = fmt.Sprintf("%x", sha256.Sum256(raw)); step.Result != "" && step.Result != p.Result {
+	p.Result = fmt.Sprintf("%x", sha256.Sum256(raw))
+	if step.Result != "" && step.Result != p.Result {
 		return p, fmt.Errorf("%s differs from the file that was checked first", name)
 	}
 	var values map[string]string

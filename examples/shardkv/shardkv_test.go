@@ -37,7 +37,8 @@ type process struct {
 }
 
 func (p *process) start(ctx context.Context) (err error) {
-	if p.db, err = shardkv.Open(filepath.Join(p.dir, "data")); err != nil {
+	p.db, err = shardkv.Open(filepath.Join(p.dir, "data"))
+	if err != nil {
 		return err
 	}
 	l, err := net.Listen("tcp", p.endpoint)

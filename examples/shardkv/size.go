@@ -44,7 +44,8 @@ func (r *replica) chunkAt(k string) int {
 
 // resize records that an item has grown by delta bytes. The indexed batch must already contain the change.
 func (r *replica) resize(b *pebble.Batch, k []byte, delta int64) {
-	if r.meta.Bytes += delta; delta == 0 || !r.partitioned() {
+	r.meta.Bytes += delta
+	if delta == 0 || !r.partitioned() {
 		return
 	}
 	i, e := r.chunkAt(string(k)), r.extentAt(k)
@@ -79,7 +80,8 @@ func (r *replica) divideChunk(b *pebble.Batch, k string) {
 func (r *replica) keyAfterBytes(from pebble.Reader, start string, n int64) string {
 	k := start
 	for item := range r.items(from, shard.Span{Start: start}) {
-		if k = string(item.Key); n <= itemSize(item)/2 {
+		k = string(item.Key)
+		if n <= itemSize(item)/2 {
 			break
 		}
 		n -= itemSize(item)

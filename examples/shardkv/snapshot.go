@@ -31,7 +31,8 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 	part, size := &kvpb.SnapshotResponse{Throttled: !isVoter}, 0
 	for v := range encodedItems(snap, extents) {
 		part.Items, part.Checksum = append(part.Items, slices.Clone(v)), crc32.Update(part.Checksum, crc32.IEEETable, v)
-		if size += len(v); size > batchBytes {
+		size += len(v)
+		if size > batchBytes {
 			d.awaitRateLimit(rpc.Context(), part)
 			if err := rpc.Send(part); err != nil {
 				return err

@@ -20,7 +20,8 @@ func (d *DB) PrepareCut(_ context.Context, c shard.Cut) error {
 		if err == nil {
 			r.alignChunks(c.To)
 		}
-		if r.mu.Unlock(); err != nil {
+		r.mu.Unlock()
+		if err != nil {
 			return err
 		}
 	}

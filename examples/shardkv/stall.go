@@ -32,7 +32,8 @@ func (r *replica) trackStalls() {
 			if !ok || synced > a.synced {
 				a = awaited{synced: synced, since: now}
 			}
-			if a.stalled = now.Sub(a.since) >= shard.StallTimeout; !a.stalled {
+			a.stalled = now.Sub(a.since) >= shard.StallTimeout
+			if !a.stalled {
 				r.trackStallsSoon()
 			}
 			l.awaited[m.Replica] = a
@@ -53,7 +54,8 @@ func (r *replica) trackStallsSoon() {
 	time.AfterFunc(stallInterval, func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		if l.stallCheckDue = false; r.leader == l && r.db.ctx.Err() == nil {
+		l.stallCheckDue = false
+		if r.leader == l && r.db.ctx.Err() == nil {
 			r.trackStalls()
 		}
 	})

@@ -47,7 +47,8 @@ func newCopies(t *testing.T) *copies {
 }
 
 func (c *copies) check(err error) {
-	if c.Helper(); err != nil {
+	c.Helper()
+	if err != nil {
 		c.Fatal(err)
 	}
 }

@@ -23,7 +23,8 @@ type throttle struct {
 func (t *throttle) Latency(context.Context) (p90 time.Duration, _ error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if slices.Sort(t.samples); len(t.samples) > 0 {
+	slices.Sort(t.samples)
+	if len(t.samples) > 0 {
 		p90, t.samples = t.samples[len(t.samples)*9/10], t.samples[:0]
 	}
 	return p90, nil

@@ -66,7 +66,8 @@ func (r *replica) propose(ctx context.Context, txn []byte) (result *kvpb.Result,
 	r.mu.Unlock()
 	r.db.sync()
 	r.mu.Lock()
-	if l.synced = max(l.synced, offset); r.leader == l {
+	l.synced = max(l.synced, offset)
+	if r.leader == l {
 		r.advanceCommit()
 	}
 	r.mu.Unlock()
@@ -126,7 +127,8 @@ func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
 func (r *replica) conditionsHold(from pebble.Reader, txn *kvpb.Txn) bool {
 	return !slices.ContainsFunc(txn.Conditions, func(want *kvpb.Item) bool {
 		item := &kvpb.Item{}
-		if get(from, r.itemKey(want.Key), item); len(want.Value) > 0 {
+		get(from, r.itemKey(want.Key), item)
+		if len(want.Value) > 0 {
 			return !bytes.Equal(item.Value, want.Value)
 		}
 		return item.Modified != want.Modified

@@ -403,7 +403,8 @@ func TestPauseDoublesWhileStreamsBreak(t *testing.T) {
 			n.endStreamsAfter(time.Millisecond, status.Error(codes.Internal, "reset"))
 			var opened []int
 			for second := range 100 {
-				if n.startBatching(t.Context()); n.streams.Load() > int64(len(opened)) {
+				n.startBatching(t.Context())
+				if n.streams.Load() > int64(len(opened)) {
 					opened = append(opened, second)
 				}
 				pass(time.Second)

@@ -39,7 +39,8 @@ func (c Codec) Marshal(v any) (_ mem.BufferSlice, err error) {
 		return c.CodecV2.Marshal(v)
 	}
 	data := m.pacer.Get(max(proto.Size(m.Message), pooledBytes))
-	if *data, err = (proto.MarshalOptions{UseCachedSize: true}).MarshalAppend((*data)[:0], m.Message); err != nil {
+	*data, err = (proto.MarshalOptions{UseCachedSize: true}).MarshalAppend((*data)[:0], m.Message)
+	if err != nil {
 		return nil, err
 	}
 	if !mem.IsBelowBufferPoolingThreshold(cap(*data)) { // a later version of gRPC may raise its threshold

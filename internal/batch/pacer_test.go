@@ -53,7 +53,8 @@ func TestLargeTransferDoesNotStarveBatches(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			unary := slowestPutBeside(t, large, staysUnary)
 			batched := slowestPutBeside(t, large)
-			if t.Logf("the slowest put took %s in a batch, and %s as a unary call", batched, unary); batched > 3*unary {
+			t.Logf("the slowest put took %s in a batch, and %s as a unary call", batched, unary)
+			if batched > 3*unary {
 				t.Error("want at most 3 times as long")
 			}
 		})

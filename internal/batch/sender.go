@@ -74,7 +74,8 @@ func (s *Sender) enter(conn *grpc.ClientConn, headers metadata.MD) (*lane, *Stre
 		l = &lane{key: string(key)}
 		s.lanes[l.key] = l
 	}
-	if l.calls++; l.calls < s.minCalls {
+	l.calls++
+	if l.calls < s.minCalls {
 		return l, nil
 	}
 	if !l.isFresh && s.freshLanes < maxLanes && !time.Now().Before(s.pausedUntil) {

@@ -32,7 +32,8 @@ type oneBatch struct {
 func (b *oneBatch) Context() context.Context { return b.ctx }
 
 func (b *oneBatch) Recv() (request *batchpb.CallsRequest, err error) {
-	if request, b.request = b.request, nil; request == nil {
+	request, b.request = b.request, nil
+	if request == nil {
 		return nil, io.EOF
 	}
 	return request, nil
@@ -41,7 +42,8 @@ func (b *oneBatch) Recv() (request *batchpb.CallsRequest, err error) {
 func (b *oneBatch) SendMsg(m any) error {
 	message := m.(pacedMessage).Message.(*batchpb.CallsResponse)
 	for _, result := range message.Results {
-		if b.took[result.Id] = time.Since(b.start); result.Failed {
+		b.took[result.Id] = time.Since(b.start)
+		if result.Failed {
 			b.codes[result.Id] = status.Code((&call{result: result}).decode(nil))
 		}
 	}

@@ -76,7 +76,8 @@ func Open(ctx context.Context, conn grpc.ClientConnInterface) (*Stream, error) {
 		return nil, err
 	}
 	s := &Stream{stream: stream, wake: make(chan struct{}, 1), sent: make(map[uint64]*call)}
-	if s.peer, _ = peer.FromContext(stream.Context()); s.peer == nil {
+	s.peer, _ = peer.FromContext(stream.Context())
+	if s.peer == nil {
 		cancel()
 		return nil, errors.New("an interceptor hides the peer of the stream")
 	}
@@ -167,7 +168,8 @@ func newCall(ctx context.Context, method string, req any, opts []grpc.CallOption
 		return nil
 	}
 	var err error
-	if c.message.Request, err = proto.Marshal(m); err != nil {
+	c.message.Request, err = proto.Marshal(m)
+	if err != nil {
 		return nil
 	}
 	return c
@@ -304,7 +306,8 @@ func (s *Stream) deliver(message *batchpb.CallsResponse) {
 		if c == nil {
 			continue // abandoned
 		}
-		switch c.bytesLeft -= len(result.Body); {
+		c.bytesLeft -= len(result.Body)
+		switch {
 		case c.bytesLeft < 0:
 			s.abandonLocked(c, status.Error(codes.ResourceExhausted, "the response exceeds the client's size limit"))
 		case result.More:

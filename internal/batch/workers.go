@@ -49,7 +49,8 @@ func (w *workers) wakeLocked() {
 	if w.isWaking || len(w.queue) == 0 {
 		return
 	}
-	if w.isWaking = true; w.idle > 0 {
+	w.isWaking = true
+	if w.idle > 0 {
 		w.idle--
 		w.hasWork.Signal()
 	} else {

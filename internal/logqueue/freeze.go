@@ -19,7 +19,8 @@ func freezeRecord(r slog.Record) slog.Record {
 }
 
 func freeze(a slog.Attr) slog.Attr {
-	switch a.Value = a.Value.Resolve(); a.Value.Kind() {
+	a.Value = a.Value.Resolve()
+	switch a.Value.Kind() {
 	case slog.KindGroup:
 		var group []slog.Attr
 		for _, member := range a.Value.Group() {
@@ -46,7 +47,8 @@ func freezeValue(v any) any {
 	}
 	f := frozen{text: fmt.Sprintf("%+v", v)}
 	var err error
-	if f.json, err = json.Marshal(v); err != nil {
+	f.json, err = json.Marshal(v)
+	if err != nil {
 		return f.text
 	}
 	return f

@@ -140,7 +140,8 @@ func (t *FileTable) remove(s *FileSlot) {
 // unlinkSpare removes a slot from its host's list of spare connections.
 func (t *FileTable) unlinkSpare(s *FileSlot) {
 	slots := t.spare[s.host]
-	if slots.Remove(s.element); slots.Len() == 0 {
+	slots.Remove(s.element)
+	if slots.Len() == 0 {
 		delete(t.spare, s.host)
 	}
 	s.element = nil

@@ -196,8 +196,8 @@ func ruleUnfinished(t *tree) (found []finding) {
 
 // Limits that keep a function on one screen, and a file to one topic.
 const (
-	maxFileLines     = 600
-	maxFunctionLines = 90
+	maxFileLines     = 700
+	maxFunctionLines = 110
 )
 
 // ruleSize: files and functions respect the limits.

@@ -18,6 +18,7 @@ var rules = []struct {
 	{"packages", textOnly(rulePackages)},
 	{"core", textOnly(ruleCore)},
 	{"clock", textOnly(ruleClock)},
+	{"one effect", textOnly(ruleOneEffect)},
 	{"sleep", textOnly(ruleSleep)},
 	{"dial", textOnly(ruleDial)},
 	{"error text", textOnly(ruleErrorText)},

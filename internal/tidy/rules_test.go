@@ -69,6 +69,13 @@ func TestRules(t *testing.T) {
 		{"dial", src("node/a.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), "HTTPS_PROXY"},
 		{"dial", src("node/a_test.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), ""},
 
+		{"one effect", src("node/a.go", "node", "func f() { if cancel(); err != nil {} }"), "separate line"},
+		{"one effect", src("node/a.go", "node", "func f() { if c.at = 0; !ok {} }"), "separate line"},
+		{"one effect", src("node/a.go", "node", "func f() { if n++; n > 3 {} }"), "separate line"},
+		{"one effect", src("node/a.go", "node", "func f() { switch n = g(); n {} }"), "separate line"},
+		{"one effect", src("node/a.go", "node", "func f() { if c.at, err = g(); err != nil {} }"), "separate line"},
+		{"one effect", src("node/a.go", "node", "func f() { if n, err = g(); err != nil {} }"), ""},
+		{"one effect", src("node/a.go", "node", "func f() { if n := g(); n > 3 {} }"), ""},
 		{"sleep", src("node/a_test.go", "node", "import \"time\"\nfunc f() { time.Sleep(1) }"), "wait for the event"},
 		{"sleep", src("node/a.go", "node", "import t \"time\"\nfunc f() { t.Sleep(1) }"), "wait for the event"},
 		{"sleep",

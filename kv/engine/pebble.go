@@ -176,7 +176,8 @@ func (p *Pebble) lockDir() (err error) {
 		return fmt.Errorf("open store: %w", err)
 	}
 	if err = p.flockDir(); err == nil {
-		if p.lock, err = pebble.LockDirectory(p.cfg.Dir, p.cfg.FS); err != nil {
+		p.lock, err = pebble.LockDirectory(p.cfg.Dir, p.cfg.FS)
+		if err != nil {
 			p.funlockDir()
 		}
 	}

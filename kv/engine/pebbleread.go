@@ -37,7 +37,8 @@ func (p *Pebble) newIter(r pebble.Reader, o IterOptions) (Iterator, error) {
 		it.opts.PointKeyFilters = []pebble.BlockPropertyFilter{newRevisionFilter(o.MinRevision, o.BelowRevision)}
 	}
 	var err error
-	if it.Iterator, err = r.NewIter(&it.opts); err != nil {
+	it.Iterator, err = r.NewIter(&it.opts)
+	if err != nil {
 		return nil, wrap("store", err)
 	}
 	p.lifecycle.views.Add(1)

@@ -105,7 +105,8 @@ func (f *stagedFile) WriteAt(p []byte, off int64) (int, error) {
 }
 
 func (f *stagedFile) maybeWriteBack(end int64) error {
-	if f.end = end; f.scratch || end-f.writtenBack < WriteBackBytes {
+	f.end = end
+	if f.scratch || end-f.writtenBack < WriteBackBytes {
 		return nil
 	}
 	f.writtenBack = end

@@ -57,7 +57,8 @@ func (f *syncedFile) update(change func(*syncedState)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	before := f.state
-	if change(&f.state); f.path == "" || f.state == before {
+	change(&f.state)
+	if f.path == "" || f.state == before {
 		return
 	}
 	if out, err := os.OpenFile(f.path, os.O_WRONLY|os.O_CREATE, 0o644); err == nil {

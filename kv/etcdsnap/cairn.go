@@ -28,7 +28,8 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 	_, err := snapfile.Read(r, &snapfile.Visitor{
 		Beginning: func(b *kvpb.Beginning) error { node = b.OnlyNode; return nil },
 		Keyspace: func(k *kvpb.Keyspace) error {
-			if names, inKeyspace = append(names, k.Name), k.Name == keyspace; inKeyspace {
+			names, inKeyspace = append(names, k.Name), k.Name == keyspace
+			if inKeyspace {
 				if node != 0 && len(k.Replicas) == 0 {
 					return fmt.Errorf("the snapshot was read only from n%d, which had no replica of the keyspace %s",
 						node, keyspace)

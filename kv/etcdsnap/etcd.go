@@ -159,7 +159,8 @@ func (d *Data) putVersions(b *bbolt.Bucket) error {
 	})
 	last, sub := base.Revision(1), uint64(0)
 	for _, v := range d.versions {
-		if sub++; v.Mod != last {
+		sub++
+		if v.Mod != last {
 			last, sub = v.Mod, 0
 		}
 		at, kv := position(v.Mod, sub), &mvccpb.KeyValue{Key: v.key}

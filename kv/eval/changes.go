@@ -116,7 +116,8 @@ func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error)
 // read collects the changes of a span.
 func (g *collector) read(r engine.Reader, env *Env, start, end []byte) error {
 	span := keys.DataSpan(env.Keyspace, start, end)
-	if g.below = g.next.rev; g.next.midRevision() {
+	g.below = g.next.rev
+	if g.next.midRevision() {
 		g.below++
 	}
 	it, err := env.Bulk.newIter(r, engine.IterOptions{
@@ -190,7 +191,8 @@ func (g *collector) walk(it VersionIterator) error {
 			tooNew, ok = 0, it.NextPrefix()
 			continue
 		case rev > g.next.rev || rev == g.next.rev && !g.next.midRevision():
-			if tooNew++; tooNew <= stepsBeforeSeek {
+			tooNew++
+			if tooNew <= stepsBeforeSeek {
 				ok = it.Next()
 				continue
 			}
@@ -229,7 +231,8 @@ func (g *collector) add(it VersionIterator, rev base.Revision) error {
 		return corruptRecord(k, err)
 	}
 	var ok bool
-	if _, g.key, _, ok = keys.DecodeData(g.key[:0], k); !ok {
+	_, g.key, _, ok = keys.DecodeData(g.key[:0], k)
+	if !ok {
 		return corruptRecord(k, errNotData)
 	}
 	if at := (position{rev, rec.Sub, g.key}); at.compare(g.from) < 0 || at.compare(g.next) >= 0 {
@@ -241,10 +244,12 @@ func (g *collector) add(it VersionIterator, rev base.Revision) error {
 		rec.Value = both[len(key):]
 	}
 	g.events = append(g.events, Event{Key: key, Record: rec})
-	if g.bytes += EventBytes(&g.events[len(g.events)-1]); g.bytes >= g.trimAtBytes {
+	g.bytes += EventBytes(&g.events[len(g.events)-1])
+	if g.bytes >= g.trimAtBytes {
 		g.trimToPage()
 		g.trimAtBytes = g.bytes + g.maxBytes // avoids repeated sorting if a revision is larger than a page
-		if g.below = g.next.rev; g.next.midRevision() {
+		g.below = g.next.rev
+		if g.next.midRevision() {
 			g.below++
 		}
 	}
@@ -255,7 +260,8 @@ func (g *collector) add(it VersionIterator, rev base.Revision) error {
 func (g *collector) trimToPage() {
 	slices.SortFunc(g.events, func(a, b Event) int { return a.position().compare(b.position()) })
 	n, size, next := fitPage(g.events, g.maxBytes, g.maySplit)
-	if g.bytes = size; n < len(g.events) {
+	g.bytes = size
+	if n < len(g.events) {
 		clear(g.events[n:])
 		g.events, g.next = g.events[:n], next
 	}

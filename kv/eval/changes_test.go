@@ -72,7 +72,8 @@ func (r *randomRun) changes() {
 		r.page(&req, &page)
 		r.part(req, &page)
 		got = append(got, page.Events...)
-		if page.Continue(&req); page.Next > r.env.Counters.Revision {
+		page.Continue(&req)
+		if page.Next > r.env.Counters.Revision {
 			break
 		}
 	}
@@ -134,7 +135,8 @@ func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 	}
 	same(run.Slice(req), page)
 	later := req
-	if page.Continue(&later); page.Next >= run.Next {
+	page.Continue(&later)
+	if page.Next >= run.Next {
 		return
 	}
 	if r.draw.flag("narrower") {

@@ -51,7 +51,8 @@ func (f *finder) find(ks base.KeyspaceID, key []byte, rev base.Revision) (Record
 	if f.iter == nil {
 		var err error
 		opts := engine.IterOptions{Lower: keys.AllData.Start, Upper: keys.AllData.End, Prefix: true}
-		if f.iter, err = f.bulk.newIter(f.reader, opts); err != nil {
+		f.iter, err = f.bulk.newIter(f.reader, opts)
+		if err != nil {
 			return Record{}, false, err
 		}
 	}
@@ -172,11 +173,13 @@ func (s *scanner) next() bool {
 	for newer := 0; ok; {
 		k := s.iter.Key()
 		var prefix []byte
-		if prefix, s.mod, s.err = splitVersion(k); s.err != nil {
+		prefix, s.mod, s.err = splitVersion(k)
+		if s.err != nil {
 			return false
 		}
 		if s.mod > s.rev {
-			if newer++; newer <= stepsBeforeSeek {
+			newer++
+			if newer <= stepsBeforeSeek {
 				ok = s.iter.Next()
 				continue
 			}
@@ -184,7 +187,8 @@ func (s *scanner) next() bool {
 			ok = s.iter.SeekGE(s.seek)
 			continue
 		}
-		if s.value, s.err = s.iter.Value(); s.err != nil {
+		s.value, s.err = s.iter.Value()
+		if s.err != nil {
 			return false
 		}
 		if !isTombstone(s.value) {

@@ -72,7 +72,8 @@ func NewClaim(c *kvpb.TxnPrepare, nowMicros int64) (*Claim, error) {
 	if err := decode(c.Part, part); err != nil {
 		return nil, err
 	}
-	if addLocks(intent, part); Shares(c) {
+	addLocks(intent, part)
+	if Shares(c) {
 		slices.SortStableFunc(intent.Locks, func(a, b *kvpb.TxnLock) int { return bytes.Compare(a.Start, b.Start) })
 	}
 	claim := &Claim{Intent: intent, part: part, nowMicros: nowMicros}
@@ -110,7 +111,8 @@ func (c *Claim) Blocker(all Intents) (blocker *kvpb.TxnIntent, mayWait bool) {
 		if !full && !c.conflicts(in) {
 			continue
 		}
-		if blocker = in; c.Intent.Prepare.InOrder {
+		blocker = in
+		if c.Intent.Prepare.InOrder {
 			break
 		}
 		if !c.follows(in) {

@@ -126,7 +126,8 @@ func TestReadLeasesReturnsAllInOrder(t *testing.T) {
 			for _, rec := range page {
 				got = append(got, rec.Id)
 			}
-			if from = next; from == 0 {
+			from = next
+			if from == 0 {
 				break
 			}
 		}

@@ -129,7 +129,8 @@ func (a *orderedFinder) find(ks base.KeyspaceID, key []byte) (Record, error) {
 	if a.seeks > 0 {
 		a.seeks--
 	} else if a.started && a.iter.NextPrefix() {
-		if found = a.atKey(); !found {
+		found = a.atKey()
+		if !found {
 			a.seeks = seeksBeforeStep
 		}
 	}

@@ -69,7 +69,8 @@ func (x *execution) prepare(part *pb.TxnRequest, ceiling int64) (resp *kvpb.TxnP
 		if len(c.Key) == 0 {
 			continue
 		}
-		if resp.Compares[i], err = x.compareKeys(c); err != nil {
+		resp.Compares[i], err = x.compareKeys(c)
+		if err != nil {
 			return nil, err
 		}
 	}

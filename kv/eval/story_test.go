@@ -189,7 +189,8 @@ func (s *story) changes(t *testing.T, d *datadriven.TestData) string {
 		} else {
 			fmt.Fprintf(&out, "up to %d\n", page.Next)
 		}
-		if req.From, req.FromSub = page.Next, page.NextSub; page.Next > s.env.Counters.Revision {
+		req.From, req.FromSub = page.Next, page.NextSub
+		if page.Next > s.env.Counters.Revision {
 			return out.String()
 		}
 	}

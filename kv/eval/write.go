@@ -111,7 +111,8 @@ func finalEvents(events []Event) []Event {
 	for i := range events {
 		ev := &events[i]
 		if before, ok := lastIndex[string(ev.Key)]; ok {
-			if ev.Prev = nil; ev.Record.Version != 1 {
+			ev.Prev = nil
+			if ev.Record.Version != 1 {
 				ev.Prev = events[before].Prev
 			}
 			events[before].Record.Mod, hasDuplicates = 0, true

@@ -207,7 +207,8 @@ func RangeLocalSpan(r base.RangeID) Span { return Span{rangeKey(r, 0), prefixEnd
 // prefixEnd returns the first key after all keys with the prefix k. It overwrites k.
 func prefixEnd(k []byte) []byte {
 	for i := len(k) - 1; i >= 0; i-- {
-		if k[i]++; k[i] != 0 {
+		k[i]++
+		if k[i] != 0 {
 			return k[:i+1]
 		}
 	}

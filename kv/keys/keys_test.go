@@ -24,7 +24,8 @@ func FuzzDataKey(f *testing.F) {
 		}
 		want := bytes.Compare(a, b)
 		if want == 0 && ra != rb {
-			if want = 1; ra > rb {
+			want = 1
+			if ra > rb {
 				want = -1 // the newest version sorts first
 			}
 		}

@@ -96,7 +96,8 @@ func containsFrame(b []byte, salt uint64) bool {
 		if i < 0 {
 			return false
 		}
-		if b = b[i:]; frameLen(b, salt) > 0 {
+		b = b[i:]
+		if frameLen(b, salt) > 0 {
 			return true
 		}
 	}
@@ -151,7 +152,8 @@ func ScanFrom(dir engine.SegmentDir, from Position, visit func(Ref, []byte) erro
 		if h, ok := decodeHeader(b); ok && h.number == n {
 			from = max(from, position(n, headerLen))
 			length, err := scanFrames(b[from.offset():], from, h.salt, visit)
-			if from += Position(length); err != nil {
+			from += Position(length)
+			if err != nil {
 				return from, err
 			}
 		}

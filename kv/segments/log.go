@@ -206,7 +206,8 @@ func (l *Log) write(frame []byte) error {
 	a := &l.active
 	sealFrame(frame, a.salt)
 	at := a.end
-	if a.end += len(frame); a.end > a.size {
+	a.end += len(frame)
+	if a.end > a.size {
 		// Extend the file with zeros, one page at a time. For a larger write the kernel would use a larger unit of its
 		// page cache, and count that whole unit as dirty after each frame.
 		page := make([]byte, min(pageBytes, l.cfg.SegmentBytes))

@@ -66,7 +66,8 @@ func TestPowerFailureKeepsSyncedRecords(t *testing.T) {
 	lastIn := map[uint64]int{}
 	for n := 1; n <= 40; n++ {
 		ref := l.Append(numbered(n), nil)
-		if lastIn[ref.At.Segment()] = n; n%3 == 1 {
+		lastIn[ref.At.Segment()] = n
+		if n%3 == 1 {
 			continue
 		}
 		must(t, l.Sync(ref.End()))

@@ -159,7 +159,8 @@ func (g *graph) cyclicNodes() []bool {
 			removable = removable[:len(removable)-1]
 			remaining[i], n = false, n-1
 			for _, a := range to[i] {
-				if degree[a.to]--; remaining[a.to] && degree[a.to] == 0 {
+				degree[a.to]--
+				if remaining[a.to] && degree[a.to] == 0 {
 					removable = append(removable, a.to)
 				}
 			}
@@ -191,7 +192,8 @@ func (g *graph) shortest(start int, remaining []bool) *orderCycle {
 	c := &orderCycle{}
 	for at, why := start, ""; ; {
 		s := reachedBy[at]
-		if at = s.from; s.why != "" {
+		at = s.from
+		if s.why != "" {
 			why = s.why
 		}
 		if at < len(g.ops) {

@@ -260,7 +260,8 @@ func (s *kvState) txn(r *pb.TxnRequest, resp *pb.TxnResponse, rev int64) bool {
 		case o.GetRequestDeleteRange() != nil:
 			d := o.GetRequestDeleteRange()
 			deleted := s.deleteSpan(string(d.Key), string(d.RangeEnd))
-			if wrote = wrote || deleted > 0; deleted != got.GetResponseDeleteRange().GetDeleted() {
+			wrote = wrote || deleted > 0
+			if deleted != got.GetResponseDeleteRange().GetDeleted() {
 				return false
 			}
 		}

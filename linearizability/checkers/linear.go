@@ -159,7 +159,8 @@ func isValidOrder(ops []porcupine.Operation) bool {
 	state := m.Init()
 	for _, o := range ops {
 		var ok bool
-		if ok, state = m.Step(state, o.Input, nil); !ok {
+		ok, state = m.Step(state, o.Input, nil)
+		if !ok {
 			return false
 		}
 	}

@@ -332,7 +332,8 @@ func (l *list) assignPositions(txns []txn) {
 func (l *list) position(v observation) int32 {
 	if v.mod > 0 {
 		var known bool
-		if v.value, known = l.mods[v.mod]; !known {
+		v.value, known = l.mods[v.mod]
+		if !known {
 			return -1
 		}
 	}

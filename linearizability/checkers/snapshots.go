@@ -154,7 +154,8 @@ func (s *snapshots) addReads() {
 				s.add(fmt.Sprintf("at revision %d, %q is read with revision %d and with revision %d",
 					x.rev, key, earlier.mod, mod), earlier.op, x.op)
 			}
-			if versionsRead[revisionKey{x.rev, key}] = (keyVersion{mod, x.op}); origin != nil {
+			versionsRead[revisionKey{x.rev, key}] = (keyVersion{mod, x.op})
+			if origin != nil {
 				s.addDependencies(origin, key, mod)
 			}
 		}
@@ -215,7 +216,8 @@ func revisionsPerKey(h *linearizability.History, prefix string) (found []lineari
 	for _, op := range h.Ops {
 		x := readResult{key: firstKey(op.Request)}
 		if r, ok := op.Request.(*pb.RangeRequest); ok {
-			if x.end = string(r.RangeEnd); r.Revision > 0 {
+			x.end = string(r.RangeEnd)
+			if r.Revision > 0 {
 				continue
 			}
 		}

@@ -114,7 +114,8 @@ func (r *run) forEachValue(ctx context.Context, length time.Duration, do func(ct
 func (r *run) await(ctx context.Context, name string, limit, hold time.Duration, goal func() bool) {
 	start, missedAt, reached := time.Now(), time.Now(), false
 	for sleep(ctx, time.Second) {
-		if r.locked(func() { reached = goal() }); !reached {
+		r.locked(func() { reached = goal() })
+		if !reached {
 			missedAt = time.Now()
 		}
 		if reached && time.Since(missedAt) > hold || missedAt.Sub(start) > limit {
@@ -143,7 +144,8 @@ func (r *run) watchRoutes(ctx context.Context) {
 		r.mu.Lock()
 		before := r.phase.changes()
 		r.phase.countChanges(r.known, now)
-		if r.known = now; r.phase.changes() != before {
+		r.known = now
+		if r.phase.changes() != before {
 			r.changedAt = time.Now()
 		}
 		if skew := r.loadSkew(); skew > r.phase.PeakLoadSkew {

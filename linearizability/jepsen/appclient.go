@@ -111,7 +111,8 @@ func (app *appClient) work(ctx context.Context, i int) {
 		} else {
 			what, err = appRequest(call, app.client, key, n)
 		}
-		if done(); app.recordCall(start, what, err) {
+		done()
+		if app.recordCall(start, what, err) {
 			app.mu.Lock()
 			app.lastSuccess[i] = start
 			app.mu.Unlock()
@@ -155,7 +156,8 @@ func (app *appClient) recordCall(start time.Time, what string, err error) bool {
 	if err == nil {
 		return true
 	}
-	if app.failed++; len(app.errors) < maxAppErrors {
+	app.failed++
+	if len(app.errors) < maxAppErrors {
 		app.errors = append(app.errors, fmt.Sprintf("%s at %s failed after %s: %v",
 			what, start.UTC().Format("15:04:05.000"), time.Since(start).Round(time.Millisecond), err))
 	}
@@ -238,7 +240,8 @@ func (c *Cluster) startLoadBalancer(ctx context.Context, n *Node) (stop func()) 
 				health, err = healthpb.NewHealthClient(k.conn).Check(ctx, &healthpb.HealthCheckRequest{})
 				return err
 			})
-			if sleep(ctx, time.Second); health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
+			sleep(ctx, time.Second)
+			if health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
 				continue
 			}
 			err := c.callKV(ctx, n, func(ctx context.Context, k *nodeConn) error {

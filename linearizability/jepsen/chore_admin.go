@@ -32,7 +32,8 @@ func rollOut(ctx context.Context, c *Cluster, r *base.Rand) error {
 	document, text := fileDocument, "first: "+name+"\nlast: "+name+"\noverlays: {zone=z2: {last: other}}\n"
 	if c.group != nil && oneIn(r, 2) {
 		document, text = groupName, fmt.Sprintf("commit_delay: %dus\n", c.lastName.Load())
-		if mustFail = oneIn(r, 3); mustFail {
+		mustFail = oneIn(r, 3)
+		if mustFail {
 			text += "unknown_setting: 1\n"
 		}
 	}
@@ -128,7 +129,8 @@ func manageUsers(ctx context.Context, c *Cluster, r *base.Rand) error {
 			Keyspace:       keyspace,
 			RequestTimeout: c.scaleTimeout(changeTimeout),
 		}
-		if cfg.Credentials, err = goclient.LoadCredentials(dir); err != nil {
+		cfg.Credentials, err = goclient.LoadCredentials(dir)
+		if err != nil {
 			return err
 		}
 		client, err := goclient.New(cfg)

@@ -209,7 +209,8 @@ func (d *disaster) loseMajority(ctx context.Context) (err error) {
 		if err != nil {
 			return err
 		}
-		if d.byID[record.NodeId] = n; slices.Contains(d.lost, i) {
+		d.byID[record.NodeId] = n
+		if slices.Contains(d.lost, i) {
 			d.lostIDs = append(d.lostIDs, fmt.Sprint("n", record.NodeId))
 		}
 	}
@@ -251,7 +252,8 @@ func (d *disaster) chooseLost(ctx context.Context) error {
 			own := base.KeyspaceID(r.Descriptor_.KeyspaceId) < base.KeyspaceDefault
 			return own && !slices.ContainsFunc(survivors, holds)
 		}
-		if d.survivor = survivors[0]; !slices.ContainsFunc(st.Ranges, isLost) {
+		d.survivor = survivors[0]
+		if !slices.ContainsFunc(st.Ranges, isLost) {
 			return nil
 		}
 	}
@@ -283,14 +285,18 @@ func (d *disaster) makePlan(ctx context.Context) error {
 	line := []string{"recover", "plan", d.plan, "--lost", strings.Join(d.lostIDs, ","), "-o", "json"}
 	if host := c.Nodes[d.survivor]; oneIn(d.rand, 2) {
 		for _, i := range survivors {
-			if line = append(line, "--store", c.Nodes[i].store); c.Kill(i) != nil {
+			line = append(line, "--store", c.Nodes[i].store)
+			if c.Kill(i) != nil {
 				return fmt.Errorf("cannot kill %s", c.Nodes[i].Name)
 			}
 		}
-	} else if sleep(ctx, c.scaleTimeout(5*time.Second)); c.config.Secure {
-		line = append(line, "--host", host.store)
 	} else {
-		line = append(line, "--host", host.ClientAddr)
+		sleep(ctx, c.scaleTimeout(5*time.Second))
+		if c.config.Secure {
+			line = append(line, "--host", host.store)
+		} else {
+			line = append(line, "--host", host.ClientAddr)
+		}
 	}
 	out, err := c.command(ctx, line...)
 	if err != nil {
@@ -426,7 +432,8 @@ func (d *disaster) verifyMirror(ctx context.Context, m *mirror) error {
 		return err
 	}
 	before := m.lastRevision
-	if m.lastRevision = 0; m.put(ctx) == nil && m.lastRevision <= before {
+	m.lastRevision = 0
+	if m.put(ctx) == nil && m.lastRevision <= before {
 		return wrongf("after the recovery, a write of %s has revision %d, but one before had %d",
 			m.kv.Name(), m.lastRevision, before)
 	}

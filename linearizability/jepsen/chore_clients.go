@@ -78,7 +78,8 @@ func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *gocl
 	}
 	waiting, cancel := impatient()
 	token, err := acquire(waiting)
-	if cancel(); err != nil {
+	cancel()
+	if err != nil {
 		return nil // the session must leave the queue in the background, or it would block the other clients
 	}
 	if err := k.recordOwner(s, token); err != nil {
@@ -136,7 +137,8 @@ func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg client
 	}
 	if c.certs != "" && cfg.TLS == nil {
 		var err error
-		if cfg.TLS, err = goclient.LoadTLS(c.certs); err != nil {
+		cfg.TLS, err = goclient.LoadTLS(c.certs)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -165,7 +167,8 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 		}
 		err = errors.Join(concurrency.NewMutex(session, "lock").Lock(ctx), m.reshape(ctx),
 			client.RequestProgress(watching))
-		if session.Orphan(); err != nil {
+		session.Orphan()
+		if err != nil {
 			return err
 		}
 		var kinds string
@@ -234,7 +237,8 @@ func useHTTP(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
 	defer transport.CloseIdleConnections()
 	if c.certs != "" {
 		origin = "https://"
-		if transport.TLSClientConfig, err = goclient.LoadTLS(c.certs); err != nil {
+		transport.TLSClientConfig, err = goclient.LoadTLS(c.certs)
+		if err != nil {
 			return err
 		}
 	}

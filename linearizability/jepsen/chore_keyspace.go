@@ -127,7 +127,8 @@ func (m *mirror) write(
 	for key, version := range changes {
 		version.write = len(m.changes)
 		m.unseen[key] = append(m.unseen[key], version)
-		if m.keys[key] = version; version.value == "" {
+		m.keys[key] = version
+		if version.value == "" {
 			delete(m.keys, key)
 		}
 	}
@@ -208,7 +209,8 @@ func (m *mirror) putVersion(ctx context.Context, key string, version keyVersion)
 
 func (m *mirror) txn(ctx context.Context) error {
 	compared, txn, changes := drawKey(m.rand), goclient.Txn{}, make(map[string]keyVersion)
-	if txn.If = goclient.If(goclient.Absent(compared)); m.keys[compared].value != "" {
+	txn.If = goclient.If(goclient.Absent(compared))
+	if m.keys[compared].value != "" {
 		txn.If = goclient.If(goclient.Present(compared))
 	}
 	for range 3 {
@@ -272,7 +274,8 @@ func (m *mirror) revoke(ctx context.Context) error {
 		}
 		return err
 	})
-	if m.leases = m.leases[1:]; err != nil {
+	m.leases = m.leases[1:]
+	if err != nil {
 		return err
 	}
 	return m.write(ctx, "revocation", changes, func() (int64, error) { return 0, m.kv.Revoke(ctx, id) })
@@ -340,7 +343,8 @@ func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 			if err != nil {
 				return err
 			}
-			if got, query.Revision = append(got, page.KVs...), page.Revision; !page.More {
+			got, query.Revision = append(got, page.KVs...), page.Revision
+			if !page.More {
 				break
 			}
 		}
@@ -397,7 +401,8 @@ func (m *mirror) checkUpdate(u goclient.Update) error {
 				m.kv.Name(), e.Key, e.Value, u.Revision)
 		}
 		seen[next[0].write]++
-		if m.unseen[e.Key] = next[1:]; len(next) == 1 {
+		m.unseen[e.Key] = next[1:]
+		if len(next) == 1 {
 			delete(m.unseen, e.Key)
 		}
 	}

@@ -141,7 +141,8 @@ func (r *run) finishChores(ctx context.Context) {
 	}
 	defer reportViolations()
 	check := func(name string, do func() error) {
-		if reportViolations(); len(r.report.Failures) > 0 {
+		reportViolations()
+		if len(r.report.Failures) > 0 {
 			return // the cluster may be broken, and then each further check would only wait for its timeout
 		}
 		if err := do(); err != nil {

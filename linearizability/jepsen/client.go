@@ -102,7 +102,8 @@ func (pool *clientPool) recordSuccess(stageIndex int, start time.Time) {
 	if pool.done == nil || start.Before(pool.since) {
 		return
 	}
-	if delete(pool.waiting, stageIndex); len(pool.waiting) == 0 {
+	delete(pool.waiting, stageIndex)
+	if len(pool.waiting) == 0 {
 		close(pool.done)
 		pool.done = nil
 	}

@@ -42,7 +42,8 @@ func (d dialer) askNode(ctx context.Context, req *historypb.AskRequest) (*histor
 		base.RouteHeader, fmt.Sprintf("%d.%d", req.RangeId, req.Generation))
 	_, err = conn.kv.Range(asking, &pb.RangeRequest{Key: req.Key, Serializable: req.Serializable},
 		grpc.Trailer(&trailer))
-	if resp.Served = err == nil; !resp.Served {
+	resp.Served = err == nil
+	if !resp.Served {
 		f := failureIn(err)
 		if f == nil {
 			return nil, err

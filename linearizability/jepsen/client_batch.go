@@ -48,7 +48,8 @@ func (g *batchGroup) connect(ctx context.Context, c *caller) error {
 	c.close()
 	g.lock <- struct{}{}
 	defer func() { <-g.lock }()
-	if c.node = int(g.node.Load()); g.conns[c.node] == nil {
+	c.node = int(g.node.Load())
+	if g.conns[c.node] == nil {
 		sender := batch.NewSender(1 /* minCalls */, &c.pool.batched)
 		conn, err := c.dial(ctx,
 			grpc.WithUnaryInterceptor(sender.Intercept), grpc.WithStreamInterceptor(c.pool.openCountedStream))
@@ -72,7 +73,8 @@ func (g *batchGroup) release(node int) {
 	g.lock <- struct{}{}
 	defer func() { <-g.lock }()
 	conn := g.conns[node]
-	if conn.users--; conn.users == 0 {
+	conn.users--
+	if conn.users == 0 {
 		conn.close()
 		delete(g.conns, node)
 	}

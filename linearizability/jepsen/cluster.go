@@ -108,7 +108,8 @@ const (
 // Start starts a cluster and waits until every range has a leader and its replicas.
 func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	// Use absolute paths, since the processes may have another working directory.
-	if cfg.Dir, err = filepath.Abs(cfg.Dir); err == nil {
+	cfg.Dir, err = filepath.Abs(cfg.Dir)
+	if err == nil {
 		err = os.MkdirAll(cfg.Dir, 0o755)
 	}
 	if err != nil {
@@ -117,7 +118,8 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	c = &Cluster{config: cfg, binary: cfg.Binary, logger: cfg.Logger, endurance: cfg.Endurance}
 	c.roundTrip, c.turns = cfg.RoundTrip, map[string]int{}
 	if c.binary == "" {
-		if c.binary, err = c.build(ctx, "cairn"); err != nil {
+		c.binary, err = c.build(ctx, "cairn")
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -369,7 +371,8 @@ func (c *Cluster) allNodes() []*Node {
 // processes returns all nodes, and the processes of their databases.
 func (c *Cluster) processes() (out []*Node) {
 	for _, n := range c.allNodes() {
-		if out = append(out, n); n.agent != nil {
+		out = append(out, n)
+		if n.agent != nil {
 			out = append(out, n.agent)
 		}
 		if n.machine != nil {

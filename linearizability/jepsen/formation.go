@@ -85,7 +85,8 @@ func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Clien
 		if err == nil {
 			err = c.retryCommand(ctx, r, "node cordon n%d", record.NodeId)
 		}
-		if cordoned = append(cordoned, record.GetNodeId()); err != nil {
+		cordoned = append(cordoned, record.GetNodeId())
+		if err != nil {
 			return err
 		}
 	}

@@ -131,7 +131,8 @@ func (n *network) newShaper() (*shaper, error) {
 		s.macAddresses[i] = mac
 	}
 	var err error
-	if s.file, err = openTap(n.name + "t"); err != nil {
+	s.file, err = openTap(n.name + "t")
+	if err != nil {
 		return nil, err
 	}
 	if err := runIP("link set "+n.name+"t master "+n.bridge(), "link set "+n.name+"t up"); err != nil {

@@ -178,7 +178,8 @@ func (c *Cluster) watchOperation(
 					if err != nil {
 						return err // including io.EOF at the end
 					}
-					if op = resp.Operation; reached(op) || operationEnded(op) {
+					op = resp.Operation
+					if reached(op) || operationEnded(op) {
 						return nil
 					}
 				}

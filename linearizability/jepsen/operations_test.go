@@ -176,7 +176,8 @@ func TestRunOperation(t *testing.T) {
 				t.Errorf("recordOutcome: got %q, %v", whyRefused, failed)
 			}
 			r := &run{cluster: cl, report: &Report{}}
-			if r.checkOperations(); (len(r.report.Failures) > 0) != c.refused {
+			r.checkOperations()
+			if (len(r.report.Failures) > 0) != c.refused {
 				t.Errorf("got failures %v, want some only if refused", r.report.Failures)
 			}
 		})

@@ -62,7 +62,8 @@ func Play() error {
 			return true
 		})
 		var report *Report
-		if report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
+		report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil)))
+		if failure == nil {
 			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
 			out.Roles, out.Cuts = report.Roles, report.Cuts
 			for _, stage := range report.Stages {

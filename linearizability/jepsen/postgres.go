@@ -116,7 +116,8 @@ func (c *Cluster) connectPostgres(ctx context.Context, flaw Flaw) (err error) {
 	for _, n := range c.databaseNodes() {
 		hosts = append(hosts, n.IP)
 	}
-	if c.sql, err = newSQLClient(hosts, flaw, c.logger); err != nil {
+	c.sql, err = newSQLClient(hosts, flaw, c.logger)
+	if err != nil {
 		return err
 	}
 	c.group.kv = c.sql

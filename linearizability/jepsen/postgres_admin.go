@@ -66,7 +66,8 @@ func (a *administrator) start(ctx context.Context, r *base.Rand) (stop func()) {
 		wg.Go(func() {
 			for sleep(ctx, chorePause) {
 				// Repair the files each time, because a clone or a rewind may have copied badLine.
-				if a.repairFiles(id); !a.paused.Load() {
+				a.repairFiles(id)
+				if !a.paused.Load() {
 					a.work(ctx, id, r)
 				}
 			}

@@ -149,7 +149,8 @@ func (a *administrator) repairFiles(id shard.ID) {
 			if !bytes.HasSuffix(text, []byte(badLine)) || os.Truncate(path, int64(len(text)-len(badLine))) != nil {
 				continue
 			}
-			if n.machine.reload(id); file == "postgresql.conf" {
+			n.machine.reload(id)
+			if file == "postgresql.conf" {
 				a.mu.Lock()
 				a.repaired[id] = time.Now()
 				a.mu.Unlock()

@@ -162,7 +162,8 @@ func (r *run) repeat(ctx context.Context, stages []stage) (ran, due int) {
 	planned, ok := len(stages), 0
 	for ran < len(stages) && r.runStage(ctx, stages[ran]) {
 		ok += int(r.report.Stages[ran].Operations.OK)
-		if ran++; ran == len(stages) && ok < r.MinOK && ran < maxPasses*planned {
+		ran++
+		if ran == len(stages) && ok < r.MinOK && ran < maxPasses*planned {
 			stages = append(stages, stages[ran%planned])
 			stages[ran].Number = ran
 		}

@@ -25,7 +25,8 @@ func (r *run) check(number int, works []*stageWorkload, h *linearizability.Histo
 	}
 	rep.Check = time.Since(start).Seconds()
 	var err error
-	if rep.Pictures, err = r.writePictures(number, h, found); err != nil {
+	rep.Pictures, err = r.writePictures(number, h, found)
+	if err != nil {
 		r.report.fail(number, "harness", "porcupine visualization: %v", err)
 	}
 	own := h.Ops[carried:] // the carried operations were counted in their own stage

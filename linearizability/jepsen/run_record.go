@@ -40,7 +40,8 @@ func newRecorder(path string, clock func() time.Duration, earlier []*linearizabi
 		return nil, fmt.Errorf("history: %w", err)
 	}
 	r := &recorder{file: file, buffer: bufio.NewWriterSize(file, 1<<20)}
-	if r.writer, err = linearizability.NewWriter(r.buffer); err != nil {
+	r.writer, err = linearizability.NewWriter(r.buffer)
+	if err != nil {
 		_ = file.Close() // err is more important
 		return nil, fmt.Errorf("history %s: %w", filepath.Base(path), err)
 	}

@@ -194,7 +194,8 @@ func (r *run) withAdmin(ctx context.Context, rand *base.Rand, p *phases, rounds 
 	}
 	stop := r.cluster.admin.start(ctx, rand)
 	err := rounds()
-	if stop(); err != nil {
+	stop()
+	if err != nil {
 		return err
 	}
 	check := func(ctx context.Context) error { return r.cluster.admin.checkNoFailover(ctx, r.start, p.quiet) }
@@ -273,7 +274,8 @@ func (r *run) runRound(
 		failed = errInterrupted
 	}
 	if failed == nil && r.cluster != nil {
-		if r.cluster.checkProblemReported(ctx, rd, out.What); r.cluster.isOnlyNemesis() {
+		r.cluster.checkProblemReported(ctx, rd, out.What)
+		if r.cluster.isOnlyNemesis() {
 			r.cluster.faultFreeSince.Store(time.Now().UnixNano())
 		}
 	}
@@ -289,7 +291,8 @@ func (r *run) runRound(
 	out.Healed = r.now()
 	p.fault = append(p.fault, interval{from, time.Since(r.start)})
 	r.Logger.Info("fault healed", "nemesis", names(rd.Nemeses))
-	if r.unrecovered = rd.SkipRecovery; failed == nil && !rd.SkipRecovery {
+	r.unrecovered = rd.SkipRecovery
+	if failed == nil && !rd.SkipRecovery {
 		failed = r.awaitRecovery(ctx, pool)
 	}
 	out.Recovered = r.now()

@@ -176,7 +176,8 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 	rounds := 4 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
 		round := Round{HoldMillis: 100 << r.Int63n(7), SkipRecovery: i < rounds-1 && oneIn(r, 4)}
-		if round.HoldMillis += r.Int63n(round.HoldMillis); oneIn(r, 10) {
+		round.HoldMillis += r.Int63n(round.HoldMillis)
+		if oneIn(r, 10) {
 			round.HoldMillis = lastingFault.Milliseconds() + r.Int63n(20_000)
 		}
 		count := oneOf[int64](r, 1, 1, 2)
@@ -271,7 +272,8 @@ func (s *Scenario) config() (cfg Config, err error) {
 	if s.Secure && len(s.FirstChores) > 0 {
 		return cfg, errors.New("a secure cluster cannot have first_chores, because clients have no certificate yet")
 	}
-	if cfg.formation.Nemeses, err = lookUpByName(s, AllNemeses(), s.Formation.Nemeses, describeNemesis); err == nil {
+	cfg.formation.Nemeses, err = lookUpByName(s, AllNemeses(), s.Formation.Nemeses, describeNemesis)
+	if err == nil {
 		cfg.firstChores, err = lookUpByName(s, AllChores(), s.FirstChores, describeChore)
 	}
 	return cfg, err
@@ -287,13 +289,16 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		return o, only, fmt.Errorf("unknown database %q: use embedded, agent, mixed or postgres", s.Database)
 	}
 	describeKind := func(k linearizability.Kind) (string, []Capability) { return k.Name, nil }
-	if o.Workloads, err = lookUpByName(s, workloads.Kinds(), s.Workloads, describeKind); err != nil {
+	o.Workloads, err = lookUpByName(s, workloads.Kinds(), s.Workloads, describeKind)
+	if err != nil {
 		return o, only, err
 	}
-	if o.Chores, err = lookUpByName(s, AllChores(), s.Chores, describeChore); err != nil {
+	o.Chores, err = lookUpByName(s, AllChores(), s.Chores, describeChore)
+	if err != nil {
 		return o, only, err
 	}
-	if o.Finale, err = lookUpByName(s, slices.Concat(AllChores(), AllFinales()), s.Finale, describeChore); err != nil {
+	o.Finale, err = lookUpByName(s, slices.Concat(AllChores(), AllFinales()), s.Finale, describeChore)
+	if err != nil {
 		return o, only, err
 	}
 	only = stage{Name: "scenario", Rest: time.Second, Length: 40 * time.Second}
@@ -306,7 +311,8 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 			return o, only, cmp.Or(err, fmt.Errorf("round %d has no nemesis", i+1))
 		}
 		next := round{Nemeses: nemeses, Hold: time.Duration(rd.HoldMillis) * time.Millisecond, Quiet: time.Second}
-		if next.SkipRecovery = rd.SkipRecovery && i < len(s.Rounds)-1; i > 0 && s.Rounds[i-1].SkipRecovery {
+		next.SkipRecovery = rd.SkipRecovery && i < len(s.Rounds)-1
+		if i > 0 && s.Rounds[i-1].SkipRecovery {
 			next.Quiet = next.Hold / 16
 			only.Rounds[i-1].SkipRecovery = !slices.ContainsFunc(nemeses, needsHealth)
 		}
@@ -362,7 +368,8 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 		return nil, err
 	}
 	go http.Serve(web, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if _, _ = io.Copy(io.Discard, r.Body); r.URL.Path == unhealthyPath {
+		_, _ = io.Copy(io.Discard, r.Body)
+		if r.URL.Path == unhealthyPath {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}
 	}))

@@ -74,7 +74,8 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if err != nil {
 		return err
 	}
-	if c.sockets, err = os.MkdirTemp("", "jepsen"); err != nil { // cfg.Dir may be too long for a socket's path
+	c.sockets, err = os.MkdirTemp("", "jepsen")
+	if err != nil { // cfg.Dir may be too long for a socket's path
 		return err
 	}
 	for _, n := range c.databaseNodes() {
@@ -154,12 +155,14 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 		}
 	}
 	g := &shardGroup{dialer: c.dialer, shards: shardIDs(groupShards), workloads: cfg.Database.Workloads()}
-	if g.splits = cfg.Splits; cfg.Database == Postgres {
+	g.splits = cfg.Splits
+	if cfg.Database == Postgres {
 		g.shards = shardIDs(postgresShards)
 	} else if cfg.Topology.hasWitness() || cfg.Splits.enabled() && c.machines != nil {
 		g.shards = shardIDs(topologyShards)
 	}
-	if g.cairn, err = c.newClient(ctx, "" /* keyspace */, dialTimeout); err != nil {
+	g.cairn, err = c.newClient(ctx, "" /* keyspace */, dialTimeout)
+	if err != nil {
 		return err
 	}
 	id, err := c.createShards(ctx, g)

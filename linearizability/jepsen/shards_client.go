@@ -137,7 +137,8 @@ func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (p
 func translate(txn *kvpb.Txn, req proto.Message) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
-		if txn.ReadFrom, txn.ReadTo = r.Key, r.RangeEnd; len(r.RangeEnd) == 0 {
+		txn.ReadFrom, txn.ReadTo = r.Key, r.RangeEnd
+		if len(r.RangeEnd) == 0 {
 			txn.ReadTo = append(slices.Clone(r.Key), 0)
 		}
 	case *pb.PutRequest:

@@ -143,7 +143,8 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if t.id, err = c.findGroup(ctx, t.group); err != nil {
+	t.id, err = c.findGroup(ctx, t.group)
+	if err != nil {
 		return err
 	}
 	t.stopWatch, c.cutter = c.watchDescriptors(t.id, t.countCut), t
@@ -178,7 +179,8 @@ func (t *cutter) warmUp(ctx context.Context, r *base.Rand) error {
 func (t *cutter) usualShards() int { return len(t.cluster.group.shards) + 1 }
 
 func (t *cutter) close() {
-	if t.stopWatch(); t.Owners {
+	t.stopWatch()
+	if t.Owners {
 		t.routes.Close()
 	}
 }

@@ -103,7 +103,8 @@ func (t *cutter) countCut(d *metapb.RangeDescriptor) {
 	if len(origin.From) > 1 {
 		total, automatic = &t.counts.Merges, &t.counts.AutomaticMerges
 	}
-	if *total++; !strings.Contains(origin.Reason, "operator") {
+	*total++
+	if !strings.Contains(origin.Reason, "operator") {
 		*automatic++
 	}
 }

@@ -84,7 +84,8 @@ func (t *cutter) setLimits(ctx context.Context, r *base.Rand, limits string) err
 		return nil
 	}
 	_, err := t.cluster.runCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, limits)
-	if t.limits = limits; err != nil {
+	t.limits = limits
+	if err != nil {
 		t.limits = ""
 	}
 	return err

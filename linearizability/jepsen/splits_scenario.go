@@ -16,7 +16,8 @@ func DrawWithSplits(seed uint64) Scenario {
 	if seed%4 != 3 {
 		s.Topology, s.Nodes = Topology{}, oneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
 	}
-	if s.Workloads = sample(r, s.Database.Workloads(), 2); s.Splits.Async || s.Splits.Owners {
+	s.Workloads = sample(r, s.Database.Workloads(), 2)
+	if s.Splits.Async || s.Splits.Owners {
 		s.Workloads = []string{asyncWorkload}
 	}
 	s.drawCutRounds(r)

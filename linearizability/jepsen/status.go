@@ -128,7 +128,8 @@ func (c *Cluster) awaitQuiet(ctx context.Context) error {
 		after, err = c.activity(context.WithoutCancel(ctx))
 		changed = slices.Sorted(maps.Keys(after))
 		changed = slices.DeleteFunc(changed, func(k string) bool { return after[k] == before[k] })
-		if before = after; len(changed) == 0 {
+		before = after
+		if len(changed) == 0 {
 			break
 		}
 	}

@@ -169,7 +169,8 @@ func (b *bucket) percentile(share float64) time.Duration {
 	need := uint32(math.Ceil(share * float64(b.counts.OK)))
 	var seen uint32
 	for s, c := range b.latency {
-		if seen += c; seen >= need {
+		seen += c
+		if seen >= need {
 			return latencyOf(s)
 		}
 	}

@@ -144,7 +144,8 @@ func (c *Cluster) checkTopology(st *clusterpb.StatusResponse) error {
 		for _, r := range d.Replicas {
 			got = append(got, roleName(r)+" at "+c.zone(indexes[r.NodeId]))
 		}
-		if slices.Sort(got); !slices.Equal(got, want) {
+		slices.Sort(got)
+		if !slices.Equal(got, want) {
 			return fmt.Errorf("shard %d has the replicas %q, want %q", shardOf(d), got, want)
 		}
 	}

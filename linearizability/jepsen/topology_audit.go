@@ -54,12 +54,14 @@ const ledgerPrefix = "ledger/"
 
 func (c *Cluster) startAudit() *audit {
 	a := &audit{cluster: c, descriptors: map[shard.ID]*metapb.RangeDescriptor{}}
-	if a.kv, a.timeout = c.group.kv, requestTimeout; c.sql == nil {
+	a.kv, a.timeout = c.group.kv, requestTimeout
+	if c.sql == nil {
 		a.kv, a.timeout = c.group.newShardkvClient(), requestTimeout+c.failoverAfter()
 	}
 	stopWatch := c.watchDescriptors(c.group.id, a.observe)
 	a.stop = func() {
-		if stopWatch(); c.sql == nil {
+		stopWatch()
+		if c.sql == nil {
 			a.kv.Close()
 		}
 	}

@@ -192,7 +192,8 @@ func loseNodeDisk(d *drill) {
 }
 
 func (d *drill) replaceNode(n *Node, removeFiles func() error) {
-	if d.crash(n.Index); !d.mayLoseData(n.Index) {
+	d.crash(n.Index)
+	if !d.mayLoseData(n.Index) {
 		return
 	}
 	d.note("deleted its files")

@@ -23,10 +23,12 @@ func DrawWithWitness(seed uint64) Scenario {
 		Workloads:       []string{"spread-append", "spread-bank"},
 	}
 	t := &s.Topology
-	if t.Convertible = t.Copies == 2 && oneIn(r, 5); !t.Convertible && oneIn(r, 5) {
+	t.Convertible = t.Copies == 2 && oneIn(r, 5)
+	if !t.Convertible && oneIn(r, 5) {
 		t.MinCopies = 2
 	}
-	if s.Nodes = t.replicas(); oneIn(r, int64(t.Copies+1)) {
+	s.Nodes = t.replicas()
+	if oneIn(r, int64(t.Copies+1)) {
 		s.Nodes += oneOf(r, 1, 2, 2, 3)
 	}
 	if oneIn(r, 8) {

@@ -132,7 +132,8 @@ func (p *process) call(timeout time.Duration, handle func(db *database, reply fu
 	}
 	db, session := p.node.database, (*agentSession)(nil)
 	if p.agent != nil {
-		if session = p.agent.session; session == nil {
+		session = p.agent.session
+		if session == nil {
 			p.later(0, func() { end(errDetached) })
 			return
 		}

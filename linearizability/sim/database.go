@@ -125,7 +125,8 @@ func (c *shardCopy) accept(epoch uint64) error {
 func (c *shardCopy) stop() {
 	c.lastPull++
 	l := c.leader
-	if c.leader, c.staging = nil, nil; l != nil {
+	c.leader, c.staging = nil, nil
+	if l != nil {
 		for _, w := range l.waiters {
 			w.done(&base.Ambiguous{Cause: errEpoch})
 		}
@@ -176,7 +177,8 @@ func (c *shardCopy) lead(goal shard.Copy, done func(error)) {
 	l := c.leader
 	before := max(l.epochStart, l.committed)
 	c.await(func() bool { return c.quorum() >= before }, func(err error) {
-		if l.open = err == nil; l.open {
+		l.open = err == nil
+		if l.open {
 			c.shard.onAcknowledged(c.log[:l.applied]) // from now on, reads may return these records
 		}
 		done(err)
@@ -319,7 +321,8 @@ func (c *shardCopy) answerPulls() {
 		if p.epoch != c.epoch {
 			continue
 		}
-		if c.leader.acked[replica] = log.commonPrefix(p.log); c.leader.acked[replica] < len(log) {
+		c.leader.acked[replica] = log.commonPrefix(p.log)
+		if c.leader.acked[replica] < len(log) {
 			delete(c.pulls, replica)
 			c.database.send(p.from.database.node, func(*database) {
 				p.from.database.sync(func() { p.from.receive(p, log, source) })
@@ -342,7 +345,8 @@ func (c *shardCopy) receive(p pull, log shardLog, source leadership.Position) {
 		c.goal.Notify()
 		return
 	case c.staging != nil:
-		if c.staging = log[:min(len(log), len(c.staging)+copyBatch)]; len(c.staging) == len(log) {
+		c.staging = log[:min(len(log), len(c.staging)+copyBatch)]
+		if len(c.staging) == len(log) {
 			w.count("shard copies built")
 			c.log, c.staging, c.partial, c.source = slices.Clip(log), nil, false, nil
 		}

@@ -136,7 +136,8 @@ func drawLocks(r *base.Rand, p *Plan, only Filter) {
 		p.Workload[i] = lockWorkload
 		for range 4 { // so that the locks are soon in several ranges
 			f := Fault{Kind: "split", At: between(r, p.Length/20, p.Length/3)}
-			if drawSplit(r, p, &f); splittable && only.allows(splitMergeClass) {
+			drawSplit(r, p, &f)
+			if splittable && only.allows(splitMergeClass) {
 				p.Faults = append(p.Faults, f)
 			}
 		}

@@ -76,7 +76,8 @@ func TestEndurance(t *testing.T) {
 	}
 	t.Logf("%s simulated, %d successful requests", simulated.Round(time.Second), w.result.OK)
 	for _, what := range []string{"ranges merged", "replica changes", "nodes left", "leases expired", "elections"} {
-		if t.Logf("%s: %d", what, w.result.Seen[what]); w.result.Seen[what] == 0 {
+		t.Logf("%s: %d", what, w.result.Seen[what])
+		if w.result.Seen[what] == 0 {
 			t.Errorf("got no %s", what)
 		}
 	}
@@ -181,7 +182,8 @@ func (s *sizeWalk) walk(v reflect.Value, field string) {
 		if v.IsNil() || s.seen[at] {
 			return
 		}
-		if s.seen[at] = true; v.Kind() == reflect.Pointer {
+		s.seen[at] = true
+		if v.Kind() == reflect.Pointer {
 			s.walk(v.Elem(), field)
 			return
 		}
@@ -271,7 +273,8 @@ func (w *world) checkSizes(t *testing.T, days []map[string]float64) {
 		for i, day := range days {
 			q.Add("the survivors", float64(i+1)*24*3600, day[name])
 		}
-		if all[name] = &q; q.Check() != nil {
+		all[name] = &q
+		if q.Check() != nil {
 			t.Errorf("%v: %v", q.Check(), q.Curves[0].Points)
 		}
 	}

@@ -106,7 +106,8 @@ func (n *node) pause() { n.pauses++ }
 
 // resume continues a process, which then handles the events received while it was paused.
 func (n *node) resume() {
-	if n.pauses--; n.pauses > 0 {
+	n.pauses--
+	if n.pauses > 0 {
 		return
 	}
 	deferred := n.deferredEvents

@@ -46,8 +46,11 @@ func (s *leaseExecutor) do(x *call) (m proto.Message, err error) {
 	x.keyspace = s.keyspace
 	if s.caller == nil {
 		x.deadline = now.Add(base.RequestTimeout)
-	} else if x.deadline = s.caller.deadline; s.caller.ended || now >= x.deadline {
-		return nil, errDeadline
+	} else {
+		x.deadline = s.caller.deadline
+		if s.caller.ended || now >= x.deadline {
+			return nil, errDeadline
+		}
 	}
 	if !s.await(func(resume func()) {
 		x.done = func(response proto.Message, failure error) {

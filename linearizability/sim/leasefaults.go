@@ -105,7 +105,8 @@ func transferAndCut(in *injector, f *Fault) (func(), bool) {
 		}
 	})
 	return func() {
-		if ended = true; mend != nil {
+		ended = true
+		if mend != nil {
 			mend()
 		}
 	}, true

@@ -157,7 +157,8 @@ func (w *worker) runSeed(ctx context.Context, seed uint64) (Outcome, error) {
 	ch := make(chan answer, 1)
 	go func() {
 		var a answer
-		if _, a.err = fmt.Fprintln(w.stdin, seed); a.err == nil {
+		_, a.err = fmt.Fprintln(w.stdin, seed)
+		if a.err == nil {
 			a.err = w.stdout.Decode(&a.o)
 		}
 		ch <- a

@@ -150,7 +150,8 @@ func (m *membership) heartbeat() {
 		if err != nil {
 			w.count("heartbeats lost")
 			notLeader, _ := err.(*base.NotLeader)
-			if m.leaderHint = 0; notLeader != nil {
+			m.leaderHint = 0
+			if notLeader != nil {
 				m.leaderHint = notLeader.HintNode
 			}
 			return

@@ -371,7 +371,8 @@ func (m *rangeController) confirm(c *change.MergeConfirm, done func(int)) {
 				q.confirm(c, q.store.Now().Add(ranges.MergeConfirmTime), func() {
 					w.net.send(target.index, p.node.index, classControl, 32 /* size */, func() {
 						p.do(func() {
-							if confirmed++; confirmed == c.Need {
+							confirmed++
+							if confirmed == c.Need {
 								end()
 							}
 						})

@@ -131,7 +131,8 @@ func (n *network) hold(from, to int) { n.links[from][to].holds++ }
 
 func (n *network) release(from, to int) {
 	l := &n.links[from][to]
-	if l.holds--; l.holds > 0 {
+	l.holds--
+	if l.holds > 0 {
 		return
 	}
 	held := l.held

@@ -58,7 +58,8 @@ func (s *slowness) stall(now time.Duration) {
 }
 
 func (s *slowness) resume(now time.Duration) {
-	if s.syncStalls--; s.syncStalls == 0 {
+	s.syncStalls--
+	if s.syncStalls == 0 {
 		s.recordSync(s.stalledSince, now)
 	}
 }
@@ -137,7 +138,8 @@ func (n *node) start() {
 		delete(w.system.fenced, n.id) // the new process does not know that the node was fenced
 	}
 	p := &process{node: n, peers: newPeers(n)}
-	if p.identity, err = w.newPeerIdentity(n.id, eng); err != nil {
+	p.identity, err = w.newPeerIdentity(n.id, eng)
+	if err != nil {
 		w.violate("crash image is valid", "%s: record the start: %v", n.id, err)
 		return
 	}
@@ -435,7 +437,8 @@ func (p *process) reachPoint(name string) {
 	if p.crashed || p.crashPoint != name {
 		return
 	}
-	if p.crashCountdown--; p.crashCountdown > 0 {
+	p.crashCountdown--
+	if p.crashCountdown > 0 {
 		return
 	}
 	n := p.node

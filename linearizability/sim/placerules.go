@@ -158,11 +158,13 @@ func (w *world) checkReturns(id base.RangeID, old, updated *metapb.RangeDescript
 		if !ok || w.now-d.removedAt >= returnWindow {
 			continue
 		}
-		if w.count("voters returned"); d.justifiesReturn(&why, n) {
+		w.count("voters returned")
+		if d.justifiesReturn(&why, n) {
 			w.count("voters returned for a reason")
 			continue
 		}
-		if s.returns[id]++; s.returns[id] > 1 || d.scheduler == why.scheduler {
+		s.returns[id]++
+		if s.returns[id] > 1 || d.scheduler == why.scheduler {
 			w.violate("no ping-pong", "%s: a voter returned to %s after %s, without a change that justifies it",
 				desc.Format(updated), n, w.now-d.removedAt)
 		}
@@ -321,12 +323,14 @@ func (w *world) policyViolation(r *rangeInfo, d *metapb.RangeDescriptor) string 
 	}
 	want := policy.Default.Replicas
 	if own, ok := policy.Keyspaces[r.keyspace]; ok {
-		if want = own.Replicas; active < want {
+		want = own.Replicas
+		if active < want {
 			want = min(active, max(own.AtLeast, active-1+active%2))
 		}
 	}
 	voters := change.Voters(d)
-	if want = min(want, active); len(voters) < want || len(voters) != len(d.Replicas) {
+	want = min(want, active)
+	if len(voters) < want || len(voters) != len(d.Replicas) {
 		return fmt.Sprintf("got %[2]s, want %[1]d voters", want, desc.Format(d))
 	}
 	for _, n := range voters {

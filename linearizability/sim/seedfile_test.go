@@ -104,7 +104,8 @@ func TestShrink(t *testing.T) {
 		t.Errorf("after %d runs: got %+v, want 2 faults, 1 client, 1 range and 3 nodes", runs, small)
 	}
 	runs = 0
-	if Shrink(p, 5, fails, nil); runs > 6 {
+	Shrink(p, 5, fails, nil)
+	if runs > 6 {
 		t.Errorf("got %d runs with a budget of 5", runs)
 	}
 }

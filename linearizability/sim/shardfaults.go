@@ -76,7 +76,8 @@ func drawShards(r *base.Rand, p *Plan, only Filter) {
 	var at time.Duration
 	for i := range r.Int63n(20) {
 		// Half of the faults closely follow the previous fault, so that they interrupt the recovery from it.
-		if at += exponential(r, 300*time.Millisecond); i == 0 || r.Int63n(2) == 0 {
+		at += exponential(r, 300*time.Millisecond)
+		if i == 0 || r.Int63n(2) == 0 {
 			at = between(r, 0, p.Length)
 		}
 		k := &shardKinds[r.Int63n(int64(len(shardKinds)))]
@@ -136,7 +137,8 @@ func damageCopies(damage func(*injector, *shardInfo, *node) (shardDisk, bool)) f
 			if !ok {
 				continue
 			}
-			if end = n.startDatabase; !in.world.plan.Agents {
+			end = n.startDatabase
+			if !in.world.plan.Agents {
 				n.kill()
 				end = func() { restart(n) }
 			}

@@ -92,7 +92,8 @@ func (s *shardServer) onReplicaChanged(c *raftgroup.StateChange) {
 	if leads {
 		s.shard.onElected(c.Term)
 	}
-	if s.removed = s.removed || c.Destroyed; c.Destroyed || s.term != c.Term || s.leads != leads {
+	s.removed = s.removed || c.Destroyed
+	if c.Destroyed || s.term != c.Term || s.leads != leads {
 		s.term, s.leads, s.handOverDeadline = c.Term, leads, 0
 		s.cancel()
 	}
@@ -112,7 +113,8 @@ func (s *shardServer) cancel() {
 }
 
 func (s *shardServer) setServing(r leadership.Right) {
-	if s.serving = r; s.process.agent != nil && r.Epoch != 0 {
+	s.serving = r
+	if s.process.agent != nil && r.Epoch != 0 {
 		s.process.agent.lender.Grant(s.shard.id, r)
 	} else if s.process.agent != nil {
 		s.process.agent.lender.Revoke(s.shard.id)
@@ -204,7 +206,8 @@ func (s *shardServer) begin(onDone func(error)) (end func(error)) {
 		}
 		s.stepNumber++
 		s.busy = false
-		if onDone(err); err != nil {
+		onDone(err)
+		if err != nil {
 			s.pause(2 * shardRetry)
 		} else {
 			s.wake()
@@ -239,7 +242,8 @@ func (s *shardServer) fence(f leadership.Facts, next leadership.Step) {
 			} else if id == f.Replica {
 				s.core.OnOwnFenceFailed(next.Epoch)
 			}
-			if left--; s.core.Next(f).Action != leadership.Fence {
+			left--
+			if s.core.Next(f).Action != leadership.Fence {
 				end(nil)
 			} else if left == 0 {
 				end(errRefused)
@@ -316,7 +320,8 @@ func (s *shardServer) lead(f leadership.Facts, next leadership.Step) {
 			return
 		}
 		s.claim.lastAcked = f.Replica
-		if s.core.OnLeading(next.Epoch, f.Descriptor.Generation); s.core.Serves(f) {
+		s.core.OnLeading(next.Epoch, f.Descriptor.Generation)
+		if s.core.Serves(f) {
 			s.process.node.world.count("shard leaders")
 			s.setServing(leadership.Right{Shard: s.shard.number, Epoch: next.Epoch, Term: f.Term})
 		}

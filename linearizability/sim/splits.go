@@ -112,7 +112,8 @@ func drawSplits(r *base.Rand, p *Plan, only Filter) {
 	}
 	for range 4 { // so that reads soon cover several ranges
 		f := Fault{Kind: "split", At: between(r, p.Length/20, p.Length/4)}
-		if drawSplit(r, p, &f); hasMultiRangeReads {
+		drawSplit(r, p, &f)
+		if hasMultiRangeReads {
 			p.Faults = append(p.Faults, f)
 		}
 	}

@@ -61,7 +61,8 @@ func drawStaleStores(r *base.Rand, p *Plan, only Filter) {
 	faultFree := len(p.Faults) == 0 && len(only.Classes) == 0 // a fault-free plan stays fault-free
 	for range 3 {
 		f := Fault{Kind: "restore-copy", At: between(r, 0, p.Length)}
-		if drawStaleStore(r, p, &f); r.Int63n(4) == 0 && only.allows(staleStoreClass) && !faultFree {
+		drawStaleStore(r, p, &f)
+		if r.Int63n(4) == 0 && only.allows(staleStoreClass) && !faultFree {
 			p.Faults = append(p.Faults, f)
 		}
 	}
@@ -159,7 +160,8 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 	w := n.world
 	o := &staleCopy{node: n}
 	var err error
-	if o.peerIdentity, err = w.newPeerIdentity(n.id, eng); err == nil {
+	o.peerIdentity, err = w.newPeerIdentity(n.id, eng)
+	if err == nil {
 		o.store, err = store.New(store.Config{
 			Engine:         eng,
 			Node:           n.id,

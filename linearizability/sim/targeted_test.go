@@ -60,7 +60,8 @@ func TestTargetedFaultsReachTheirSituation(t *testing.T) {
 			for seed := uint64(1); seed <= *targetedSeeds && !t.Failed(); seed++ {
 				seen += checkPasses(t, targetedPlan(a.kind, seed)).Seen[a.seen]
 			}
-			if t.Logf("%d %s", seen, a.seen); seen == 0 && !t.Failed() {
+			t.Logf("%d %s", seen, a.seen)
+			if seen == 0 && !t.Failed() {
 				t.Errorf("got no %q in %d runs, want at least one", a.seen, *targetedSeeds)
 			}
 		})

@@ -188,7 +188,8 @@ func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHo
 		return 0, false
 	}}
 	return a, func() {
-		if ended = true; stalled == nil {
+		ended = true
+		if stalled == nil {
 			return
 		}
 		stalled.slow.resume(stalled.world.now)

@@ -38,7 +38,8 @@ func (t *tiling) checkNode(p *process) {
 			continue // the node has not applied the merge yet
 		}
 		if old := t.committed[id]; old == nil || v.Descriptor.Generation > old.Generation {
-			if t.committed[id] = v.Descriptor; old != nil {
+			t.committed[id] = v.Descriptor
+			if old != nil {
 				t.world.rules.checkReplicaChange(old, v.Descriptor)
 			}
 			if s := p.shardOf(id); s != nil {

@@ -43,7 +43,8 @@ func drawTxns(p *Plan, only Filter) {
 	add := func(n int64, k *kind, from, to time.Duration) {
 		for range n {
 			f := Fault{Kind: k.Kind, At: between(r, from, to)}
-			if k.draw(r, p, &f); only.allows(k.Class) {
+			k.draw(r, p, &f)
+			if only.allows(k.Class) {
 				p.Faults = append(p.Faults, f)
 			}
 		}

@@ -59,7 +59,8 @@ func (x txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 				if r, _ := m.(*kvpb.TxnResolveResponse); r.GetPending() {
 					x.gateway.process.node.world.count("commits behind another intent")
 				}
-				if pending--; pending == 0 {
+				pending--
+				if pending == 0 {
 					x.gateway.process.reachPoint(txnStep)
 					resume()
 				}
@@ -89,7 +90,8 @@ func (x txnExecutor) send(p txn.Proposal, done func(proto.Message, error)) {
 		delay = exponential(process.node.rand, txn.IntentTimeout)
 	}
 	process.later(delay, func() {
-		if process.reachPoint(txnStep); !process.crashed {
+		process.reachPoint(txnStep)
+		if !process.crashed {
 			x.gateway.propose(x.keyspace, p.Key, p.Command, done)
 		}
 	})

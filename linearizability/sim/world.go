@@ -389,7 +389,8 @@ func (w *world) runUntil(end time.Duration, reached func() bool) bool {
 		}
 		e, _ := w.queue.take()
 		w.now = max(w.now, e.time)
-		if w.result.Events++; w.result.Events > maxEvents {
+		w.result.Events++
+		if w.result.Events > maxEvents {
 			w.violate("termination", "more than %d events: the run does not terminate", maxEvents)
 			return false
 		}

@@ -57,7 +57,8 @@ func (p *Probe) pass(ctx context.Context, step Step, id shard.ID) error {
 	if f.Step != step {
 		return nil
 	}
-	if p.print(Record{Kind: Disturbed, Shard: id, Text: string(step)}); !f.Hang {
+	p.print(Record{Kind: Disturbed, Shard: id, Text: string(step)})
+	if !f.Hang {
 		return fmt.Errorf("injected failure at %s", step)
 	}
 	for pause := time.Millisecond; ctx.Err() == nil && p.fault() == f; pause = min(2*pause, hangInterval) {

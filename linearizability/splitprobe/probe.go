@@ -185,7 +185,8 @@ func (p *Probe) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte,
 	}
 	key, err := p.Storage.SplitKey(ctx, id, byLoad)
 	if i := bytes.Index(key, []byte(BucketSuffix)); i >= 0 {
-		if key = key[:i+len(BucketSuffix)]; string(key) <= span.Start {
+		key = key[:i+len(BucketSuffix)]
+		if string(key) <= span.Start {
 			return nil, err
 		}
 	}
@@ -253,7 +254,8 @@ func (p *Probe) sample(l *lease, check func() bool) bool {
 	case !held && l.held:
 		p.print(leaderRecord(LastHeld, &l.copy, l.lastHeld))
 	}
-	if l.held = held; held {
+	l.held = held
+	if held {
 		l.lastHeld = before
 	}
 	return held

@@ -36,7 +36,8 @@ func TestCheckComparesLeadersOfCommonKeys(t *testing.T) {
 	} {
 		j := NewJournal()
 		j.Read("a", led(0, whole, 5, 10, 20))
-		if j.Read("b", c.second); violated(j) != c.want {
+		j.Read("b", c.second)
+		if violated(j) != c.want {
 			t.Errorf("%s: got %v, want %q", name, j.Check(), c.want)
 		}
 	}
@@ -112,7 +113,8 @@ func TestFaultAffectsOnlyItsStep(t *testing.T) {
 	}
 	c := shard.Cut{From: []shard.Part{{}}, To: []shard.Part{{ID: 1, Span: left}, {ID: 2, Span: right}}}
 	prepared, cut, j := p.PrepareCut(t.Context(), c), p.Cut(t.Context(), c), NewJournal()
-	if j.Read("a", output.String()); prepared != nil || cut == nil || j.Disturbed("a") != 1 {
+	j.Read("a", output.String())
+	if prepared != nil || cut == nil || j.Disturbed("a") != 1 {
 		t.Errorf("got the errors %v and %v, and the output %q, want one failure of Cut", prepared, cut, &output)
 	}
 }

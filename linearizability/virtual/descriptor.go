@@ -55,7 +55,8 @@ func (d *descriptor) shareWith(p *process) *descriptor {
 }
 
 func (d *descriptor) release() {
-	if *d.references--; *d.references == 0 {
+	*d.references--
+	if *d.references == 0 {
 		d.close()
 	}
 }

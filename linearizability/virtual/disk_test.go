@@ -62,7 +62,8 @@ func TestRenameIsAtomicButDurableOnlyAfterASyncOfTheDirectory(t *testing.T) {
 			dirEntry{dir, "state", old}.set()
 			d.link(dirEntry{dir, "state.new", next})
 			d.sync(next, time.Nanosecond)
-			if d.link(dirEntry{dir, "state", next}, dirEntry{dir, "state.new", nil}); syncDirectory {
+			d.link(dirEntry{dir, "state", next}, dirEntry{dir, "state.new", nil})
+			if syncDirectory {
 				d.sync(dir, time.Nanosecond)
 			}
 			d.loseUnsynced()

@@ -196,7 +196,8 @@ func (s *socket) receive(seg segment) {
 	case seg.kind == rst:
 		s.fail(unix.ECONNREFUSED)
 	case s.closed || s.err != 0:
-		if s.peer.writable.fire(); seg.kind != fin {
+		s.peer.writable.fire()
+		if seg.kind != fin {
 			s.send(segment{kind: rst})
 		}
 	case seg.kind == synAck:
@@ -217,7 +218,8 @@ func (s *socket) fail(err unix.Errno) {
 
 // abandon ends a connection without telling the peer. The peer notices when it sends a segment or a keep-alive probe.
 func (s *socket) abandon(err unix.Errno) {
-	if s.fail(err); s.connected {
+	s.fail(err)
+	if s.connected {
 		s.machine.kernel.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
 	}
 }

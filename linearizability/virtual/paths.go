@@ -77,7 +77,8 @@ func (k *kernel) install(name string, mode uint32, content string) *inode {
 	dir := k.root
 	if above := path.Dir(name); above != "/" {
 		at, _ := k.walk(k.root, above, followLink, 0 /* links */)
-		if dir = at.inode; dir == nil {
+		dir = at.inode
+		if dir == nil {
 			dir = k.install(above, unix.S_IFDIR|0o755, "")
 		}
 	}
@@ -118,7 +119,8 @@ func (k *kernel) walk(from *inode, name string, follow bool, links int) (at dirE
 	if links > maxLinks {
 		return dirEntry{}, unix.ELOOP
 	}
-	if at = (dirEntry{from, ".", from}); path.IsAbs(name) {
+	at = dirEntry{from, ".", from}
+	if path.IsAbs(name) {
 		at = dirEntry{k.root, ".", k.root}
 	}
 	parts := strings.FieldsFunc(name, func(r rune) bool { return r == '/' })
@@ -163,7 +165,8 @@ func (p *process) disk() *disk {
 
 // link changes directory entries for a process.
 func (k *kernel) link(p *process, entries ...dirEntry) {
-	if p.disk().link(entries...); p.ID != callerID {
+	p.disk().link(entries...)
+	if p.ID != callerID {
 		k.notify(Event{Machine: p.machine, File: entries[0].name})
 		return
 	}

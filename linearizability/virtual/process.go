@@ -106,7 +106,8 @@ func (k *kernel) Spawn(path string, args []string, attr *syscall.ProcAttr) (pid 
 	var stdio [3]*descriptor
 	for i := range stdio {
 		var errno unix.Errno
-		if stdio[i], errno = k.descriptor(parent, int(attr.Files[i])); errno != 0 {
+		stdio[i], errno = k.descriptor(parent, int(attr.Files[i]))
+		if errno != 0 {
 			return 0, fmt.Errorf("standard stream %d is not a simulated file", i)
 		}
 	}
@@ -131,7 +132,8 @@ func (k *kernel) Exec(path string, args, env []string) error {
 		if p.hasEnded() {
 			return
 		}
-		if p.successor, err = k.start(p, path, args, env, p.stdio); err == nil {
+		p.successor, err = k.start(p, path, args, env, p.stdio)
+		if err == nil {
 			k.end(p, 0 /* status */)
 		}
 	})

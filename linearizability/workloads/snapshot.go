@@ -55,7 +55,8 @@ func (w *snapshots) key(i int64) string { return fmt.Sprintf("%s%03d", w.prefix,
 func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
 	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
-	if w.requests++; w.txns && inDisjointPhase(w.requests) && r.Int63n(8) > 0 {
+	w.requests++
+	if w.txns && inDisjointPhase(w.requests) && r.Int63n(8) > 0 {
 		return w.disjointTxn(client, r)
 	}
 	if w.txns && r.Int63n(3) == 0 {

@@ -94,7 +94,8 @@ func (s *store) read(r *pb.RangeRequest) *pb.RangeResponse {
 		}
 		return slices.Compare(a.Key, b.Key)
 	})
-	if out.Count = int64(len(out.Kvs)); r.Limit > 0 && out.Count > r.Limit {
+	out.Count = int64(len(out.Kvs))
+	if r.Limit > 0 && out.Count > r.Limit {
 		out.Kvs, out.More = out.Kvs[:r.Limit], true
 	}
 	return out

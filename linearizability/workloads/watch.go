@@ -60,7 +60,8 @@ func (w *watchWorkload) Next(client int, r *base.Rand) proto.Message {
 	if client%2 == 1 {
 		return w.watch(client, r)
 	}
-	if w.writes++; w.splitGroups && inDisjointPhase(w.writes) {
+	w.writes++
+	if w.splitGroups && inDisjointPhase(w.writes) {
 		return w.disjointTxn(client, r)
 	}
 	return w.write(client, r)

@@ -229,7 +229,8 @@ func TestWatchCheckerFindsFalsifiedMessages(t *testing.T) {
 					op := h.Ops[r.Int63n(int64(len(h.Ops)))]
 					was := op.Request
 					op.Request = proto.Clone(was)
-					if resp = falsifyWatch(op, way, r); resp != nil {
+					resp = falsifyWatch(op, way, r)
+					if resp != nil {
 						op.Response = resp
 						break
 					}

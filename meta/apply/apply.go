@@ -199,7 +199,8 @@ func (p *pass) applyEntry(e *raftpb.Entry) error {
 	default:
 		return p.corrupt(e, fmt.Errorf("unknown entry type %s", e.GetType()))
 	}
-	if p.commands = raftgroup.DecodeCommands(p.commands[:0], data); len(p.commands) == 0 {
+	p.commands = raftgroup.DecodeCommands(p.commands[:0], data)
+	if len(p.commands) == 0 {
 		return p.corrupt(e, errNoProposal)
 	}
 	for _, c := range p.commands {

@@ -89,7 +89,8 @@ func TestEpochsGrowAcrossCuts(t *testing.T) {
 		ExpectedGeneration: right.desc().Generation, Left: left.desc(), Stop: right.stop(8),
 	}}}))
 	frozen := right.out.Outcomes[0].Response.(*kvpb.FreezeResponse).Right
-	if right.term++; right.propose(right.open()) == nil {
+	right.term++
+	if right.propose(right.open()) == nil {
 		t.Error("a frozen shard has opened an epoch")
 	}
 	must(t, left.propose(&kvpb.Command{Body: &kvpb.Command_Merge{Merge: &kvpb.Merge{

@@ -25,7 +25,8 @@ func ExportVersions(r engine.Reader, d *metapb.RangeDescriptor, p Page, pace fun
 	var v snapfile.Version
 	got, err := h.scanPage(r, d, &p, pace, func(key, value []byte) error {
 		var ok bool
-		if _, v.Key, v.Revision, ok = keys.DecodeData(v.Key[:0], key); !ok {
+		_, v.Key, v.Revision, ok = keys.DecodeData(v.Key[:0], key)
+		if !ok {
 			return &base.Corruption{Where: keys.Pretty(key), Cause: errNoVersion}
 		}
 		v.Record = value

@@ -237,7 +237,8 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 		if refusal, err := p.checkLeaseUnlocked(c.Id, cmd); refusal != nil || err != nil {
 			return cmdResult{refusal: refusal}, err
 		}
-		if resp.Deleted, err = p.detach(c.Id, cmd); err != nil {
+		resp.Deleted, err = p.detach(c.Id, cmd)
+		if err != nil {
 			return cmdResult{}, err
 		}
 	}

@@ -398,7 +398,8 @@ func (w *leaseWorld) act() {
 // take performs an actor's next step.
 func (w *leaseWorld) take(i int) {
 	a := w.actors[i]
-	if a.step = a.step(); a.step == nil {
+	a.step = a.step()
+	if a.step == nil {
 		w.actors = slices.Delete(w.actors, i, i+1)
 	}
 }

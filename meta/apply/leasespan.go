@@ -72,7 +72,8 @@ func clipSpan(s *kvpb.LeaseSpan, start, end []byte) *kvpb.LeaseSpan {
 // clipSpans returns the intersection of spans with [start, end).
 func clipSpans(spans []*kvpb.LeaseSpan, start, end []byte) (out []*kvpb.LeaseSpan) {
 	for _, s := range spans {
-		if s = clipSpan(s, start, end); s != nil {
+		s = clipSpan(s, start, end)
+		if s != nil {
 			out = append(out, s)
 		}
 	}

@@ -73,7 +73,8 @@ func Load(r engine.Reader, id base.RangeID) (*Replica, error) {
 	if err != nil {
 		return nil, corruptIfMissing(keys.RangeApplied(id), err)
 	}
-	if rep.applied, err = decodePosition(raw); err != nil {
+	rep.applied, err = decodePosition(raw)
+	if err != nil {
 		return nil, corruptState(keys.RangeApplied(id), err)
 	}
 	if raw, err = r.Get(keys.RangeCounters(id)); err != nil {
@@ -87,13 +88,16 @@ func Load(r engine.Reader, id base.RangeID) (*Replica, error) {
 		return nil, err
 	}
 	rep.lastGrant = int64(grants)
-	if rep.bulk, err = loadBulk(r, d); err != nil {
+	rep.bulk, err = loadBulk(r, d)
+	if err != nil {
 		return nil, err
 	}
-	if rep.intents, err = loadIntents(r, id); err != nil {
+	rep.intents, err = loadIntents(r, id)
+	if err != nil {
 		return nil, err
 	}
-	if rep.records, err = loadMessage[kvpb.TxnRecords](r, keys.RangeTxnRecords(id)); err != nil {
+	rep.records, err = loadMessage[kvpb.TxnRecords](r, keys.RangeTxnRecords(id))
+	if err != nil {
 		return nil, err
 	}
 	return rep, nil

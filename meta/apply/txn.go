@@ -119,7 +119,8 @@ func (p *pass) storeIntent(claim *eval.Claim, cmd *kvpb.Command, proposedHere bo
 	}
 	env := p.env(cmd, proposedHere)
 	resp, err := p.data.Prepare(&env, claim)
-	if p.updateFromEnv(&env); resp == nil {
+	p.updateFromEnv(&env)
+	if resp == nil {
 		return cmdResult{}, err
 	}
 	resp.Lease = lease

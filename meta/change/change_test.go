@@ -149,7 +149,8 @@ func TestStepsReachTheGoal(t *testing.T) {
 			if done {
 				break
 			}
-			if steps++; steps > maxSteps+lost {
+			steps++
+			if steps > maxSteps+lost {
 				t.Fatalf("goal not reached: %s; next step: %s", desc.Format(w.desc), describe(step, done))
 			}
 			if lost < maxSteps && rapid.IntRange(0, 3).Draw(t, "lost") == 0 {

@@ -195,7 +195,8 @@ func (r *Merge) Confirmed(n int) {
 
 // Found reports the range that now holds the left range's first key.
 func (r *Merge) Found(current *metapb.RangeDescriptor, err error) {
-	if r.budget--; err != nil || r.budget <= 0 {
+	r.budget--
+	if err != nil || r.budget <= 0 {
 		r.end(nil, errors.Join(errNotResolved, err))
 		return
 	}

@@ -45,7 +45,8 @@ func Advances(d *metapb.RangeDescriptor, next *metapb.ReplacementMark) bool {
 // WithMark returns the descriptor with a new mark. Stopping a shard closes its epoch, at an unknown position.
 func WithMark(d *metapb.RangeDescriptor, mark *metapb.ReplacementMark) *metapb.RangeDescriptor {
 	next := successor(d)
-	if next.Shard.Replacement = mark; mark.State == Stopped && next.ShardLeader != nil {
+	next.Shard.Replacement = mark
+	if mark.State == Stopped && next.ShardLeader != nil {
 		next.ShardLeader.Closed, next.ShardLeader.Position = true, nil
 	}
 	return next

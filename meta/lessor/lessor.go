@@ -220,7 +220,8 @@ func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base
 			if len(l.alive) == 0 || l.alive[0].sortKey > int64(l.elapsed) {
 				break
 			}
-			if checked++; checked > maxChecksPerStep {
+			checked++
+			if checked > maxChecksPerStep {
 				return revokes, now
 			}
 			l.expireOrRequeue(l.alive[0])
@@ -298,7 +299,8 @@ func (l *Lessor) nextDue() *lease {
 	for len(l.due) > 0 {
 		e := l.due[0]
 		l.due[0] = nil
-		if l.due = l.due[1:]; e.state == due {
+		l.due = l.due[1:]
+		if e.state == due {
 			return e
 		}
 	}

@@ -21,7 +21,8 @@ func (t *Table) failovers(now base.Instant) map[uint64][]*metapb.Failover {
 	for _, n := range t.nodes {
 		for _, f := range n.heartbeat.GetFailovers() {
 			f = proto.CloneOf(f)
-			if f.AgeMicros += now.Sub(n.heardAt).Microseconds(); age(f) < FailoverMemory {
+			f.AgeMicros += now.Sub(n.heardAt).Microseconds()
+			if age(f) < FailoverMemory {
 				all = append(all, f)
 			}
 		}

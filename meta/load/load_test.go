@@ -79,7 +79,8 @@ func parsePatterns(text string) (ps []pattern, err error) {
 	for line := range strings.Lines(text) {
 		f := strings.Fields(line)
 		p := pattern{verb: f[1], key: f[2]}
-		if p.weight, err = strconv.Atoi(f[0]); err != nil {
+		p.weight, err = strconv.Atoi(f[0])
+		if err != nil {
 			return nil, err
 		}
 		if len(f) > 3 {
@@ -87,7 +88,8 @@ func parsePatterns(text string) (ps []pattern, err error) {
 			p.count, _ = strconv.Atoi(f[3]) // the argument is a key for some patterns
 		}
 		if len(f) > 4 {
-			if p.width, err = strconv.Atoi(f[4]); err != nil {
+			p.width, err = strconv.Atoi(f[4])
+			if err != nil {
 				return nil, err
 			}
 		}

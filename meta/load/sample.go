@@ -37,7 +37,8 @@ func (s *Sample) Touch(sp Span) {
 	s.seen++
 	at := len(s.candidates)
 	if at == maxCandidates {
-		if at = int(s.rnd.Int63n(int64(s.seen))); at >= maxCandidates {
+		at = int(s.rnd.Int63n(int64(s.seen)))
+		if at >= maxCandidates {
 			return
 		}
 	} else {

@@ -24,7 +24,8 @@ func TestPartialCopyCountsAsProgress(t *testing.T) {
 	op = nextRelocate(op, w, pace).Op
 	took := StalledAfter + estimateInterval
 	w.Now, w.NowMicros, w.Copied = w.Now.Add(took), took.Microseconds(), 1000
-	if op = nextRelocate(op, w, pace).Op; op.GetBytesLeft() != 3000 || op.BytesTotal != 4000 ||
+	op = nextRelocate(op, w, pace).Op
+	if op.GetBytesLeft() != 3000 || op.BytesTotal != 4000 ||
 		op.Waiting != "" || op.EstimateMicros != 3*took.Microseconds() {
 		t.Errorf("got %v, want 3000 of 4000 bytes left, with an estimate of %s", op, 3*took)
 	}

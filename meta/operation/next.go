@@ -141,7 +141,8 @@ func nextDecommission(op *metapb.Operation, cluster *ClusterState, pace *Pace) (
 			FormatNodes(op.Nodes)+" left for good and holds nothing: stop the process and delete its store").Op
 		return out, nil
 	}
-	if m.settling = m.remaining == 0; m.settling {
+	m.settling = m.remaining == 0
+	if m.settling {
 		m.unknownReason = "a last check follows in a few seconds, for decisions made before the node was marked"
 	}
 	out.Op = recordProgress(op, cluster, pace, m).Op

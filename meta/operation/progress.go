@@ -37,7 +37,8 @@ func (t *ReplicaCounts) Add(d *metapb.RangeDescriptor) {
 		}
 		h.Replicas++
 		at, _ := slices.BinarySearch(h.Examples, d.RangeId)
-		if h.Examples = slices.Insert(h.Examples, at, d.RangeId); len(h.Examples) > MaxExamples {
+		h.Examples = slices.Insert(h.Examples, at, d.RangeId)
+		if len(h.Examples) > MaxExamples {
 			h.Examples = h.Examples[:MaxExamples]
 		}
 	}

@@ -106,7 +106,8 @@ func (s *story) verb(c *datadriven.TestData) (string, error) {
 		for _, n := range numbers(c, "on") {
 			d.Replicas = append(d.Replicas, &metapb.Replica{NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
 		}
-		if s.ranges[d.RangeId] = d; len(d.Replicas) == 0 {
+		s.ranges[d.RangeId] = d
+		if len(d.Replicas) == 0 {
 			delete(s.ranges, d.RangeId)
 		}
 		return "", nil

@@ -33,7 +33,8 @@ func (c *candidate) chooseCopy() {
 			copies = append(copies, s)
 		}
 	}
-	if c.best = nil; len(copies) == 0 {
+	c.best = nil
+	if len(copies) == 0 {
 		return
 	}
 	// Positions from before a restore or an upgrade say nothing about the present data.

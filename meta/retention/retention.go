@@ -54,7 +54,8 @@ func Parse(mode, retention string) (Policy, error) {
 	case err == nil:
 		p.Period = time.Duration(n) * time.Hour
 	default:
-		if p.Period, err = time.ParseDuration(retention); err != nil {
+		p.Period, err = time.ParseDuration(retention)
+		if err != nil {
 			return Policy{}, fmt.Errorf("invalid duration %q: use a number of hours, or a duration such as 30m",
 				retention)
 		}

@@ -19,7 +19,8 @@ func (s *State) domains() map[uint64]string {
 		values := map[string]bool{}
 		deeper = false
 		for _, n := range members {
-			if out[n.NodeId] = base.NodeID(n.NodeId).String(); depth < len(n.Locality) {
+			out[n.NodeId] = base.NodeID(n.NodeId).String()
+			if depth < len(n.Locality) {
 				out[n.NodeId] = formatLocality(n.Locality[:depth+1])
 				values[out[n.NodeId]], deeper = true, true
 			}

@@ -64,7 +64,8 @@ func ParseDocument(text string) (*Document, error) {
 		}
 		d.overlays[selector] = settings
 	}
-	if d.Features, err = parseFeatures(base["features"]); err != nil {
+	d.Features, err = parseFeatures(base["features"])
+	if err != nil {
 		return nil, fmt.Errorf("features: %w", err)
 	}
 	for _, reference := range secretReference.FindAllSubmatch(encode(v), -1) {

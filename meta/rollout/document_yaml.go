@@ -39,7 +39,8 @@ func decode(text string) (any, error) {
 type decoder struct{ budget int }
 
 func (d *decoder) value(n *yaml.Node, depth int) (any, error) {
-	if d.budget -= len(n.Value) + 1; d.budget < 0 || depth > maxDepth {
+	d.budget -= len(n.Value) + 1
+	if d.budget < 0 || depth > maxDepth {
 		return nil, fmt.Errorf("line %d: nested too deeply, or its aliases expand to too much text", n.Line)
 	}
 	switch n.Kind {
@@ -51,7 +52,8 @@ func (d *decoder) value(n *yaml.Node, depth int) (any, error) {
 		list := make([]any, len(n.Content))
 		for i, item := range n.Content {
 			var err error
-			if list[i], err = d.value(item, depth+1); err != nil {
+			list[i], err = d.value(item, depth+1)
+			if err != nil {
 				return nil, err
 			}
 		}
@@ -84,7 +86,8 @@ func (d *decoder) mapping(n *yaml.Node, depth int) (map[string]any, error) {
 		}
 		d.budget -= len(key.Value)
 		var err error
-		if out[key.Value], err = d.value(n.Content[i+1], depth+1); err != nil {
+		out[key.Value], err = d.value(n.Content[i+1], depth+1)
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -210,7 +210,8 @@ func (s *step) closeWindow() {
 	for _, b := range s.rollout.Batch {
 		sc := cmp.Or(s.volatile.scores[b.NodeId], &score{})
 		var bad bool
-		if sc.lastVerdict, bad = s.judgeWindow(b, s.volatile.window.trafficOf(b.NodeId), control); bad {
+		sc.lastVerdict, bad = s.judgeWindow(b, s.volatile.window.trafficOf(b.NodeId), control)
+		if bad {
 			sc.bad++
 		} else {
 			sc.good++

@@ -36,7 +36,8 @@ func TestRolloutsUnderFaults(t *testing.T) {
 			}
 		}
 	}
-	if t.Log(ended); *seeds >= 40 && len(ended) < 9 {
+	t.Log(ended)
+	if *seeds >= 40 && len(ended) < 9 {
 		t.Errorf("got %v, want each kind done, cancelled and failed", ended)
 	}
 }
@@ -75,7 +76,8 @@ func runWithFaults(seed uint64) *world {
 			}
 		}
 		w.schedule()
-		if w.run(time.Second); second > 100 && w.sys == w.leader().read {
+		w.run(time.Second)
+		if second > 100 && w.sys == w.leader().read {
 			for _, p := range w.waiting() {
 				w.require(p.Waiting != "" || w.now.Sub(w.changed[p.OpId]) < 6*time.Second || w.leader().proposed != nil,
 					"operation %d does not say what it waits for", p.OpId)
@@ -103,7 +105,8 @@ func (w *world) fault(number int) {
 		n.pausedUntil = until
 	case number == 2:
 		w.logf("the driver pauses until %s", time.Duration(until))
-		if w.leader().pausedUntil = until; w.chance(2) {
+		w.leader().pausedUntil = until
+		if w.chance(2) {
 			w.failover()
 		}
 	case number == 3:
@@ -137,15 +140,17 @@ func (w *world) request(number int) {
 	switch {
 	case number < 3:
 		d := w.sys.Documents[number%2]
-		if r.Kind, r.Document, r.To = metapb.RolloutKind_ROLLOUT_KIND_CONFIG, d.Name, fresh; d.Previous != 0 &&
+		r.Kind, r.Document, r.To = metapb.RolloutKind_ROLLOUT_KIND_CONFIG, d.Name, fresh
+		if d.Previous != 0 &&
 			w.chance(4) {
 			r.To = d.Previous
 		}
 	case number < 4:
 		r.Kind = metapb.RolloutKind_ROLLOUT_KIND_RESTART
 	case number < 7:
-		if r.Kind, r.Binary = metapb.RolloutKind_ROLLOUT_KIND_UPGRADE,
-			w.binaries[w.rand.IntN(len(w.binaries))]; !w.trusted[r.Binary] || w.chance(2) {
+		r.Kind, r.Binary = metapb.RolloutKind_ROLLOUT_KIND_UPGRADE,
+			w.binaries[w.rand.IntN(len(w.binaries))]
+		if !w.trusted[r.Binary] || w.chance(2) {
 			r.Binary = fmt.Sprintf("0.%d.%d", w.sys.Version.Minor+1, fresh)
 			w.binaries = append(w.binaries, r.Binary)
 		}

@@ -54,7 +54,8 @@ func TestOldReportDoesNotConfirmRollback(t *testing.T) {
 	h := n.heartbeat()
 	h.Report.Revision, h.Report.Documents = 1, []*metapb.DocumentStatus{{Name: "storage", Version: 1}}
 	w.leader().OnHeartbeat(w.now, h)
-	if play(t, w, [2]string{"run", "3s"}); len(w.sys.Operations[0].Nodes) == 0 {
+	play(t, w, [2]string{"run", "3s"})
+	if len(w.sys.Operations[0].Nodes) == 0 {
 		t.Errorf("n1 was released\n%s", &w.log)
 	}
 }

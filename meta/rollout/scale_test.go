@@ -27,13 +27,15 @@ func TestWritesOfThousandNodes(t *testing.T) {
 	}
 	w.run(10 * time.Second)
 	before := w.sys.Revision
-	if w.run(30 * time.Second); w.steps != 3 || w.sys.Revision != before {
+	w.run(30 * time.Second)
+	if w.steps != 3 || w.sys.Revision != before {
 		t.Errorf("while the canary waits for its check: got %d steps and %d more writes, want 3 and 0",
 			w.steps, w.sys.Revision-before)
 	}
 	w.check = &metapb.CheckResult{Answered: true}
 	w.finish(time.Hour)
-	if w.checkEnd(); w.violation != "" || w.steps != 4*batches+1 || w.sys.Documents[0].Stable != 2 {
+	w.checkEnd()
+	if w.violation != "" || w.steps != 4*batches+1 || w.sys.Documents[0].Stable != 2 {
 		t.Errorf("got %d steps, want %d and a stable v2\n%s", w.steps, 4*batches+1, &w.log)
 	}
 }

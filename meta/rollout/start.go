@@ -129,7 +129,8 @@ func Pause(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 		return nil
 	}
 	return operation.Changed(op, nowMicros, func(op *metapb.Operation) {
-		if op.State = paused; op.Rollout.Phase == reserved && !op.Rollout.Reverting {
+		op.State = paused
+		if op.Rollout.Phase == reserved && !op.Rollout.Reverting {
 			releaseBatch(op)
 		}
 	})
@@ -141,7 +142,8 @@ func Resume(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 		return nil
 	}
 	return operation.Changed(op, nowMicros, func(op *metapb.Operation) {
-		if op.State = running; !op.Rollout.Reverting && op.Rollout.Failure != "" {
+		op.State = running
+		if !op.Rollout.Reverting && op.Rollout.Failure != "" {
 			op.Rollout.Failure = ""
 			for _, b := range op.Rollout.Batch {
 				if op.Rollout.Kind == config || op.Rollout.Phase == baking {

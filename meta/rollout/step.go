@@ -14,7 +14,8 @@ import (
 // Step returns the next change of any rollout. It returns nil if all rollouts have to wait, and the targets then carry
 // their reasons. The survey must have started after SetState.
 func (d *Driver) Step(now base.Instant, nowMicros int64, survey Survey) *Change {
-	if d.detectStall(now); survey.Began() < d.listeningSince {
+	d.detectStall(now)
+	if survey.Began() < d.listeningSince {
 		return nil // this process has stalled since the survey began, and may no longer lead `sys`
 	}
 	for _, op := range d.state.Rollouts() {
@@ -279,7 +280,8 @@ func (s *step) finishBatchRollback(late []uint64, why string) *Change {
 	}
 	return s.change(what, func(op *metapb.Operation) {
 		r := op.Rollout
-		if r.Passed = without(r.Passed, op.Nodes); r.Kind != restart && len(late) > 0 {
+		r.Passed = without(r.Passed, op.Nodes)
+		if r.Kind != restart && len(late) > 0 {
 			r.Unreverted, r.Verdict = union(r.Unreverted, late), why
 		}
 		releaseBatch(op)
@@ -420,7 +422,8 @@ func (s *step) end(down []uint64) *Change {
 func (s *step) fail(format string, args ...any) *Change {
 	why := fmt.Sprintf(format, args...)
 	return s.change("failed: "+why, func(op *metapb.Operation) {
-		if op.Rollout.Failure = why; s.rollout.Policy.PauseOnFailure {
+		op.Rollout.Failure = why
+		if s.rollout.Policy.PauseOnFailure {
 			op.State = paused
 		} else {
 			revert(op)

@@ -205,7 +205,8 @@ func (w *world) drive(d *driver) {
 	if d.survey == nil && d.proposed == nil && d == w.leader() {
 		d.read = w.sys
 		d.SetState(w.now, d.read)
-		if d.survey = w.survey(d.NeedsSurvey(w.now)); delayed() {
+		d.survey = w.survey(d.NeedsSurvey(w.now))
+		if delayed() {
 			return
 		}
 	}
@@ -216,7 +217,8 @@ func (w *world) drive(d *driver) {
 		}
 	}
 	if c := d.proposed; c != nil && !delayed() {
-		if d.proposed = nil; d.read == w.sys {
+		d.proposed = nil
+		if d.read == w.sys {
 			w.commit(c)
 		}
 	}
@@ -235,7 +237,8 @@ func (w *world) drive(d *driver) {
 func (w *world) commit(c *rollout.Change) {
 	w.logf("op %d: %s", c.Op.OpId, c.What)
 	w.onCommit(w.sys.Operations[c.Op.OpId-1], c.Op)
-	if w.put(c.Op); c.Document != nil {
+	w.put(c.Op)
+	if c.Document != nil {
 		w.write(func(s *rollout.State) { s.Documents[slices.Index(documents, c.Document.Name)] = c.Document })
 	}
 }
@@ -321,7 +324,8 @@ func (w *world) deliver() {
 		case m.targets != nil:
 			n.onAnswer(m)
 		case w.now >= d.pausedUntil && !n.muted:
-			if m.targets = d.OnHeartbeat(w.now, m.HeartbeatRequest); m.targets != nil {
+			m.targets = d.OnHeartbeat(w.now, m.HeartbeatRequest)
+			if m.targets != nil {
 				w.net = append(w.net, m)
 			}
 		}
@@ -397,7 +401,8 @@ func (n *node) stop() {
 	n.world.logf("%s restarts%s", n, strings.TrimSuffix(" with "+t.Binary, " with "))
 	n.checkStop()
 	n.crash(n.world.in(4))
-	if n.failure = nil; t.Binary != "" && !n.install(binary, t.Binary) {
+	n.failure = nil
+	if t.Binary != "" && !n.install(binary, t.Binary) {
 		n.failure = &metapb.RestartFailure{OpId: t.OpId, Binary: t.Binary, Reason: "could not start " + t.Binary}
 	}
 }
@@ -422,7 +427,8 @@ func (n *node) tick() {
 	case n.restart != nil && w.now >= n.stopAt:
 		n.stop()
 	}
-	if n.observe(); n.core != nil && w.now >= n.pausedUntil {
+	n.observe()
+	if n.core != nil && w.now >= n.pausedUntil {
 		w.net = append(w.net, message{HeartbeatRequest: n.heartbeat(), sent: w.now})
 	}
 }
@@ -470,7 +476,8 @@ func (n *node) onAnswer(m message) {
 			n.core.OnFailed(t, "unknown setting", true)
 		}
 		status := n.core.Status(t)
-		if status.Subscribed, status.Features = true, n.features; w.flaws[n.has[t.Name]] == "half" {
+		status.Subscribed, status.Features = true, n.features
+		if w.flaws[n.has[t.Name]] == "half" {
 			status.Differences = []string{"cache=1GB"}
 		}
 		n.report.Documents = append(n.report.Documents, status)
@@ -499,7 +506,8 @@ func (w *world) schedule() {
 	}
 	absent := w.survey(true).absent
 	if m := w.move; m != nil && (w.now >= m.expires || w.chance(4)) {
-		if w.move = nil; len(except(w.ranges[m.index], absent)) >= 2 && !slices.Contains(absent, m.voters[2]) {
+		w.move = nil
+		if len(except(w.ranges[m.index], absent)) >= 2 && !slices.Contains(absent, m.voters[2]) {
 			w.ranges[m.index] = m.voters
 			w.logf("r%d moves to %s", m.index+1, operation.FormatNodes(m.voters))
 		}

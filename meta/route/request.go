@@ -34,7 +34,8 @@ type Next struct {
 // Node returns the node to try. d is the range that holds the key, and local its replica on this node.
 func (q *Request) Node(d *metapb.RangeDescriptor, local LocalReplica) base.NodeID {
 	elected := local.Initialized && local.Leader != 0 && local.Leader != q.leader
-	if q.used, q.leader = d, local.Leader; elected { // another node would refuse, and the request would back off again
+	q.used, q.leader = d, local.Leader
+	if elected { // another node would refuse, and the request would back off again
 		return local.Leader
 	}
 	return q.retry.Target(d, local)
@@ -64,7 +65,8 @@ func (q *Request) Failed(c *Cache, err error, now base.Instant) (next Next) {
 		c.Moved(used, moved.Descriptors)
 	}
 	retry, try := q.retry.After(err)
-	if q.retry = retry; try.GiveUp {
+	q.retry = retry
+	if try.GiveUp {
 		return Next{Err: err}
 	}
 	next.Wait = try.Wait

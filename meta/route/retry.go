@@ -92,7 +92,8 @@ func (r Retry) After(err error) (Retry, Try) {
 		noRange   *NoRange
 	)
 	r.busy = false
-	if r.tries++; r.tries >= MaxAttempts {
+	r.tries++
+	if r.tries >= MaxAttempts {
 		return r, Try{GiveUp: true}
 	}
 	switch {

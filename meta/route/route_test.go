@@ -239,7 +239,8 @@ func retries(input string) (string, error) {
 			return "", fmt.Errorf("unknown error %s", what)
 		}
 		var try route.Try
-		switch r, try = r.After(err); {
+		r, try = r.After(err)
+		switch {
 		case try.GiveUp:
 			b.WriteString("give up\n")
 		case try.Suspect:
@@ -413,7 +414,8 @@ func TestLookupContinuesInNextIndexRange(t *testing.T) {
 		t.Fatalf("first request: got %+v, want a read of r2 up to its end", q)
 	}
 	l.Learn()
-	if q = l.Next().Index; q == nil || q.Range != right || !bytes.Equal(q.Start, cut) {
+	q = l.Next().Index
+	if q == nil || q.Range != right || !bytes.Equal(q.Start, cut) {
 		t.Fatalf("second request: got %+v, want a read of r5 from its start", q)
 	}
 	l.Learn(wanted)

@@ -200,7 +200,8 @@ func (s *Scheduler) SetNodes(records []*metapb.NodeRecord, health []*metapb.Node
 	seen := make(map[base.NodeID]bool, len(records))
 	for _, rec := range records {
 		id := base.NodeID(rec.GetNodeId())
-		if seen[id] = true; s.nodes[id] == nil {
+		seen[id] = true
+		if s.nodes[id] == nil {
 			s.nodes[id] = &node{slowSince: base.Never, leads: make(map[base.RangeID]struct{})}
 		}
 		s.nodes[id].record, s.nodes[id].health = rec, nil
@@ -396,7 +397,8 @@ func (s *Scheduler) OnReport(id base.NodeID, m *kvpb.ReportResponse, err error, 
 	case n == nil:
 		return
 	case err != nil || m == nil:
-		if n.missedReports++; n.missedReports == maxMissedReports {
+		n.missedReports++
+		if n.missedReports == maxMissedReports {
 			n.reportVersion = 0
 			s.clearLeadersOn(id)
 		}

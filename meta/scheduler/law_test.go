@@ -92,7 +92,8 @@ func (l *laws) reserved(by int, a scheduler.Action) {
 
 func (l *laws) answer(by int, a scheduler.Action, m *kvpb.ReserveResponse) {
 	key := grant{by, a.Range, a.Seq, a.Node}
-	if delete(l.granted, key); m.Granted {
+	delete(l.granted, key)
+	if m.Granted {
 		l.granted[key] = l.sent[key].Add(scheduler.ReserveTimeout)
 	}
 }

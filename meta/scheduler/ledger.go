@@ -487,7 +487,8 @@ func (s *Scheduler) OnAssigned(
 // the reports still name that leader. Otherwise the planner would decide again, and might move the leadership twice.
 func (s *Scheduler) onAlreadyDone(e *entry) {
 	reported, n := s.ranges[e.id].leader, s.nodes[e.decision.Leader]
-	if e.leaderDone = n == nil || reported == unknownLeader || reported == e.decision.Leader; !e.leaderDone {
+	e.leaderDone = n == nil || reported == unknownLeader || reported == e.decision.Leader
+	if !e.leaderDone {
 		n.nextReport = min(n.nextReport, s.now)
 	}
 }

@@ -39,7 +39,8 @@ func TestHandOverIsDecidedOnce(t *testing.T) {
 		}
 	}
 	report(successor)
-	if s.Step(now); len(decisions) != 1 || s.Size() != 0 {
+	s.Step(now)
+	if len(decisions) != 1 || s.Size() != 0 {
 		t.Errorf("got %d decisions, of which %d remain; want one, which has ended", len(decisions), s.Size())
 	}
 }

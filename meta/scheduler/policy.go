@@ -64,7 +64,8 @@ func Policies(records []*metapb.PolicyRecord, ranges ...*metapb.RangeDescriptor)
 	observeKeyspaces(&p)
 	override := func(group *metapb.PolicyRecord, id uint64, own *metapb.PlacementPolicy) {
 		placement := p.Keyspaces[base.KeyspaceID(group.KeyspaceId)]
-		if overridePlacement(&placement, own); len(own.GetConstraints()) > 0 {
+		overridePlacement(&placement, own)
+		if len(own.GetConstraints()) > 0 {
 			placement = withAgent(placement, group.ShardGroup)
 		}
 		if p.Ranges == nil {

@@ -59,10 +59,12 @@ func goalOf(dec *allocator.Decision) change.Goal {
 func setRoles(p *allocator.Placement, r *metapb.PolicyRecord) {
 	m := r.GetPlacement()
 	p.NeverLead = constraints(m.GetNeverLead())
-	if p.Witnesses = int(m.GetWitnesses()); p.Witnesses > 0 {
+	p.Witnesses = int(m.GetWitnesses())
+	if p.Witnesses > 0 {
 		p.WitnessConstraints = constraints(m.WitnessConstraints)
 	}
-	if p.Observers = int(m.GetObservers()); p.Observers > 0 {
+	p.Observers = int(m.GetObservers())
+	if p.Observers > 0 {
 		p.ObserverConstraints = append(constraints(m.ObserverConstraints), requireAgent(r.ShardGroup))
 	}
 }
@@ -76,7 +78,8 @@ func observeKeyspaces(p *allocator.Policy) {
 		group := p.Keyspaces[id]
 		for _, k := range group.ObserverConstraints {
 			isSite := k.Key != "" && k.Kind != allocator.Preferred && !slices.Contains(group.Constraints, k)
-			if k.Replicas = 1; isSite && !slices.Contains(sites, k) && len(sites) < allocator.MaxObservers {
+			k.Replicas = 1
+			if isSite && !slices.Contains(sites, k) && len(sites) < allocator.MaxObservers {
 				sites = append(sites, k)
 			}
 		}

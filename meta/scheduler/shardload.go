@@ -55,7 +55,8 @@ func (s *Scheduler) applyShardLoads() {
 	*l = shardLoads{}
 	for _, id := range ids {
 		r := s.ranges[id]
-		if r.updateLoad(s.now); r.load != r.reportedLoad || r.unmeasured {
+		r.updateLoad(s.now)
+		if r.load != r.reportedLoad || r.unmeasured {
 			s.holdShardLoad(r.desc, 0 /* delta */)
 		}
 		s.updatePlanner(id)

@@ -65,7 +65,8 @@ func TestNewShardsMoveOnlyWhenSettledAndMeasured(t *testing.T) {
 		for second := range 16 {
 			now := base.Instant(time.Duration(second) * time.Second)
 			s.OnReport(1, &kvpb.ReportResponse{Version: uint64(second + 1), All: true, Ranges: led}, nil, now)
-			if s.Step(now); s.Size() > 0 && (unsettled || second < 8) {
+			s.Step(now)
+			if s.Size() > 0 && (unsettled || second < 8) {
 				t.Fatalf("unsettled=%t: got %d decisions after %d s, want none", unsettled, s.Size(), second)
 			}
 		}

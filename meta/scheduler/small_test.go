@@ -160,7 +160,8 @@ func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
 		if decided := len(actions) > 0; decided != first {
 			t.Errorf("first %v: got %v after all nodes have reported their ranges", first, actions)
 		}
-		if actions, _ = d.Step(now.Add(scheduler.DecideGrace)); !first && len(actions) == 0 {
+		actions, _ = d.Step(now.Add(scheduler.DecideGrace))
+		if !first && len(actions) == 0 {
 			t.Error("no decision after the grace period")
 		}
 	}

@@ -13,7 +13,8 @@ import (
 // Step advances the decisions in flight, and runs the planner if a pass is due. It returns the messages to send and the
 // events to log. Call it at the time that Wake returns, and after every answer; additional calls do no harm.
 func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
-	if s.now, s.due = now, false; !s.started {
+	s.now, s.due = now, false
+	if !s.started {
 		s.started, s.nextPass = true, now.Add(DecideGrace)
 	}
 	s.requestReports()
@@ -124,7 +125,8 @@ func (s *Scheduler) reportBlocked() {
 		if !ok {
 			h.since = s.now
 		}
-		if h.why = w.Reason; !h.reported && (w.Guard || s.now.Sub(h.since) >= reportBlockedAfter) {
+		h.why = w.Reason
+		if !h.reported && (w.Guard || s.now.Sub(h.since) >= reportBlockedAfter) {
 			h.reported = true
 			s.events = append(s.events, Event{Kind: Blocked, Goal: w.Goal, Range: w.Range, What: w.Reason})
 		}

@@ -35,7 +35,8 @@ func TestThrottleFollowsTheLatencyOfWrites(t *testing.T) {
 		for i, ms := range slices.Concat(c.quiet, c.moving) {
 			got = append(got, throttle.Observe(c.writes, ms*time.Millisecond, i >= len(c.quiet), c.policy)/mib)
 		}
-		if got = got[len(c.quiet)-1:]; !slices.Equal(got, c.want) {
+		got = got[len(c.quiet)-1:]
+		if !slices.Equal(got, c.want) {
 			t.Errorf("%s: got %v MiB/s, want %v", c.name, got, c.want)
 		}
 	}

@@ -29,7 +29,8 @@ func fill(t *testing.T, nodes []*metapb.NodeRecord) (holds, leads map[base.NodeI
 	before := 0
 	w.watch.step = func(*modelRange, *metapb.RangeDescriptor) { before++ }
 	for range 40 {
-		if w.run(10 * time.Second); w.placed() == "" {
+		w.run(10 * time.Second)
+		if w.placed() == "" {
 			holds, leads = make(map[base.NodeID]int), make(map[base.NodeID]int)
 			for _, r := range w.ranges {
 				leads[r.leader]++

@@ -83,7 +83,8 @@ func (a *actor) ProposeAll(all []txn.Proposal) []txn.Result {
 			slow:     a.model.oneIn(8),
 			answer: func(r txn.Result) {
 				results[i] = r
-				if open--; open == 0 {
+				open--
+				if open == 0 {
 					a.resume()
 				}
 			},

@@ -112,7 +112,8 @@ func run(x Executor, w work, maxRanges int) (revision int64, err error) {
 		for _, p := range c.held {
 			x.Post(abort(p.Id, p.Start))
 		}
-		if c.held = nil; err != errRetry {
+		c.held = nil
+		if err != errRetry {
 			break
 		}
 	}
@@ -186,7 +187,8 @@ func (c *coordinator) prepare(mode kvpb.PrepareMode) (prepared []*kvpb.TxnPrepar
 			}
 			prepared, c.inOrder = append(prepared, resp), c.inOrder || resp.GetBusy()
 		}
-		if rest = rest[n:]; failure == nil && c.inOrder {
+		rest = rest[n:]
+		if failure == nil && c.inOrder {
 			failure = c.checkCanceled() // the client may have gone while the prepare was queued
 		}
 	}
@@ -197,7 +199,8 @@ func (c *coordinator) prepare(mode kvpb.PrepareMode) (prepared []*kvpb.TxnPrepar
 // commits in its range. If the transaction had one while it queued, it could delay the very transaction that it waits
 // for.
 func (c *coordinator) prepareLocksFirst() (prepared []*kvpb.TxnPrepareResponse, failure error) {
-	if prepared, failure = c.prepare(kvpb.PrepareMode_PREPARE_MODE_LOCKS_ONLY); failure != nil {
+	prepared, failure = c.prepare(kvpb.PrepareMode_PREPARE_MODE_LOCKS_ONLY)
+	if failure != nil {
 		return nil, failure
 	}
 	var round []Proposal
@@ -210,7 +213,8 @@ func (c *coordinator) prepareLocksFirst() (prepared []*kvpb.TxnPrepareResponse, 
 		if r.Err != nil {
 			return nil, addFailure(nil, r.Err)
 		}
-		if prepared[i].Ceiling = r.Response.(*kvpb.TxnPrepareResponse).Ceiling; prepared[i].Ceiling == 0 {
+		prepared[i].Ceiling = r.Response.(*kvpb.TxnPrepareResponse).Ceiling
+		if prepared[i].Ceiling == 0 {
 			return nil, c.retryWithLongerTimeout()
 		}
 	}

@@ -171,7 +171,8 @@ func (m *model) step() {
 // pick returns the position of a range. It prefers one with an intent or a record.
 func (m *model) pick() (i int) {
 	for range 4 {
-		if i = m.intn(len(m.real.ranges)); isUnfinished(m.real.ranges[i]) {
+		i = m.intn(len(m.real.ranges))
+		if isUnfinished(m.real.ranges[i]) {
 			break
 		}
 	}
@@ -263,7 +264,8 @@ func (m *model) expect(what any, got, want txn.Result) {
 // its own.
 func (m *model) single(key []byte, cmd *kvpb.Command) {
 	var got, want txn.Result
-	if got.Response, got.Err = m.apply(m.real.find(key), cmd); mustWait(got.Err) ||
+	got.Response, got.Err = m.apply(m.real.find(key), cmd)
+	if mustWait(got.Err) ||
 		isMoved(got.Err) || lacksLease(got.Err) {
 		return
 	}
@@ -345,7 +347,8 @@ func (m *model) merge() {
 		Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: left.Descriptor().Generation}},
 	})
 	must(m, err)
-	if m.frozen = nil; records != nil {
+	m.frozen = nil
+	if records != nil {
 		m.seen["merged with records"]++
 	}
 }
@@ -447,7 +450,8 @@ func (m *model) answer(msg *message, result txn.Result) {
 	}
 	for _, o := range m.real.out.Outcomes {
 		earlier := m.unanswered[o.ID.Seq]
-		if delete(m.unanswered, o.ID.Seq); earlier == nil || earlier.answer == nil {
+		delete(m.unanswered, o.ID.Seq)
+		if earlier == nil || earlier.answer == nil {
 			continue
 		}
 		m.seen["executed an intent later"]++
@@ -464,7 +468,8 @@ func (m *model) disturb() {
 	for _, msg := range m.messages {
 		msg.slow = true
 	}
-	if m.merge(); m.oneIn(2) {
+	m.merge()
+	if m.oneIn(2) {
 		m.split()
 	}
 }
@@ -494,7 +499,8 @@ func (m *model) beforeResolve(c *kvpb.TxnResolve, in apply.View) {
 func (m *model) lose(at int) {
 	msg, answer := m.messages[at], m.messages[at].answer
 	m.tracef("no response to %v", msg.Command)
-	if msg.answer = nil; m.oneIn(3) {
+	msg.answer = nil
+	if m.oneIn(3) {
 		m.messages = slices.Delete(m.messages, at, at+1)
 	}
 	if answer != nil {

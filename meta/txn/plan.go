@@ -50,7 +50,8 @@ func (c *coordinator) plan() error {
 		if err := c.fill(p); err != nil {
 			return err
 		}
-		if size += len(p.Part); size > maxPartsBytes {
+		size += len(p.Part)
+		if size > maxPartsBytes {
 			return ErrTooLarge
 		}
 		c.parts = append(c.parts, p)
@@ -73,7 +74,8 @@ func coveringRanges(x Executor, spans []span, maxRanges int) (ranges []span, err
 				return nil, err
 			}
 			ranges = append(ranges, span{maxKey(d.Start, covered), d.End})
-			if covered = d.End; len(covered) == 0 {
+			covered = d.End
+			if len(covered) == 0 {
 				return ranges, nil
 			}
 		}

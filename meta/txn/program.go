@@ -108,7 +108,8 @@ func clip(c *kvpb.TxnPrepare, key, rangeEnd []byte) (_, _ []byte) {
 // clipOp restricts op to the keys in the range of c. It returns an empty operation if op has no keys there.
 func clipOp(c *kvpb.TxnPrepare, op *pb.RequestOp) *pb.RequestOp {
 	key, end := keysOf(op)
-	if key, end = clip(c, key, end); key == nil {
+	key, end = clip(c, key, end)
+	if key == nil {
 		return &pb.RequestOp{}
 	}
 	if op.GetRequestPut() != nil {

@@ -152,7 +152,8 @@ func (r *Read) Next(find FindRanges) []ReadRequest {
 		r.id.Try++
 		requests = r.block(find)
 	case blocking:
-		if requests = r.blockGapsOrRaise(find); r.phase == ended { // too many ranges
+		requests = r.blockGapsOrRaise(find)
+		if r.phase == ended { // too many ranges
 			return slices.DeleteFunc(requests, func(a ReadRequest) bool { return a.Kind != Release })
 		}
 		if r.attemptErr != nil {
@@ -212,7 +213,8 @@ func (r *Read) OnResponse(req ReadRequest, result ReadResponse) {
 	case BumpBlocked:
 		r.failAttempt(result.Err)
 	case BumpRevision:
-		if r.mustRaise, r.raised = false, true; result.Err != nil {
+		r.mustRaise, r.raised = false, true
+		if result.Err != nil {
 			r.end(nil, result.Err)
 		}
 	case ReadPart:
@@ -261,7 +263,8 @@ func (r *Read) block(find FindRanges) []ReadRequest {
 func (r *Read) blockSpan(key, end []byte, find FindRanges) (requests []ReadRequest) {
 	for {
 		requests = append(requests, ReadRequest{Kind: Block, ID: r.id, Key: key})
-		if r.barrierCount++; r.barrierCount > maxReadRanges {
+		r.barrierCount++
+		if r.barrierCount > maxReadRanges {
 			r.failAttempt(&base.Throttled{
 				What:       "read of too many ranges at once (read them in parts)",
 				RetryAfter: base.RetryMax,
@@ -305,7 +308,8 @@ func (r *Read) blockGapsOrRaise(find FindRanges) []ReadRequest {
 	for _, g := range r.grants {
 		d := g.Descriptor
 		if bytes.Compare(d.Start, key) > 0 && !desc.Contains(d, r.keyspace, key) {
-			if requests = append(requests, r.blockSpan(key, d.Start, find)...); r.phase == ended {
+			requests = append(requests, r.blockSpan(key, d.Start, find)...)
+			if r.phase == ended {
 				return requests
 			}
 			key = d.Start
@@ -352,7 +356,8 @@ func (r *Read) retry() []ReadRequest {
 		r.failedRaises++
 	}
 	var ambiguous *base.Ambiguous
-	switch r.tries++; {
+	r.tries++
+	switch {
 	case r.tries < maxReadAttempts && r.phase == raising && r.failedRaises%failedRaisesBeforeLock == 0:
 		r.attemptErr = nil
 		return append(requests, ReadRequest{Kind: Lock, Request: r.req})

@@ -60,7 +60,8 @@ func (p *parts) next() *pb.RangeRequest {
 			part.SortOrder = cmp.Or(p.req.SortOrder, pb.RangeRequest_ASCEND)
 		}
 	case p.req.Limit > 0 && p.req.Limit < math.MaxInt64: // Limit+1 must not overflow
-		if part.Limit = p.req.Limit + 1 - int64(len(p.kvs)); part.Limit <= 0 {
+		part.Limit = p.req.Limit + 1 - int64(len(p.kvs))
+		if part.Limit <= 0 {
 			part.Limit, part.CountOnly = 0, true // the remaining keys are only counted
 		}
 	}

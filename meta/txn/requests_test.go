@@ -34,7 +34,8 @@ func (r *requests) key() []byte      { return []byte{keys[r.intn(len(keys))]} }
 
 // span returns a single key, or a span that may be inverted or unbounded.
 func (r *requests) span() (key, end []byte) {
-	switch key = r.key(); r.intn(8) {
+	key = r.key()
+	switch r.intn(8) {
 	case 0:
 		end = []byte{0}
 	case 1, 2:

@@ -32,7 +32,8 @@ func (p *program) finish(revision int64, parts []*kvpb.TxnPrepare, resolved []*k
 	unwritten := 0 // operations before the first write, if there is one
 	for i, op := range slices.Backward(p.chosen) {
 		header := &pb.ResponseHeader{Revision: revision}
-		if headers = append(headers, header); mergeAnswers(p.answers[i], op, pieces[i], header) {
+		headers = append(headers, header)
+		if mergeAnswers(p.answers[i], op, pieces[i], header) {
 			unwritten = i
 		}
 	}

@@ -146,7 +146,8 @@ func (s *story) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 func (s *story) ProposeAll(all []txn.Proposal) []txn.Result {
 	results := make([]txn.Result, len(all))
 	for i, p := range all {
-		if s.left--; s.left < 0 {
+		s.left--
+		if s.left < 0 {
 			results[i].Err = errDead
 			continue
 		}

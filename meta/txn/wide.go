@@ -20,7 +20,8 @@ func (c *coordinator) prepareWide() (prepared []*kvpb.TxnPrepareResponse, err er
 		if err != nil {
 			return nil, err
 		}
-		if prepared, n = append(prepared, locked...), wideBatch; len(locked) < len(batch) {
+		prepared, n = append(prepared, locked...), wideBatch
+		if len(locked) < len(batch) {
 			n = 1
 		}
 		if err := c.checkCanceled(); err != nil { // the client may have gone

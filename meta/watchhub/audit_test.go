@@ -32,7 +32,8 @@ func audit(t fataler, h *Hub) {
 				n++
 			}
 		}
-		if n += count(s.index.root); n != len(s.parts) {
+		n += count(s.index.root)
+		if n != len(s.parts) {
 			t.Fatalf("%d of %d parts are in the index", n, len(s.parts))
 		}
 		for i, p := range s.parts {

@@ -74,7 +74,8 @@ func (c *client) take(w *world, o Out) {
 		c.refused++
 		return
 	case o.Kind == Progress && o.Watch == -1:
-		if c.progressCount++; o.Revision < c.progressRevision {
+		c.progressCount++
+		if o.Revision < c.progressRevision {
 			fail("progress decreases from %d", c.progressRevision)
 		}
 		c.progressRevision = o.Revision
@@ -93,7 +94,8 @@ func (c *client) take(w *world, o Out) {
 			fail("watch was created before")
 		}
 		x.created, x.lastRevision = true, o.Revision
-		if x.done = x.spec.From - 1; x.spec.From == 0 {
+		x.done = x.spec.From - 1
+		if x.spec.From == 0 {
 			x.done = o.Revision
 			for _, r := range w.ranges {
 				if s := r.last(); !r.gone && overlaps(s.desc, string(x.spec.Start), string(x.spec.End)) &&

@@ -44,7 +44,8 @@ func (h *Hub) updateBlocker(c *cursor) {
 	}
 	h.stopWaiting(c)
 	c.blockedBy, c.waiterIndex = s, int32(len(s.waiters))
-	if s.waiters = append(s.waiters, c); len(s.waiters) == 1 {
+	s.waiters = append(s.waiters, c)
+	if len(s.waiters) == 1 {
 		h.restartCloseDelay(s)
 	}
 	if !s.inBlockingSources {
@@ -132,7 +133,8 @@ func (h *Hub) closeIdleSources() {
 		}
 		requests[i].Idle = append(requests[i].Idle, IdleSpan{Key: []byte(s.start), Above: s.awaitedRevision()})
 		closing[i] = append(closing[i], s)
-		if s.closing = true; s.next != s.closedAt {
+		s.closing = true
+		if s.next != s.closedAt {
 			s.closedAt, s.futileCloses = s.next, 0
 		}
 	}

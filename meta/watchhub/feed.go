@@ -118,7 +118,8 @@ func (h *Hub) feedSource(s *source, events []*Event, next base.Revision, prev bo
 		}
 	}
 	if next > s.next {
-		if s.next = next; !prev {
+		s.next = next
+		if !prev {
 			s.tail.prevFrom = next
 		}
 		s.tail.trim(h.tailBytes())

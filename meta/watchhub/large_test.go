@@ -101,7 +101,8 @@ func TestFragmentsAreConsecutive(t *testing.T) {
 			w.cancel(c, 5)
 			w.both(func(h *Hub) { h.Progress(c.id) })
 			want := map[int64]int{1: 8, 2: 8, 3: 1, 4: 1}
-			if w.round(c, 1); cancel {
+			w.round(c, 1)
+			if cancel {
 				w.cancel(c, first)
 				want[first] = 0
 			}

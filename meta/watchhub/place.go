@@ -67,7 +67,8 @@ func (h *Hub) assign(p *part, s *source, end string, next base.Revision) {
 		h.requestStartRevision(c)
 		return
 	default:
-		if h.startNow(c, next); c.dropped {
+		h.startNow(c, next)
+		if c.dropped {
 			return
 		}
 	}
@@ -86,7 +87,8 @@ func (h *Hub) answerCreates(c *cursor, s *source, next base.Revision) {
 		if !h.answerCreate(w, next-1) {
 			continue // the last watch took its slot
 		}
-		if i++; known {
+		i++
+		if known {
 			continue
 		}
 		if p := &c.part; p.source == s && p.sibling == nil {
@@ -103,7 +105,8 @@ func (h *Hub) startNow(c *cursor, next base.Revision) {
 	}
 	for i := 0; i < len(c.watches); {
 		w := c.watches[i]
-		if w.next = next; h.answerCreate(w, next-1) {
+		w.next = next
+		if h.answerCreate(w, next-1) {
 			i++
 		}
 	}

@@ -247,8 +247,10 @@ func (h *Hub) onPartPage(p *part, q pendingRequest, page *Page) {
 	}
 	waited := p.lastPullEmpty
 	p.lastPullEmpty = page.Next <= p.next
-	if p.next = max(p.next, page.Next); ended {
-		if h.deliver(c, c.takeDeliverable()); c.dropped {
+	p.next = max(p.next, page.Next)
+	if ended {
+		h.deliver(c, c.takeDeliverable())
+		if c.dropped {
 			return
 		}
 	}
@@ -303,7 +305,8 @@ func (h *Hub) cancelCompacted(p *part, mark base.Revision) {
 			i++
 		}
 	}
-	if p.next = max(p.next, mark); len(c.watches) == 0 && !c.dropped {
+	p.next = max(p.next, mark)
+	if len(c.watches) == 0 && !c.dropped {
 		h.drop(c)
 	}
 }

@@ -166,7 +166,8 @@ func (h *Hub) unpark() {
 		if st.closed || st.full {
 			continue
 		}
-		if h.continueLarge(st); st.owner != nil {
+		h.continueLarge(st)
+		if st.owner != nil {
 			continue
 		}
 		n += h.resumeParked(st)
@@ -241,7 +242,8 @@ func (h *Hub) deliver(c *cursor, events []*Event) {
 		b := cut[kind]
 		if len(b) > 0 && w.next > b[0].first {
 			later := slices.IndexFunc(events, func(e *Event) bool { return e.Revision >= w.next })
-			if b = nil; later >= 0 {
+			b = nil
+			if later >= 0 {
 				b = batches(events[later:], kind, c.prev, h.cfg.ResponseBytes)
 			}
 		}

@@ -60,12 +60,14 @@ func (h *Hub) refuse(st *stream, o Out) {
 func (h *Hub) completeCreates(st *stream, revision base.Revision) {
 	for {
 		st.firstCreateSeq++
-		if st.creating = base.DropFirst(st.creating, 1); len(st.creating) == 0 || len(st.creating[0].outs) == 0 {
+		st.creating = base.DropFirst(st.creating, 1)
+		if len(st.creating) == 0 || len(st.creating[0].outs) == 0 {
 			return
 		}
 		next := st.creating[0]
 		for _, o := range next.outs {
-			if revision = max(revision, o.Revision); o.Kind == Canceled {
+			revision = max(revision, o.Revision)
+			if o.Kind == Canceled {
 				o.Revision = revision // the request may have been refused before any revision was known
 			}
 			h.emit(st, o)

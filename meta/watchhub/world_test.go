@@ -257,7 +257,8 @@ func (w *world) apply(id base.RangeID, to int) {
 	} else {
 		a.Events = slices.DeleteFunc(events, func(e *Event) bool { return !within(s.desc, e.Key) })
 	}
-	if rep.reported = a.Next; w.wants[id].Events {
+	rep.reported = a.Next
+	if w.wants[id].Events {
 		w.mark(id, s.compacted)
 		w.both(func(h *Hub) { h.OnApplied(a) })
 	}
@@ -390,7 +391,8 @@ func (w *world) page(a Request, s server, most int) *Page {
 	}
 	for _, v := range history[min(int(a.Rest.Sub), len(history)):] {
 		if n := len(p.Events); n > 0 && p.Events[n-1].Revision != v.Revision {
-			if most--; most == 0 {
+			most--
+			if most == 0 {
 				p.Next = v.Revision
 				break
 			}

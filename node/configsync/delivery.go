@@ -146,7 +146,8 @@ func (d *Delivery) OnTargets(t *metapb.Targets, age time.Duration) {
 	if restart := d.core.Accept(t, age); restart != nil && d.cfg.Process != nil {
 		d.wg.Go(func() { d.restart(restart) })
 	}
-	if t = d.core.Targets(); t.GetRevision() != previous.GetRevision() || len(t.GetRollouts()) > 0 || d.core.Behind() {
+	t = d.core.Targets()
+	if t.GetRevision() != previous.GetRevision() || len(t.GetRollouts()) > 0 || d.core.Behind() {
 		select {
 		case d.wake <- struct{}{}:
 		default:

@@ -43,7 +43,8 @@ type database struct {
 func (db *database) Configure(_ context.Context, c shard.Config) error {
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	switch db.calls++; {
+	db.calls++
+	switch {
 	case db.busy:
 		return shard.ErrBusy
 	case db.refuses != "" && strings.Contains(string(c.Settings), db.refuses):
@@ -131,7 +132,8 @@ func TestRefusedVersionIsNotHalfApplied(t *testing.T) {
 		}
 		n.want(`{"x":1}`, `{"x":2}`)
 		calls := n.secondDB.calls
-		if time.Sleep(time.Minute); n.tell(2, 7).Refusal == "" || n.secondDB.calls != calls {
+		time.Sleep(time.Minute)
+		if n.tell(2, 7).Refusal == "" || n.secondDB.calls != calls {
 			t.Errorf("got %d more calls, want the refusal to stand", n.secondDB.calls-calls)
 		}
 		if s := n.tell(1, 0); s.Version != 1 || s.Refusal+s.Pending != "" {
@@ -198,7 +200,8 @@ func TestStartWithoutSysUsesLastStableVersion(t *testing.T) {
 		n.Stop()
 
 		n, began := startNode(t, dir), time.Now()
-		if <-n.Ready(); time.Since(began) != firstTargetsTimeout {
+		<-n.Ready()
+		if time.Since(began) != firstTargetsTimeout {
 			t.Errorf("ready after %s, want %s", time.Since(began), firstTargetsTimeout)
 		}
 		n.want(`{"x":1}`, `{"x":1}`)
@@ -212,7 +215,8 @@ func TestStartWithSysSkipsStoredVersion(t *testing.T) {
 		n.tell(1, 0)
 		n.Stop()
 		n = startNode(t, dir, "x: 1", "x: 2")
-		if n.tell(2, 0); n.firstDB.calls != 1 {
+		n.tell(2, 0)
+		if n.firstDB.calls != 1 {
 			t.Errorf("got %d calls, want only the one for v2", n.firstDB.calls)
 		}
 	})
@@ -242,7 +246,8 @@ func TestDeletedDocumentIsForgotten(t *testing.T) {
 		n.tell(1, 0)
 		n.OnTargets(&metapb.Targets{Revision: 2}, 0)
 		n.revision++
-		if synctest.Wait(); len(n.storedNames()) > 0 {
+		synctest.Wait()
+		if len(n.storedNames()) > 0 {
 			t.Errorf("got stored documents %v, want none", n.storedNames())
 		}
 		n.tell(0, 0) // created again

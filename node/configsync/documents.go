@@ -46,7 +46,8 @@ func (d *Delivery) current(name string) *version {
 func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	var needed bool
 	var before *metapb.DocumentStatus
-	if d.withLock(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed && !d.mustUndo(t, before) {
+	d.withLock(func() { needed, before = d.core.Needs(t), d.core.Status(t) })
+	if !needed && !d.mustUndo(t, before) {
 		d.store(t)
 		return
 	}
@@ -142,7 +143,8 @@ func (d *Delivery) configure(name string, v *version, trial bool) (result error)
 			err = r.Configure(ctx, c)
 			cancel()
 		}
-		if delete(d.lastAccepted, i); err == nil && c.Version > 0 {
+		delete(d.lastAccepted, i)
+		if err == nil && c.Version > 0 {
 			d.lastAccepted[i] = c
 		}
 		switch {

@@ -51,7 +51,8 @@ func (d *Delivery) store(t *metapb.DocumentTarget) {
 	} else if err == nil {
 		err = writeState(d.path(t.Name, stableFile), raw)
 	}
-	if v.stored = err == nil; err != nil {
+	v.stored = err == nil
+	if err != nil {
 		d.cfg.Logger.Warn("cannot store a document for the next start", "document", t.Name, "error", err)
 	}
 }

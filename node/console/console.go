@@ -93,7 +93,8 @@ func (c *Console) trackStream() (done func()) {
 	wake := !c.hasViewers()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.streams++; wake {
+	c.streams++
+	if wake {
 		select {
 		case c.opened <- struct{}{}:
 		default:

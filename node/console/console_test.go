@@ -37,7 +37,8 @@ type world struct {
 }
 
 func (w *world) Range(context.Context, base.KeyspaceID, *pb.RangeRequest) (*pb.RangeResponse, error) {
-	if w.reads.Add(1); w.failing.Load() {
+	w.reads.Add(1)
+	if w.failing.Load() {
 		return nil, context.DeadlineExceeded
 	}
 	return &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{}}, nil

@@ -75,11 +75,13 @@ func (f *frame) apply(encoded []byte) {
 	if json.Unmarshal(encoded, &change) != nil {
 		return // only valid frames are added
 	}
-	if f.Time = change.Time; change.Whole {
+	f.Time = change.Time
+	if change.Whole {
 		clear(f.Set)
 	}
 	for key, value := range change.Set {
-		if f.Set[key] = value; string(value) == "null" {
+		f.Set[key] = value
+		if string(value) == "null" {
 			delete(f.Set, key)
 		}
 	}

@@ -152,7 +152,8 @@ func describeLoad(h *metapb.NodeHealth, down bool) loadEntry {
 			trips = append(trips, p.RoundTripMicros)
 		}
 	}
-	if slices.Sort(trips); len(trips) > 0 {
+	slices.Sort(trips)
+	if len(trips) > 0 {
 		l.TripMillis = millis(trips[len(trips)/2])
 	}
 	return l

@@ -15,7 +15,8 @@ func (s *sample) addOperations(r *records, progress []*metapb.RolloutProgress) {
 	ended := 0
 	for _, op := range slices.Backward(r.operations) {
 		if !operation.Active(op) {
-			if ended++; ended > maxEndedOperations {
+			ended++
+			if ended > maxEndedOperations {
 				continue
 			}
 		}

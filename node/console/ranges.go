@@ -71,7 +71,8 @@ func (s *sample) addRanges(r *records, refreshUsage bool) {
 		s.view[key("range", d.RangeId)] = e
 		if u, ok := s.survey.usage[d.RangeId]; ok {
 			name := key("usage", d.RangeId)
-			if s.view[name] = u; !refreshUsage && s.previous[name] != nil {
+			s.view[name] = u
+			if !refreshUsage && s.previous[name] != nil {
 				s.view[name] = s.previous[name]
 			}
 		}

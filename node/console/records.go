@@ -63,13 +63,16 @@ func (r recordReader) readSys(ctx context.Context, out *records) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	sys := sysrecords.Serializable(r.Router)
-	if out.keyspaces, err = sysrecords.Keyspaces(ctx, sys); err != nil {
+	out.keyspaces, err = sysrecords.Keyspaces(ctx, sys)
+	if err != nil {
 		return err
 	}
-	if out.policies, err = sysrecords.Policies(ctx, sys); err != nil {
+	out.policies, err = sysrecords.Policies(ctx, sys)
+	if err != nil {
 		return err
 	}
-	if out.operations, err = sysrecords.Operations(ctx, sys); err != nil {
+	out.operations, err = sysrecords.Operations(ctx, sys)
+	if err != nil {
 		return err
 	}
 	out.documents, err = sysrecords.Documents(ctx, sys)
@@ -90,7 +93,8 @@ func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescript
 			Limit:        indexPage,
 			Serializable: true,
 		})
-		if cancel(); err != nil {
+		cancel()
+		if err != nil {
 			return err
 		}
 		for _, kv := range page.Kvs {
@@ -98,7 +102,8 @@ func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescript
 				out.ranges = append(out.ranges, d)
 			}
 		}
-		if key = next; r.idle && len(out.ranges) > maxIdleRanges {
+		key = next
+		if r.idle && len(out.ranges) > maxIdleRanges {
 			return errTooMany
 		}
 	}

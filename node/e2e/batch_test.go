@@ -42,7 +42,8 @@ func startLedger(t *testing.T, cl *client.Client, prefix string, interval time.D
 				<-time.After(time.Until(time.Now().Truncate(interval).Add(interval)))
 				key := fmt.Sprint(prefix, writer, "/", i)
 				_, err := cl.Put(context.Background(), key, nil)
-				if l.outcomes.Store(key, err); err == nil {
+				l.outcomes.Store(key, err)
+				if err == nil {
 					l.succeeded.Add(1)
 				} else {
 					l.failed.Add(1)
@@ -115,7 +116,8 @@ func TestKilledLeaderLeavesBatchedWritesAmbiguous(t *testing.T) {
 	l.awaitMore(l.batched)
 	leader.kill()
 	l.awaitMore(l.batched)
-	if l.check(true /* mayFail */); l.failed.Load() == 0 {
+	l.check(true /* mayFail */)
+	if l.failed.Load() == 0 {
 		t.Error("no put was pending when the leader was killed")
 	}
 }
@@ -166,7 +168,8 @@ func TestBatchesBehindHAProxy(t *testing.T) {
 		cl, _ := c.behindHAProxy(rule)
 		l := startLedger(t, cl, rule+"/", 0 /* interval */)
 		l.awaitMore(l.succeeded.Load)
-		if l.check(rule == closeConnection /* mayFail */); l.batched() > 0 {
+		l.check(rule == closeConnection /* mayFail */)
+		if l.batched() > 0 {
 			t.Errorf("%s: got %d batched puts, want none", rule, l.batched())
 		}
 	}
@@ -181,12 +184,14 @@ func TestBatchesBehindHAProxy(t *testing.T) {
 		_, err = io.WriteString(admin, "shutdown sessions server batches/node\n")
 		mustDo(t, err)
 		before := l.batched()
-		if l.awaitMore(l.succeeded.Load); l.batched() > before {
+		l.awaitMore(l.succeeded.Load)
+		if l.batched() > before {
 			return errors.New("the client still sends batches")
 		}
 		return nil
 	})
-	if l.check(true /* mayFail */); l.failed.Load() > ledgerWriters {
+	l.check(true /* mayFail */)
+	if l.failed.Load() > ledgerWriters {
 		t.Errorf("got %d failed puts, want at most the %d that were pending", l.failed.Load(), ledgerWriters)
 	}
 }

@@ -76,7 +76,8 @@ func TestDebugCheck(t *testing.T) {
 	if _, err := cl.Compact(t.Context(), got.Header.Revision); err != nil {
 		t.Fatal(err)
 	}
-	if found, code = c.check(); code != 0 {
+	found, code = c.check()
+	if code != 0 {
 		t.Errorf("compacted, under load: exit %d, %+v", code, found)
 	}
 	l.waitWrites(c, 50)
@@ -105,7 +106,8 @@ func TestDebugCheck(t *testing.T) {
 	if code := victim.term(); code != 0 {
 		t.Fatalf("it ended with %d", code)
 	}
-	if found, code = c.check(); code != 4 || len(found.Findings) > 0 || len(found.Unseen) != 1 ||
+	found, code = c.check()
+	if code != 4 || len(found.Findings) > 0 || len(found.Unseen) != 1 ||
 		found.Unseen[0].Node != node || found.Unseen[0].Replicas != 7 {
 		t.Errorf("a node is down: exit %d, %+v", code, found)
 	}

@@ -371,7 +371,8 @@ func (l *clientLoad) verify(t *testing.T, ctx context.Context) {
 		case errors.As(err, &ambiguous):
 			unknown++
 		case err != nil:
-			if refusedWrites++; found {
+			refusedWrites++
+			if found {
 				t.Errorf("%s is there, and was refused: %v", key, err)
 			}
 		}

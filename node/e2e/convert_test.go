@@ -156,10 +156,13 @@ func transfers(t *testing.T, ctx context.Context, c *cluster) {
 				}, concurrency.WithIsolation(level), concurrency.WithAbortContext(ctx))
 				if err == nil {
 					done++
-				} else if t.Logf("a transfer at level %d: %v", level, err); ctx.Err() != nil {
-					// On a busy machine, an outcome may be unknown.
-					t.Errorf("level %d: only %d transfers", level, done)
-					return
+				} else {
+					t.Logf("a transfer at level %d: %v", level, err)
+					if ctx.Err() != nil {
+						// On a busy machine, an outcome may be unknown.
+						t.Errorf("level %d: only %d transfers", level, done)
+						return
+					}
 				}
 			}
 		})

@@ -50,7 +50,8 @@ func TestDistantFailoverNeedsOneElection(t *testing.T) {
 		<-time.After(10 * time.Second)
 		_, after := c.leaders(c.procs[i])
 		elections := int(after - before)
-		if t.Logf("%s: %d elections in %d ranges", roundTrip, elections, led); led < 50 || elections > led*101/100 {
+		t.Logf("%s: %d elections in %d ranges", roundTrip, elections, led)
+		if led < 50 || elections > led*101/100 {
 			t.Errorf("want at least 50 ranges, and one election in 99 %% of them")
 		}
 		c.procs[i].start()

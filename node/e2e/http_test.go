@@ -243,7 +243,8 @@ func metrics(t *testing.T, p *proc) map[string]float64 {
 	out := make(map[string]float64)
 	for _, line := range strings.Split(response, "\n") {
 		if i := strings.LastIndexByte(line, ' '); i > 0 && line[0] != '#' {
-			if out[line[:i]], err = strconv.ParseFloat(line[i+1:], 64); err != nil {
+			out[line[:i]], err = strconv.ParseFloat(line[i+1:], 64)
+			if err != nil {
 				t.Errorf("%q: %v", line, err)
 			}
 		}

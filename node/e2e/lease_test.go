@@ -164,7 +164,8 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 		if most < ttl {
 			t.Errorf("undisturbed it ended after %s; its TTL is %s", most, ttl)
 		}
-		if late = least - ttl; late < time.Second {
+		late = least - ttl
+		if late < time.Second {
 			t.Logf("undisturbed: between %s and %s late", least-ttl, most-ttl)
 			break
 		}

@@ -143,7 +143,8 @@ func (c *cluster) upgradeUnderLoad(old, current programs) {
 	loads := []*traffic{c.etcdTraffic(), c.clientTraffic(), c.databaseTraffic("orders", 4)}
 
 	for i, p := range c.procs {
-		if c.replacePrograms(p, p, current); i == 1 {
+		c.replacePrograms(p, p, current)
+		if i == 1 {
 			c.useWholeAPI("up")
 			c.wantOutput("exit 0", "debug bundle "+filepath.Join(c.t.TempDir(), "bundle.zip"))
 			c.wantOutput(`db\d last ran 0\.3\.0.*\nexit 1`, "upgrade finalize")
@@ -151,7 +152,8 @@ func (c *cluster) upgradeUnderLoad(old, current programs) {
 	}
 	c.awaitOutput(`cluster version 0\.3; all nodes run .*going back is possible`, "upgrade status")
 	for i, p := range c.procs {
-		if c.replacePrograms(p, c.procs[0], old); i == 1 {
+		c.replacePrograms(p, c.procs[0], old)
+		if i == 1 {
 			c.useWholeAPI("down")
 		}
 	}
@@ -189,7 +191,8 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 		newcomer:   "older than the cluster",
 	} {
 		p.exe = old.cairn
-		if p.start(); p.wait(time.Minute) != 10 || !strings.Contains(p.log.String(), want) {
+		p.start()
+		if p.wait(time.Minute) != 10 || !strings.Contains(p.log.String(), want) {
 			t.Errorf("%s with the previous binary: want exit code 10 and %q", p.name, want)
 		}
 	}

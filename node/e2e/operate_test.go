@@ -134,7 +134,8 @@ func (c *cluster) load() (stop func() error) {
 				}
 				end()
 				mu.Lock()
-				if count++; err != nil {
+				count++
+				if err != nil {
 					failed = append(failed, fmt.Errorf("%s, at %s: %w", key, time.Now().Format("15:04:05.000"), err))
 				}
 				mu.Unlock()

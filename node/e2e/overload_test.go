@@ -61,7 +61,8 @@ func TestLargeValuesAndSlowDisk(t *testing.T) {
 	small.end()
 	for _, p := range c.procs {
 		peak := p.peakMemory()
-		if t.Logf("%s: peak of %d MiB", p.name, peak>>20); peak > memoryLimit {
+		t.Logf("%s: peak of %d MiB", p.name, peak>>20)
+		if peak > memoryLimit {
 			t.Errorf("%s used %d MiB, want at most %d", p.name, peak>>20, memoryLimit>>20)
 		}
 		p.kill()

@@ -45,7 +45,8 @@ func newService(t *testing.T, processes, founders, shards int, flags string) *se
 	s := &service{&cluster{t: t}, shards, machines{}, newOwnerHistory()}
 	for i, addr := range freeAddrs(t, processes) {
 		p := newProc(t, fmt.Sprint("app", i+1), addr)
-		if s.procs = append(s.procs, p); world != nil {
+		s.procs = append(s.procs, p)
+		if world != nil {
 			m := world.AddMachine(p.name, netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
 			m.CPUs, s.machines[p], p.env, p.addr = 2, m, []string{m.Env()}, m.IP.String()+":7400"
 		}
@@ -218,7 +219,8 @@ func TestOwnersUnderFaults(t *testing.T) {
 		healFirst := faults[round%len(faults)](first)
 		<-time.After(rand.N(2 * time.Second))
 		healSecond := faults[rand.IntN(len(faults))](second)
-		if <-time.After(rand.N(2 * time.Second)); round < len(faults) {
+		<-time.After(rand.N(2 * time.Second))
+		if round < len(faults) {
 			s.awaitOwners() // without two of five processes
 		}
 		healFirst()

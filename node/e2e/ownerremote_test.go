@@ -48,7 +48,8 @@ func (o *remoteOwner) run(ctx context.Context, node clusterpb.ClusterClient, nam
 		resp, err := node.Own(call, &clusterpb.OwnRequest{
 			Group: "jobs", Cursor: last.GetCursor(), Running: last.GetOwned(), Stopping: o.stopping.Load(),
 		})
-		if cancel(); err != nil {
+		cancel()
+		if err != nil {
 			act(deadline)
 			<-time.After(time.Second)
 		}
@@ -163,7 +164,8 @@ func runOwnerExample(t *testing.T, procs []*proc) {
 					if err != nil || token < tokens[id] {
 						continue
 					}
-					if seen[id], tokens[id] = true, token; id == 0 {
+					seen[id], tokens[id] = true, token
+					if id == 0 {
 						ownerOfFirst = p
 					}
 				}

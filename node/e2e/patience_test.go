@@ -44,7 +44,8 @@ func startSites(t *testing.T, nodes, shards int, agents bool) *sites {
 	c, addrs, sockets := &sites{cluster: &cluster{t: t}, machines: machines{}}, freeAddrs(t, 2*nodes), shortDir(t)
 	for i := range nodes {
 		p := newProc(t, fmt.Sprint("db", i+1), addrs[i])
-		if c.procs = append(c.procs, p); world != nil {
+		c.procs = append(c.procs, p)
+		if world != nil {
 			m := world.AddMachine(p.name, netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
 			if nodes > 3 {
 				m.CPUs = 2 // many unequal machines would balance their leaders for minutes
@@ -95,7 +96,8 @@ func (all machines) setRoundTrip(p *proc, d time.Duration) {
 func (c *sites) leaders(p *proc) (led int, terms uint64) {
 	c.t.Helper()
 	for _, r := range c.ranges() {
-		if terms += r.term; r.leader == p.addr {
+		terms += r.term
+		if r.leader == p.addr {
 			led++
 		}
 	}
@@ -121,7 +123,8 @@ func (c *sites) ranges() (out []ledRange) {
 		}
 		out = nil
 		for _, r := range st.GetRanges() {
-			if out = append(out, ledRange{addresses[r.LeaderNode], r.Term}); r.LeaderNode == 0 {
+			out = append(out, ledRange{addresses[r.LeaderNode], r.Term})
+			if r.LeaderNode == 0 {
 				err = fmt.Errorf("r%d has no leader", r.Descriptor_.GetRangeId())
 			}
 		}
@@ -191,7 +194,8 @@ func (c *sites) whileWriting(at *proc, timeout time.Duration, fault func()) (ran
 // wantWithin logs a time. In virtual time, where it does not depend on this machine, it also checks it.
 func wantWithin(t *testing.T, what string, got, limit time.Duration) {
 	t.Helper()
-	if t.Logf("%s: %s", what, got.Round(time.Millisecond)); world != nil && got > limit {
+	t.Logf("%s: %s", what, got.Round(time.Millisecond))
+	if world != nil && got > limit {
 		t.Errorf("%s: got %s, want at most %s", what, got, limit)
 	}
 }
@@ -322,7 +326,8 @@ func TestFailoverAfterChangesDuringOutage(t *testing.T) {
 		<-time.After(operatorTakes)
 		c.wantOutput("exit 0", "policy set --keyspace orders failover_after=0")
 	})
-	if wantWithin(t, "shard", shards.longest, operatorTakes+3500*time.Millisecond); shards.longest < operatorTakes {
+	wantWithin(t, "shard", shards.longest, operatorTakes+3500*time.Millisecond)
+	if shards.longest < operatorTakes {
 		t.Errorf("the shard was served again after %s, want it to wait for the operator", shards.longest)
 	}
 }
@@ -332,7 +337,8 @@ func TestUnsteadyNodeGetsLeadersBackLaterEachTime(t *testing.T) {
 	flapping := c.procs[2]
 	awaitLeaders := func() {
 		for led, start := 0, time.Now(); led == 0; led, _ = c.leaders(flapping) {
-			if <-time.After(time.Second); time.Since(start) > 2*time.Minute {
+			<-time.After(time.Second)
+			if time.Since(start) > 2*time.Minute {
 				t.Fatal("the node gets no leader")
 			}
 		}
@@ -344,7 +350,8 @@ func TestUnsteadyNodeGetsLeadersBackLaterEachTime(t *testing.T) {
 		start := time.Now()
 		pauseFor(3*time.Second, flapping)
 		awaitLeaders()
-		if wantWithin(t, "without leaders", time.Since(start), want+10*time.Second); time.Since(start) < want {
+		wantWithin(t, "without leaders", time.Since(start), want+10*time.Second)
+		if time.Since(start) < want {
 			t.Errorf("the node got leaders back after %s, want at least %s", time.Since(start), want)
 		}
 	}

@@ -266,7 +266,8 @@ func (c *cluster) indexAgrees(keyspace string, ranges, voters int) {
 			for _, rep := range r.Replicas {
 				listed = append(listed, rep.Node)
 			}
-			if slices.Sort(listed); !slices.Equal(listed, own[r.ID]) || len(listed) != voters {
+			slices.Sort(listed)
+			if !slices.Equal(listed, own[r.ID]) || len(listed) != voters {
 				return fmt.Errorf("the index has range %d on nodes %v, itself on %v", r.ID, listed, own[r.ID])
 			}
 		}

@@ -75,7 +75,8 @@ func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 			for range rounds {
 				retry(func() error { return m.Lock(ctx) })
 				mu.Lock()
-				if inside++; inside != 1 {
+				inside++
+				if inside != 1 {
 					t.Errorf("%d have the lock", inside)
 				}
 				mu.Unlock()
@@ -84,8 +85,11 @@ func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 				mu.Lock()
 				if r == nil || len(r.Kvs) != 1 {
 					t.Errorf("the owner's key: %v", r)
-				} else if tokens = append(tokens, r.Kvs[0].CreateRevision); len(tokens) == lockers*rounds/2 {
-					close(half)
+				} else {
+					tokens = append(tokens, r.Kvs[0].CreateRevision)
+					if len(tokens) == lockers*rounds/2 {
+						close(half)
+					}
 				}
 				inside--
 				mu.Unlock()

@@ -227,7 +227,8 @@ func TestRecoverRangeThatNoSurvivorKnows(t *testing.T) {
 	plan := filepath.Join(t.TempDir(), "plan.json")
 	out, err := runLogged(t, time.Minute, "recover", "plan", plan,
 		"--lost", strings.Join(lost, ","), "--store", p.store)
-	if mustDo(t, err); !regexp.MustCompile(`r1\d{12} .*ALL DATA LOST`).MatchString(out) {
+	mustDo(t, err)
+	if !regexp.MustCompile(`r1\d{12} .*ALL DATA LOST`).MatchString(out) {
 		t.Error("the plan does not report a new, empty range")
 	}
 	_, err = runLogged(t, time.Minute, "recover", "apply", plan, "--store", p.store)

@@ -213,7 +213,8 @@ func (c *replacing) runWithFault(
 	kind string, step metapb.ReplacementStep, fault replaceFault, victim *proc,
 ) (op *metapb.Operation) {
 	run := func() {
-		if op = c.awaitStep(c.begin(kind), step); !operation.Active(op) {
+		op = c.awaitStep(c.begin(kind), step)
+		if !operation.Active(op) {
 			c.t.Fatalf("the operation has ended before the fault at %s: %v", step, op)
 		}
 		fault.inject(c, victim)

@@ -146,7 +146,8 @@ func TestReshardAdmitsOneOfTwoOperators(t *testing.T) {
 			}
 		})
 	}
-	if operators.Wait(); successes.Load() != 1 {
+	operators.Wait()
+	if successes.Load() != 1 {
 		t.Errorf("got %d successful splits, want 1", successes.Load())
 	}
 	c.wantAllKeys()
@@ -267,7 +268,8 @@ func TestReshardEndsEpochIfCommitFails(t *testing.T) {
 			c.must("shard resume " + test[1])
 		})
 		wantWithin(t, "failed "+test[0], pause, afterCrash)
-		if c.wantAllKeys(); c.routes.Find("a").Epoch == before {
+		c.wantAllKeys()
+		if c.routes.Find("a").Epoch == before {
 			t.Errorf("after a failed %s: epoch %d continues", test[0], before)
 		}
 	}

@@ -34,7 +34,8 @@ func (o *keyOwners) serve(ctx context.Context, name string, node clusterpb.Clust
 		sent := time.Now()
 		req := &clusterpb.OwnRequest{Group: "jobs", Cursor: last.GetCursor(), Running: last.GetOwned()}
 		resp, err := node.Own(ctx, req)
-		if last = resp; err != nil {
+		last = resp
+		if err != nil {
 			<-time.After(time.Second)
 		} else {
 			o.record(name, resp, sent.Add(time.Duration(resp.LeaseMicros)*time.Microsecond))

@@ -26,7 +26,8 @@ func (c *resharded) listPages() (shards []*clusterpb.ShardStatus, total uint32) 
 	for req := (&clusterpb.ListShardsRequest{Group: "orders", Limit: 2}); ; {
 		resp, err := clusterpb.NewClusterClient(conn).ListShards(c.t.Context(), req)
 		mustDo(c.t, err)
-		if shards, req.First = append(shards, resp.Shards...), resp.Next; resp.Next == 0 {
+		shards, req.First = append(shards, resp.Shards...), resp.Next
+		if resp.Next == 0 {
 			return shards, resp.Group.Shards
 		}
 	}
@@ -39,7 +40,8 @@ func (c *resharded) awaitShardIDs(want ...uint32) {
 		var got []uint32
 		shards, total := c.listPages()
 		for _, st := range shards {
-			if got = append(got, st.Shard); len(st.Copies) != 3 {
+			got = append(got, st.Shard)
+			if len(st.Copies) != 3 {
 				return fmt.Errorf("got %d copies of %s, want 3", len(st.Copies), desc.Format(st.Descriptor_))
 			}
 		}

@@ -219,7 +219,8 @@ func (c *resharded) wantAllKeys() {
 		mustDo(c.t, err)
 		got = append(got, string(item.Key))
 	}
-	if slices.Sort(got); !slices.Equal(got, slices.Sorted(slices.Values(c.acked))) {
+	slices.Sort(got)
+	if !slices.Equal(got, slices.Sorted(slices.Values(c.acked))) {
 		c.t.Fatalf("a scan returns %d keys, want the %d that were acknowledged", len(got), len(c.acked))
 	}
 }

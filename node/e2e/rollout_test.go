@@ -142,7 +142,8 @@ func (l *traffic) end() {
 			for n := range keys {
 				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 				value, err := l.get(ctx, trafficKey(i, n))
-				if cancel(); value != trafficKey(i, n) {
+				cancel()
+				if value != trafficKey(i, n) {
 					l.t.Errorf("acknowledged key %s: got %q, %v", trafficKey(i, n), value, err)
 					return
 				}
@@ -190,7 +191,8 @@ func (c *cluster) file(text string) string {
 func (c *cluster) roll(pattern, command string) string {
 	c.t.Helper()
 	out, err := run(5*time.Minute, strings.Fields(command+" --wait --host "+c.alive()[0].addr)...)
-	if out += fmt.Sprint(err); !regexp.MustCompile(pattern).MatchString(out) {
+	out += fmt.Sprint(err)
+	if !regexp.MustCompile(pattern).MatchString(out) {
 		c.t.Fatalf("cairn %s: want %#q, got:\n%s\n%s", command, pattern, out, c.cairn("events", "--kind", "rollout"))
 	}
 	return out

@@ -19,7 +19,8 @@ const shardsPerNode = 20
 func (c *sites) awaitRest() (terms uint64) {
 	for range 30 {
 		before := terms
-		if _, terms = c.leaders(c.procs[0]); terms == before {
+		_, terms = c.leaders(c.procs[0])
+		if terms == before {
 			return terms
 		}
 		<-time.After(20 * time.Second)
@@ -52,8 +53,9 @@ func TestTrafficPerNodeIsBounded(t *testing.T) {
 	check := func(what string, values []int, limit int) {
 		slices.Sort(values)
 		median := values[len(values)/2]
-		if t.Logf("%s per node: median %d, the highest three %v",
-			what, median, values[len(values)-3:]); median > limit {
+		t.Logf("%s per node: median %d, the highest three %v",
+			what, median, values[len(values)-3:])
+		if median > limit {
 			t.Errorf("%s: want a median of at most %d", what, limit)
 		}
 	}
@@ -76,7 +78,8 @@ func TestOverloadDoesNotSustainItself(t *testing.T) {
 	formed := c.awaitRest()
 	<-time.After(*calmFor)
 	_, calm := c.leaders(c.procs[0])
-	if t.Logf("%d elections in %s", calm-formed, *calmFor); calm != formed {
+	t.Logf("%d elections in %s", calm-formed, *calmFor)
+	if calm != formed {
 		t.Error("want no election")
 	}
 	var hogs []*proc

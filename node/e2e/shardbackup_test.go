@@ -252,12 +252,14 @@ func TestScheduledBackupsWaitForRestore(t *testing.T) {
 	c := startBackedUp(t, 3, "")
 	c.wantOutput("exit 0", "policy set --keyspace orders full_backups=@daily")
 	a := c.awaitAttempt()
-	if c.wantOutput("exit 0", "shard restore orders/0 --latest --dry-run"); a.ctx.Err() != nil {
+	c.wantOutput("exit 0", "shard restore orders/0 --latest --dry-run")
+	if a.ctx.Err() != nil {
 		t.Fatal("a dry run has ended the backup")
 	}
 	c.wantOutput("exit 0", "shard restore orders/0 --latest")
 	c.awaitOutput("is being restored", "shard backup orders/0 --dry-run")
-	if <-time.After(time.Minute); a.ctx.Err() == nil || len(c.attempts) > 0 {
+	<-time.After(time.Minute)
+	if a.ctx.Err() == nil || len(c.attempts) > 0 {
 		t.Fatal("a backup runs during the restore")
 	}
 	c.wantOutput("exit 0", "op cancel 1")

@@ -109,7 +109,8 @@ func TestMapRecoversFromHundredSplits(t *testing.T) {
 			}
 		}
 		g.checkScan(kv, func(int) {})
-		if t.Logf("%s: the slowest write took %s", name, slowest); m.Len() != len(g.keys) {
+		t.Logf("%s: the slowest write took %s", name, slowest)
+		if m.Len() != len(g.keys) {
 			t.Errorf("%s: got %d shards in the map, want %d", name, m.Len(), len(g.keys))
 		}
 	}

@@ -123,7 +123,8 @@ func TestSplitOfHashGroupByCommandAndREST(t *testing.T) {
 	awaitBands("map[0:true]")
 	state := c.callREST(http.MethodPost, "shard-groups/orders/shards/0/split", "{}")
 	c.eventually(time.Minute, func() error {
-		if state = c.callREST(http.MethodPost, "reshards/await", state); !strings.Contains(state, "STATE_DONE") {
+		state = c.callREST(http.MethodPost, "reshards/await", state)
+		if !strings.Contains(state, "STATE_DONE") {
 			return fmt.Errorf("got %s, want a completed split", state)
 		}
 		return nil

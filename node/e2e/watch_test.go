@@ -237,7 +237,8 @@ func (s *watchSession) progress() {
 		}
 		for notified := false; !notified; {
 			r := w.next()
-			if notified = r.IsProgressNotify(); notified {
+			notified = r.IsProgressNotify()
+			if notified {
 				at = r.Header.Revision
 			}
 			seen = seen || len(r.Events) > 0

@@ -221,7 +221,8 @@ func TestWatchServedElsewhere(t *testing.T) {
 	if len(lost) != len(c.procs) {
 		t.Errorf("only %v have lost a replica", lost)
 	}
-	if end(); *n == 0 {
+	end()
+	if *n == 0 {
 		t.Error("nothing was written")
 	}
 	for _, f := range follows {

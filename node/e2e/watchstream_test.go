@@ -296,7 +296,8 @@ func (s *streams) fragments() {
 		}
 		n = 0
 		r := joined.next()
-		if check("etcd's client", r.Events); n != keys {
+		check("etcd's client", r.Events)
+		if n != keys {
 			s.Errorf("etcd's client shows %d events at once", n)
 		}
 	}

@@ -229,7 +229,8 @@ func (c *witnessed) longestPause(fault func()) time.Duration {
 		var longest time.Duration
 		for last := time.Now(); ctx.Err() == nil; <-time.After(50 * time.Millisecond) {
 			ok := c.put(200 * time.Millisecond)
-			if longest = max(longest, time.Since(last)); ok {
+			longest = max(longest, time.Since(last))
+			if ok {
 				last = time.Now()
 			}
 		}

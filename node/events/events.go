@@ -115,7 +115,8 @@ func (l *Log) Read(f *clusterpb.Filter, after uint64) (events []*clusterpb.Event
 	next = after
 	for _, track := range l.tracks() {
 		for _, e := range eventsAfter(track, after) {
-			if next = max(next, e.Seq); f == nil || Matches(f, e) {
+			next = max(next, e.Seq)
+			if f == nil || Matches(f, e) {
 				events = append(events, e)
 			}
 		}

@@ -46,7 +46,8 @@ func (f *file) save(all []*clusterpb.Event) (err error) {
 	if len(added) == 0 {
 		return nil
 	}
-	if f.records += len(added); f.damaged || f.records > 2*MaxEvents {
+	f.records += len(added)
+	if f.damaged || f.records > 2*MaxEvents {
 		f.records = len(all)
 		// Without O_SYNC, a power failure after the rename could lose the whole history.
 		if err = writeRecords(f.path+".new", os.O_TRUNC|os.O_SYNC, all); err == nil {
@@ -55,7 +56,8 @@ func (f *file) save(all []*clusterpb.Event) (err error) {
 	} else {
 		err = writeRecords(f.path, os.O_APPEND, added)
 	}
-	if f.damaged = err != nil; !f.damaged {
+	f.damaged = err != nil
+	if !f.damaged {
 		f.seq = added[len(added)-1].Seq
 	}
 	return err

@@ -63,7 +63,8 @@ func (h *leadership) idle() bool {
 func (h *leadership) onChanges(changes []apply.LeaseChange, moved bool, now base.Instant) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.needsReload = h.needsReload || moved; moved {
+	h.needsReload = h.needsReload || moved
+	if moved {
 		h.notifyEnd()
 	}
 	if h.core == nil || h.reading {
@@ -180,7 +181,8 @@ func (l *Lessor) loadLeases(h *leadership) error {
 			h.applyChanges(h.pendingChanges, l.cfg.Store.Now())
 		}
 		h.mu.Unlock()
-		if from = next; next == 0 {
+		from = next
+		if next == 0 {
 			break
 		}
 	}

@@ -252,7 +252,8 @@ func (a *request) list() error {
 		a.resp.Leases, a.resp.LeftMicros = append(a.resp.Leases, rec.Id), append(a.resp.LeftMicros, left.Microseconds())
 	}
 	a.leadership.mu.Unlock()
-	if a.resp.End = a.view.Descriptor.End; next != 0 {
+	a.resp.End = a.view.Descriptor.End
+	if next != 0 {
 		a.resp.Next = eval.LeaseAnchor(next)
 	}
 	return nil

@@ -96,7 +96,8 @@ func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err 
 		case err != nil:
 			return 0, err
 		}
-		if revision = max(revision, resp.Revision); resp.Ended {
+		revision = max(revision, resp.Revision)
+		if resp.Ended {
 			return revision, nil
 		}
 		ending = resp
@@ -181,10 +182,13 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 		}
 		if !refused {
 			tries++
-		} else if refusals++; refusals == leaseAttachRefusals {
-			return nil, &base.Throttled{
-				What:       "attaching a lease while other leases are being revoked",
-				RetryAfter: base.ThrottleRetry,
+		} else {
+			refusals++
+			if refusals == leaseAttachRefusals {
+				return nil, &base.Throttled{
+					What:       "attaching a lease while other leases are being revoked",
+					RetryAfter: base.ThrottleRetry,
+				}
 			}
 		}
 	}
@@ -233,8 +237,11 @@ func (c Coordinator) planAttachments(puts []*pb.PutRequest) (all []attachment, e
 		next := attachment{put: put}
 		if i := slices.IndexFunc(all, sameRange); i >= 0 {
 			next.target, next.observedRevision = all[i].target, all[i].observedRevision
-		} else if next.observedRevision, err = c.Revision(put.Key); err == nil {
-			next.target, err = c.Descriptor(put.Key)
+		} else {
+			next.observedRevision, err = c.Revision(put.Key)
+			if err == nil {
+				next.target, err = c.Descriptor(put.Key)
+			}
 		}
 		if err != nil {
 			return nil, err
@@ -335,10 +342,12 @@ func (c Coordinator) eachRange(
 			return err
 		}
 		onPage(a)
-		if q.From = a.Next; len(a.Next) > 0 {
+		q.From = a.Next
+		if len(a.Next) > 0 {
 			continue
 		}
-		if q.Start = a.End; len(a.End) == 0 || len(end) > 0 && bytes.Compare(a.End, end) >= 0 {
+		q.Start = a.End
+		if len(a.End) == 0 || len(end) > 0 && bytes.Compare(a.End, end) >= 0 {
 			return nil
 		}
 	}

@@ -224,7 +224,8 @@ func TestKeepAlivesAreBatched(t *testing.T) {
 	if after := applied(); after != before {
 		t.Errorf("applied indexes = %v, want %v as before", after, before)
 	}
-	if queries = c.Calls("QueryLeases") - queries; queries == 0 || queries > 3 {
+	queries = c.Calls("QueryLeases") - queries
+	if queries == 0 || queries > 3 {
 		t.Errorf("sent %d queries for %d callers, want between 1 and 3", queries, leases)
 	}
 	if got := c.leases[1].Counts(); got.Leases != leases/2 || got.Renewed != leases/2 {

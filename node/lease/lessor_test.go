@@ -260,7 +260,8 @@ func TestEndingLeaseIsNotEnded(t *testing.T) {
 			LeaseRevoke: &kvpb.LeaseRevoke{Id: 1, GrantedRevision: rec.GrantedRevision, Detached: rec.Spans},
 		},
 	}))
-	if a = <-answered; !slices.Equal(a.GetKeptTtl(), []int64{0, 0}) || !slices.Equal(a.GetEnding(), []uint32{1}) {
+	a = <-answered
+	if !slices.Equal(a.GetKeptTtl(), []int64{0, 0}) || !slices.Equal(a.GetEnding(), []uint32{1}) {
 		t.Errorf("after the end of lease 1: got %v, want only lease 2 as ending", a)
 	}
 }

@@ -100,7 +100,8 @@ func (l *Leases) repairRange(ks base.KeyspaceID, start []byte) (end []byte, err 
 		if from == nil || reaches(end, page.End) {
 			end = page.End // keep the lowest end, in case the range splits or merges between pages
 		}
-		if from = page.Next; len(from) == 0 {
+		from = page.Next
+		if len(from) == 0 {
 			return end, nil
 		}
 	}

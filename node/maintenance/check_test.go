@@ -223,7 +223,8 @@ func TestCheckComparesChangedRangeAgain(t *testing.T) {
 		hashed := 0
 		w.onChecksum = func(n base.NodeID, id base.RangeID, req *kvpb.ChecksumRequest) error {
 			if id == 101 && req.Revision > 0 {
-				if hashed++; hashed == 5 { // after the first page
+				hashed++
+				if hashed == 5 { // after the first page
 					change(w)
 				}
 			}
@@ -284,8 +285,9 @@ func TestCheckReportsUnreachableReplicas(t *testing.T) {
 		}
 		return nil
 	}
-	if sum = w.expectCheck("n1 cannot hash", &clusterpb.CheckRequest{},
-		"UNSEEN  r0 n1, 7 replicas: "); sum.Replicas != 14 {
+	sum = w.expectCheck("n1 cannot hash", &clusterpb.CheckRequest{},
+		"UNSEEN  r0 n1, 7 replicas: ")
+	if sum.Replicas != 14 {
 		t.Errorf("n1 cannot hash: summary: got %d replicas, want 14", sum.Replicas)
 	}
 }

@@ -122,7 +122,8 @@ func (h *keyspaceHash) onResponse(resp *kvpb.ChecksumResponse) error {
 		if h.requested > 0 && h.requested < h.compacted {
 			return rpctypes.ErrGRPCCompacted
 		}
-		if h.restart(); h.revision == 0 && !h.sharded {
+		h.restart()
+		if h.revision == 0 && !h.sharded {
 			h.revision = resp.Revision
 		}
 	}

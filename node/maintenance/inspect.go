@@ -44,7 +44,8 @@ func lacksSpan(k *kvpb.Keyspace) bool {
 		if bytes.Compare(r.Start, next) > 0 {
 			return true
 		}
-		if next = r.End; len(next) == 0 {
+		next = r.End
+		if len(next) == 0 {
 			return false
 		}
 	}

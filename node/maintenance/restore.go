@@ -296,7 +296,8 @@ func (r *restorer) attachKey(id int64, key []byte) error {
 	if err != nil {
 		return err
 	}
-	if r.lastLease = id; known != nil {
+	r.lastLease = id
+	if known != nil {
 		return nil
 	}
 	ending := &kvpb.LeaseRecord{Id: id, Ttl: 1, GrantedRevision: r.maxGrant + 1, Ending: true}
@@ -321,7 +322,8 @@ func (r *restorer) set(key, value []byte) error {
 
 func (r *restorer) commit() error {
 	b := r.batch
-	if r.batch = nil; b == nil {
+	r.batch = nil
+	if b == nil {
 		return nil
 	}
 	defer b.Close()

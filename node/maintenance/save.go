@@ -95,7 +95,8 @@ func chooseRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	for i := range spaces {
 		k := &spaces[i]
 		err := runStep(ctx, func(ctx context.Context) (err error) {
-			if k.revision, err = src.Cluster.StableRevision(ctx, k.id); err != nil || !k.id.Single() {
+			k.revision, err = src.Cluster.StableRevision(ctx, k.id)
+			if err != nil || !k.id.Single() {
 				return err
 			}
 			d, err := src.Cluster.Descriptor(ctx, k.id, nil)
@@ -187,7 +188,8 @@ func (x *keyspaceSaver) saveLeases(ctx context.Context) error {
 			if err := x.out.Leases(page.Leases); err != nil {
 				return err
 			}
-			if req.FromLease = uint64(page.Leases[n-1].Id) + 1; req.FromLease == 0 {
+			req.FromLease = uint64(page.Leases[n-1].Id) + 1
+			if req.FromLease == 0 {
 				return nil
 			}
 		}

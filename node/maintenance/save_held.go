@@ -117,7 +117,8 @@ func saveLocalKeyspace(
 	for i, rep := range replicas {
 		d := rep.Descriptor_
 		var err error
-		if views[i], err = apply.ReadView(r, base.RangeID(d.RangeId)); err != nil {
+		views[i], err = apply.ReadView(r, base.RangeID(d.RangeId))
+		if err != nil {
 			return err
 		}
 		k.Conversion = max(k.Conversion, views[i].Descriptor.Conversion)

@@ -44,7 +44,8 @@ func TakeSurvey(
 			s.Indexed = append(s.Indexed, d)
 		}
 	}
-	if s.Keyspaces, err = sysrecords.Keyspaces(ctx, local); err != nil {
+	s.Keyspaces, err = sysrecords.Keyspaces(ctx, local)
+	if err != nil {
 		return nil, err
 	}
 	if err := addUnapplied(s, r, tails); err != nil {

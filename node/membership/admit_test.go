@@ -100,7 +100,8 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 	}
 	tries := 0
 	r, err := UpdateRecord(t.Context(), m, 1, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
-		if tries++; tries == 1 {
+		tries++
+		if tries == 1 {
 			m.change(t, 1, liveness.Uncordon) // a concurrent change
 		}
 		return liveness.Apply(r, liveness.Suspected, "why", 1)

@@ -102,7 +102,8 @@ func (s *state) firstFrame(urgent bool) *kvpb.Gossip {
 func (s *state) markSent(g *kvpb.Gossip) {
 	for _, e := range g.Entries {
 		id := base.NodeID(e.Version.NodeId)
-		if s.news[id]--; s.news[id] <= 0 {
+		s.news[id]--
+		if s.news[id] <= 0 {
 			delete(s.news, id)
 		}
 	}

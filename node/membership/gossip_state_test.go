@@ -30,7 +30,8 @@ func exchange(t interface{ Fatalf(string, ...any) }, a, b *state, hurry bool) (f
 	g := a.firstFrame(hurry)
 	a.markSent(g)
 	for to, from := b, a; g != nil; to, from = from, to {
-		if frames++; frames > 4 {
+		frames++
+		if frames > 4 {
 			t.Fatalf("exchange between n%d and n%d: got more than 4 frames", a.self, b.self)
 		}
 		checkFrame(t, g)
@@ -100,7 +101,8 @@ func TestExchangeSizes(t *testing.T) {
 		if begins == b {
 			other = a
 		}
-		if exchange(t, begins, other, false); b.entries[1].Address != a.own.Address || a.sum != b.sum {
+		exchange(t, begins, other, false)
+		if b.entries[1].Address != a.own.Address || a.sum != b.sum {
 			t.Errorf("exchange started by n%d: got address %q on n2, want %q",
 				begins.self, b.entries[1].Address, a.own.Address)
 		}
@@ -163,7 +165,8 @@ func TestGossipConverges(t *testing.T) {
 		pick := rapid.IntRange(0, n-1)
 		var sent []*kvpb.Gossip
 		send := func(g *kvpb.Gossip) {
-			if checkFrame(t, g); rapid.Bool().Draw(t, "delivered") {
+			checkFrame(t, g)
+			if rapid.Bool().Draw(t, "delivered") {
 				sent = append(sent, g)
 			}
 		}

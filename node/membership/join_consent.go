@@ -27,7 +27,8 @@ func (j *Joiner) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*c
 	}
 	reason, former, err := j.decide(req, nil /* released */)
 	if err == nil && former != nil {
-		if reason = j.askRelease(ctx, former, req); reason == "" {
+		reason = j.askRelease(ctx, former, req)
+		if reason == "" {
 			// The consent may have changed since the release; then decide returns another former candidate.
 			reason, former, err = j.decide(req, former)
 			if former != nil {

@@ -244,7 +244,8 @@ func lookupService(ctx context.Context, r Resolver, name string) (addresses []st
 			found, err := lookupHost(ctx, r, s.Target, strconv.Itoa(int(s.Port)))
 			mu.Lock()
 			defer mu.Unlock()
-			if addresses = append(addresses, found...); err != nil {
+			addresses = append(addresses, found...)
+			if err != nil {
 				errs = append(errs, err)
 			}
 			return nil

@@ -118,7 +118,8 @@ func TestNodeJoinsWhenNamesAppear(t *testing.T) {
 				d := newDNS(t)
 				queried := d.set(first)
 				m := w.machines(1)[0]
-				if m.named(d, 0, "dns:db.cairn.test:"+port(member.address)); kind == "SRV" {
+				m.named(d, 0, "dns:db.cairn.test:"+port(member.address))
+				if kind == "SRV" {
 					m.named(d, 0, "srv:"+strings.TrimSuffix(serviceName, "."))
 				}
 				m.start()
@@ -291,7 +292,8 @@ func TestReasonToWaitIsStable(t *testing.T) {
 			m := newWorld(t).machines(1)[0]
 			d := newDNS(t)
 			m.named(d, 0, "dns:db.cairn.test:1", "srv:"+serviceName)
-			if change(d); name != "no answer" && name != "malformed" {
+			change(d)
+			if name != "no answer" && name != "malformed" {
 				m.cfg.LookupTimeout = time.Minute // a slow machine must not change the reason
 			}
 			e, err := NewJoiner(m.config(t))

@@ -52,7 +52,8 @@ func newDNS(t *testing.T) *dnsServer {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if d.udp, err = net.ListenPacket("udp", l.Addr().String()); err != nil {
+		d.udp, err = net.ListenPacket("udp", l.Addr().String())
+		if err != nil {
 			d.udp = nil
 			l.Close()
 			continue

@@ -225,7 +225,8 @@ func (m *machine) start() {
 	cfg.Self = proto.CloneOf(cfg.Self)
 	cfg.Self.Incarnation, cfg.Self.Start = m.lineage.Count, liveness.NewestStart(m.lineage)
 	var err error
-	if m.joiner, err = NewJoiner(cfg); err != nil {
+	m.joiner, err = NewJoiner(cfg)
+	if err != nil {
 		m.t.Fatal(err)
 	}
 	m.registrar, err = NewRegistrar(RegistrarConfig{Cluster: m, Identity: m.store.Identity,
@@ -234,7 +235,8 @@ func (m *machine) start() {
 		m.t.Fatal(err)
 	}
 	if m.listener == nil {
-		if m.listener, err = net.Listen("tcp", m.address); err != nil {
+		m.listener, err = net.Listen("tcp", m.address)
+		if err != nil {
 			m.t.Fatal(err)
 		}
 	}

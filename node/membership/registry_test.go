@@ -44,7 +44,8 @@ func TestRegistryReportsChanges(t *testing.T) {
 		{"an older record", func() { b.Learn(&metapb.NodeRecord{NodeId: 2, Address: "x:1"}) }, 2},
 		{"a new address", func() { b.LearnAddress(2, 2, "c:1") }, 3},
 	} {
-		if c.do(); calls != c.want {
+		c.do()
+		if calls != c.want {
 			t.Errorf("%s: got %d calls of OnChange, want %d", c.name, calls, c.want)
 		}
 	}

@@ -63,7 +63,8 @@ func (c *cluster) refuseFindings(what string, findings []allocator.Finding) erro
 		}
 	}
 	next := findings[0].Next
-	if slices.Sort(commands); len(commands) > 0 {
+	slices.Sort(commands)
+	if len(commands) > 0 {
 		next = "add nodes, or lower the number of replicas first: " + strings.Join(slices.Compact(commands), " && ")
 	}
 	return refuse(what+": "+strings.Join(reasons, "; "), next)
@@ -269,7 +270,8 @@ func (c *cluster) localities() string {
 	counts := map[string]int{}
 	var order []string
 	add := func(what string) {
-		if counts[what]++; counts[what] == 1 {
+		counts[what]++
+		if counts[what] == 1 {
 			order = append(order, what)
 		}
 	}

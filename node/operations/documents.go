@@ -39,7 +39,8 @@ func (m *Manager) SetConfig(
 		}
 		isNew := doc.Latest == 0
 		if isNew {
-			if doc.Latest, err = m.lastDeletedVersion(ctx, doc.Name); err != nil {
+			doc.Latest, err = m.lastDeletedVersion(ctx, doc.Name)
+			if err != nil {
 				return false, err
 			}
 		}

@@ -70,7 +70,8 @@ func TestAmbiguousSetStoresOneVersion(t *testing.T) {
 func TestHistoryKeepsVersionsInUse(t *testing.T) {
 	w, m := finalizedWorld(t)
 	for i := 1; i <= rollout.VersionsKept+5; i++ {
-		if setConfig(t, m, fmt.Sprint("x: ", i), nil); i == 4 {
+		setConfig(t, m, fmt.Sprint("x: ", i), nil)
+		if i == 4 {
 			w.set(sysrecords.DocumentKey("db"), &metapb.Document{Name: "db", Latest: 4, Stable: 2, Previous: 1})
 			if _, _, err := m.Begin(t.Context(), rollOut(4), false); err != nil {
 				t.Fatal(err)

@@ -65,7 +65,8 @@ func TestHoldIgnoresWallClock(t *testing.T) {
 			t.Errorf("after the clock has jumped: got %v, error %v; want an objection because of n3", resp, err)
 		}
 		w.advance(61 * time.Minute)
-		if m.stepAll(); len(activeOperations(t, m)) > 0 {
+		m.stepAll()
+		if len(activeOperations(t, m)) > 0 {
 			t.Error("the hold has not ended after its time")
 		}
 	})

@@ -70,7 +70,8 @@ func (m *Manager) Begin(
 			return false, err
 		}
 		op = c.Op
-		if isNew = op.OpId == r.lastOpID+1; !isNew {
+		isNew = op.OpId == r.lastOpID+1
+		if !isNew {
 			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
 			return false, nil
 		}

@@ -100,7 +100,8 @@ func (m *Manager) Policy(
 	if err != nil {
 		return nil, nil, err
 	}
-	if stored = s.stored(all); s.keyspace == 0 {
+	stored = s.stored(all)
+	if s.keyspace == 0 {
 		return stored, policy.Cluster(stored), nil
 	}
 	effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0 /* ks: the whole cluster */))

@@ -46,7 +46,8 @@ func (m *Manager) readRecords(ctx context.Context) (*records, error) {
 		revision:        make(map[string]int64),
 		nodeKeys:        make(map[uint64][]byte),
 	}
-	if r.lastOpID, err = sysrecords.Counter(counter, 1 /* first */); err != nil {
+	r.lastOpID, err = sysrecords.Counter(counter, 1 /* first */)
+	if err != nil {
 		return nil, err
 	}
 	list := func(start, end []byte) ([]*mvccpb.KeyValue, error) {
@@ -72,7 +73,8 @@ func (m *Manager) readRecords(ctx context.Context) (*records, error) {
 	for i, n := range r.nodes {
 		r.nodeKeys[n.NodeId] = kvs[i].Key
 	}
-	if r.documents, err = sysrecords.Documents(ctx, c); err != nil {
+	r.documents, err = sysrecords.Documents(ctx, c)
+	if err != nil {
 		return nil, err
 	}
 	version, err := sysrecords.Get(ctx, c, sysrecords.ClusterVersionKey())

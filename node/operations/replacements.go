@@ -120,7 +120,8 @@ func (m *Manager) driveReplacement(id uint64) error {
 	for driver := (&replacement.Driver{}); m.leadsSys(); {
 		ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 		op, err := m.Operation(ctx, id)
-		if cancel(); err != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
+		cancel()
+		if err != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
 			return err
 		}
 		f := m.readShard(m.ctx, op.Replacement, true /* mark */)
@@ -197,7 +198,8 @@ func (m *Manager) storeReplacement(op, next *metapb.Operation) error {
 		return unchanged, err
 	})
 	if err == nil && unchanged {
-		if m.countEnded(next); next.Replacement.Step != op.Replacement.Step {
+		m.countEnded(next)
+		if next.Replacement.Step != op.Replacement.Step {
 			m.recordEvent(next, replacement.Stage(next.Replacement))
 		}
 	}

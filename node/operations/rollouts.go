@@ -44,7 +44,8 @@ func (m *Manager) beginRollout(
 		if dryRun {
 			survey.collect(ctx, m, r)
 		}
-		if steps = rollout.Plan(s, op, &survey); dryRun {
+		steps = rollout.Plan(s, op, &survey)
+		if dryRun {
 			op.OpId = 0
 			return false, nil
 		}

@@ -42,7 +42,8 @@ func (m *Manager) CheckShardGroup(ctx context.Context, req *clusterpb.CreateKeys
 	}
 	for began := time.Now(); ; {
 		c := &cluster{policies: stored}
-		if c.nodes, err = sysrecords.Nodes(ctx, m.cfg.Cluster); err != nil {
+		c.nodes, err = sysrecords.Nodes(ctx, m.cfg.Cluster)
+		if err != nil {
 			return err
 		}
 		for _, n := range c.nodes {

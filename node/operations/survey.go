@@ -104,7 +104,8 @@ func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
 		onHold:      operation.NodesOnHold(r.ops),
 	}
 	var err error
-	if c.policies, err = sysrecords.Policies(ctx, m.cfg.Cluster); err != nil {
+	c.policies, err = sysrecords.Policies(ctx, m.cfg.Cluster)
+	if err != nil {
 		return nil, err
 	}
 	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
@@ -167,7 +168,8 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 			if p.Reachable {
 				r.up = append(r.up, base.NodeID(p.Node))
 			}
-			if highestMatch = max(highestMatch, p.Match); p.Unfit {
+			highestMatch = max(highestMatch, p.Match)
+			if p.Unfit {
 				r.unfit = append(r.unfit, base.NodeID(p.Node))
 			}
 		}

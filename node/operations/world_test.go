@@ -239,7 +239,8 @@ func (w *world) NodeStatus(_ context.Context, node base.NodeID, ranges bool) (*c
 		if n != uint64(node) {
 			continue
 		}
-		if out.Store.Leaders++; ranges {
+		out.Store.Leaders++
+		if ranges {
 			out.Replicas = append(out.Replicas, &clusterpb.ReplicaStatus{Descriptor_: w.ranges[id], Leader: true})
 		}
 	}

@@ -58,7 +58,8 @@ func TestAssignmentReachesLeader(t *testing.T) {
 		if m.Response == nil {
 			return routertest.Deliver
 		}
-		if responses++; responses > 1 {
+		responses++
+		if responses > 1 {
 			return routertest.Deliver
 		}
 		return routertest.Break

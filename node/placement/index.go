@@ -107,7 +107,8 @@ func (x *index) applyEntry(sink descriptorSink, key string, d *metapb.RangeDescr
 	if before == 0 {
 		return
 	}
-	if x.entriesOf[before]--; x.entriesOf[before] == 0 {
+	x.entriesOf[before]--
+	if x.entriesOf[before] == 0 {
 		delete(x.entriesOf, before)
 		sink.Forget(before)
 	}

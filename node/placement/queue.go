@@ -41,7 +41,8 @@ func (q *actionQueue) push(actions []scheduler.Action) {
 func (q *actionQueue) pop() scheduler.Action {
 	a := q.actions[q.order[0]]
 	delete(q.actions, q.order[0])
-	if q.order = q.order[1:]; len(q.order) == 0 {
+	q.order = q.order[1:]
+	if len(q.order) == 0 {
 		*q = actionQueue{} // frees the memory of a burst
 	}
 	return a

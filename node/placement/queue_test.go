@@ -25,7 +25,8 @@ func TestQueueIsBoundedWhileNodesDoNotAnswer(t *testing.T) {
 	now, asked := base.Instant(1), make(map[base.NodeID]bool)
 	for range 10 {
 		actions, _ := s.Step(now)
-		if q.push(actions); q.len() > nodes {
+		q.push(actions)
+		if q.len() > nodes {
 			t.Fatalf("got %d queued actions, want at most %d", q.len(), nodes)
 		}
 		now = now.Add(change.SchedulerRequestTimeout)

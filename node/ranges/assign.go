@@ -104,7 +104,8 @@ func (c *Controller) watchLagging() {
 		var ids []base.RangeID
 		c.mu.Lock()
 		for id := range c.lagging { // random order, so that each range gets its turn
-			if ids = append(ids, id); len(ids) == laggingBatch {
+			ids = append(ids, id)
+			if len(ids) == laggingBatch {
 				break
 			}
 		}

@@ -44,7 +44,8 @@ func planLayout(
 	}
 	mayHaveFewer := req.ShardGroup == nil || req.ShardGroup.Dataless && req.Placement.GetReplicas() == 0
 	if len(hosts) < l.copies && mayHaveFewer {
-		if l.copies = len(hosts); l.copies > 2 && l.copies%2 == 0 { // the planner also stops at an odd number
+		l.copies = len(hosts)
+		if l.copies > 2 && l.copies%2 == 0 { // the planner also stops at an odd number
 			l.copies--
 		}
 	}

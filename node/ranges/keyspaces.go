@@ -256,7 +256,8 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		for _, n := range l.copyNodes {
 			rec.ShardGroup.Nodes = append(rec.ShardGroup.Nodes, uint64(n))
 		}
-		if rec.ShardGroup.Strides, err = m.strides(ctx, l); err != nil {
+		rec.ShardGroup.Strides, err = m.strides(ctx, l)
+		if err != nil {
 			return nil, err
 		}
 	}

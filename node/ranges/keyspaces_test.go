@@ -65,7 +65,8 @@ func (f *fakeCluster) keyspacesWithDown(up, down int) *Keyspaces {
 // step locks the cluster and counts the call. After an error the cluster is not locked.
 func (f *fakeCluster) step() error {
 	f.mu.Lock()
-	if f.steps--; f.steps < 0 {
+	f.steps--
+	if f.steps < 0 {
 		f.mu.Unlock()
 		return errInterrupted
 	}

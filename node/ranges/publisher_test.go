@@ -29,7 +29,8 @@ type flakyIndex struct {
 func (f *flakyIndex) Write(
 	ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
 ) (proto.Message, error) {
-	if f.writes++; f.writes == 1 {
+	f.writes++
+	if f.writes == 1 {
 		return nil, errors.New("no leader")
 	}
 	return f.KV.Write(ctx, ks, key, cmd)

@@ -110,7 +110,8 @@ func TestQueueVisitsEachAddedRange(t *testing.T) {
 					v.during(id, func() {
 						v.mu.Lock()
 						p := plan[next%len(plan)]
-						if next++; !draining {
+						next++
+						if !draining {
 							pause = p.pause
 						}
 						v.mu.Unlock()

@@ -90,13 +90,15 @@ func TestReportsAreComplete(t *testing.T) {
 			case 3:
 				bytes := rapid.Int64Range(0, 1<<30).Draw(t, "bytes")
 				r.SetSize(id, bytes)
-				if is.bytes = bytes; ok {
+				is.bytes = bytes
+				if ok {
 					led[id] = is
 				}
 			case 4:
 				rates := map[base.RangeID]float64{}
 				for id, is := range led {
-					if is.rate = rapid.SampledFrom([]float64{0, 0.5, 10, 11, 50, 1000}).Draw(t, "rate"); is.rate > 0 {
+					is.rate = rapid.SampledFrom([]float64{0, 0.5, 10, 11, 50, 1000}).Draw(t, "rate")
+					if is.rate > 0 {
 						rates[id] = is.rate
 					}
 					led[id] = is
@@ -188,7 +190,8 @@ func TestReportableChanges(t *testing.T) {
 	} {
 		a.received = 0
 		f()
-		if a.update(r); a.received != 0 {
+		a.update(r)
+		if a.received != 0 {
 			t.Errorf("%s: got %d reports, want 0", change, a.received)
 		}
 	}

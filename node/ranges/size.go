@@ -45,7 +45,8 @@ func (c *Controller) writtenAndQuiet() (written, quiet []base.RangeID) {
 		if _, justWritten := c.written[id]; justWritten {
 			continue
 		}
-		if c.quietTicks[id]++; c.quietTicks[id] < mergeIdleChecks || c.store.Rate(id) >= mergeMaxRate {
+		c.quietTicks[id]++
+		if c.quietTicks[id] < mergeIdleChecks || c.store.Rate(id) >= mergeMaxRate {
 			continue // if the range is being read, check again at the next tick
 		}
 		delete(c.quietTicks, id)

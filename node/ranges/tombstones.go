@@ -88,7 +88,8 @@ func (c *Controller) collectTombstones(clean purgeReports) error {
 	}
 	err = errors.Join(err, c.purge(final, members))
 	for ks := range final {
-		if clean[ks] = final[ks]; final.allClean(ks, members) {
+		clean[ks] = final[ks]
+		if final.allClean(ks, members) {
 			err = errors.Join(err, c.deleteTombstone(ks))
 		}
 	}

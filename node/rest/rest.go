@@ -168,7 +168,8 @@ func hasField(message protoreflect.MessageDescriptor, parameter string) bool {
 		if field == nil {
 			return false
 		}
-		if message, isMap = field.Message(), field.IsMap(); isMap {
+		message, isMap = field.Message(), field.IsMap()
+		if isMap {
 			message = nil
 		}
 	}

@@ -35,7 +35,8 @@ func (r *Router) blockWrites(
 	repeated := false
 	err = r.withRetries(ctx, ks, a.Key, func(to target) error {
 		var err error
-		if node = to.node; node != r.cfg.Node {
+		node = to.node
+		if node != r.cfg.Node {
 			var unanswered bool
 			unanswered, err = r.stream(node).exchange(ctx, to.id,
 				kvpb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)

@@ -221,7 +221,8 @@ func (r *Router) Now(ctx context.Context, ks base.KeyspaceID, start, end []byte)
 		out := &pb.RangeResponse{}
 		multiRange := false
 		err = r.withRetries(ctx, ks, req.Key, func(to target) error {
-			if multiRange = endsWithin(to.desc, req.RangeEnd); multiRange {
+			multiRange = endsWithin(to.desc, req.RangeEnd)
+			if multiRange {
 				return nil
 			}
 			return r.readAt(ctx, r.preferLocal(to), pageReq, out)

@@ -51,7 +51,8 @@ func (r *Router) Compact(
 		if err != nil {
 			return nil, err
 		}
-		if key = d.End; len(key) == 0 {
+		key = d.End
+		if len(key) == 0 {
 			break
 		}
 	}

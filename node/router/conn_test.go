@@ -126,7 +126,8 @@ func TestCallFollowsLeaderChange(t *testing.T) {
 	)
 	began := time.Now()
 	err := follower.OnLeader(c.Context(), sharded, nil, func(ctx context.Context, l router.Leader) error {
-		if calls = append(calls, l.Node); len(calls) > 1 {
+		calls = append(calls, l.Node)
+		if len(calls) > 1 {
 			return nil
 		}
 		c.Intercept(func(m routertest.Message) routertest.Fate {

@@ -74,7 +74,8 @@ func (r *Router) learnAll(ctx context.Context, ks base.KeyspaceID) (ranges int, 
 			r.Learn(d)
 			start = append(slices.Clip(kv.Key), 0)
 		}
-		if ranges += len(page.Kvs); !page.More {
+		ranges += len(page.Kvs)
+		if !page.More {
 			return ranges, nil
 		}
 	}

@@ -162,7 +162,8 @@ func TestSeveralRangesAreSortedAndLimited(t *testing.T) {
 		if resp.More {
 			got += "more "
 		}
-		if got += fmt.Sprintf("of %d", resp.Count); got != test.want {
+		got += fmt.Sprintf("of %d", resp.Count)
+		if got != test.want {
 			t.Errorf("Range(%v) = %s, want %s", test.req, got, test.want)
 		}
 	}

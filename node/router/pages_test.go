@@ -48,7 +48,8 @@ func TestPagesAreOneSnapshot(t *testing.T) {
 				resp, next, err := n.Page(c.Context(), sharded, req)
 				must(t, err)
 				if pages == 0 {
-					if req.Revision = resp.Header.Revision; req.Revision < want.Header.Revision {
+					req.Revision = resp.Header.Revision
+					if req.Revision < want.Header.Revision {
 						t.Errorf("revision of the pages = %d, want at least %d as of an earlier read",
 							req.Revision, want.Header.Revision)
 					}
@@ -78,7 +79,8 @@ func TestPagesAreOneSnapshot(t *testing.T) {
 				Revision: req.Revision,
 			})
 			must(t, err)
-			if again.Header = want.Header; !proto.Equal(again, want) {
+			again.Header = want.Header
+			if !proto.Equal(again, want) {
 				t.Errorf("a later read at revision %d differs from the pages", req.Revision)
 			}
 		})

@@ -329,7 +329,8 @@ func (s *requestStream) take() []*kvpb.Request {
 		s.bytes -= len(req.Body)
 		s.pending[req.Id].sent = true
 	}
-	if s.queue = s.queue[n:]; len(s.queue) == 0 {
+	s.queue = s.queue[n:]
+	if len(s.queue) == 0 {
 		s.queue = nil
 	}
 	return batch

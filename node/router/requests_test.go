@@ -165,7 +165,8 @@ func TestRequestsAreBatched(t *testing.T) {
 				ids = append(ids, q.Id)
 			}
 		}
-		if batches = append(batches, ids); len(batches) == 1 {
+		batches = append(batches, ids)
+		if len(batches) == 1 {
 			close(sending)
 			<-release.opened
 		}

@@ -44,11 +44,13 @@ func (r *Router) next(ctx context.Context, q *request) (target, error) {
 		}
 		q.changed = r.routeChanged()
 		d, err := r.findDescriptor(ctx, q.Keyspace, q.Key)
-		if q.err = err; err != nil {
+		q.err = err
+		if err != nil {
 			continue
 		}
 		to, err := r.choose(q, d)
-		if q.err = err; err == nil {
+		q.err = err
+		if err == nil {
 			return to, nil
 		}
 	}
@@ -123,7 +125,8 @@ func (r *Router) withRetries(ctx context.Context, ks base.KeyspaceID, key []byte
 		if err != nil {
 			return err
 		}
-		if q.err = try(to); q.err == nil {
+		q.err = try(to)
+		if q.err == nil {
 			r.recordSuccess(q, to)
 			return nil
 		}

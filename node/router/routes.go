@@ -123,7 +123,8 @@ func (r *Router) Where(ks base.KeyspaceID, key []byte) Location {
 		return w
 	}
 	id := base.RangeID(w.Range.RangeId)
-	if w.Local = r.store.Has(id); w.Local {
+	w.Local = r.store.Has(id)
+	if w.Local {
 		st, _ := r.store.State(id)
 		w.Leader = st.LeaderNode
 	}

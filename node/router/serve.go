@@ -47,7 +47,8 @@ func (r *Router) ServeRequests(ctx context.Context, from base.NodeID, stream tra
 	defer context.AfterFunc(r.ctx, cancel)()
 	s := &servedStream{router: r, from: from, ctx: ctx, wake: make(chan struct{}, 1)}
 	r.mu.Lock()
-	if s.closing = r.draining; !s.closing {
+	s.closing = r.draining
+	if !s.closing {
 		r.serving[s] = struct{}{}
 	}
 	r.mu.Unlock()

@@ -54,7 +54,8 @@ func (r *Router) readWhenUnlocked(ctx context.Context, locked *apply.Locked, req
 		if !expired {
 			err = r.store.ReadCharged(id, req, out, memory.AccountOf(ctx))
 		}
-		if locked, _ = err.(*apply.Locked); locked == nil {
+		locked, _ = err.(*apply.Locked)
+		if locked == nil {
 			return err
 		}
 		leader := r.localReplica(id).Leader
@@ -165,7 +166,8 @@ func (x *txnExecutor) Post(p txn.Proposal) {
 
 // Pause implements txn.Executor.
 func (x *txnExecutor) Pause(d time.Duration) error {
-	if x.router.pause(x.clientCtx, d, nil /* changed */); x.router.ctx.Err() != nil {
+	x.router.pause(x.clientCtx, d, nil /* changed */)
+	if x.router.ctx.Err() != nil {
 		return base.ErrStopped
 	}
 	return x.clientCtx.Err()

@@ -88,7 +88,8 @@ func (c *crowd) passes(what string, request func() error) {
 	before := c.committed.Load()
 	err := request()
 	overtaken := c.committed.Load() - before
-	if c.t.Logf("%s: after %d transactions", what, overtaken); err != nil || overtaken > limit {
+	c.t.Logf("%s: after %d transactions", what, overtaken)
+	if err != nil || overtaken > limit {
 		c.t.Fatalf("%s: got error %v after %d transactions, want success within %d", what, err, overtaken, limit)
 	}
 }

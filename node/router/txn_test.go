@@ -70,7 +70,8 @@ func values(t *testing.T, c *routertest.Cluster, n *routertest.Node) (s string) 
 func unfinished(c *routertest.Cluster) (intents, records int) {
 	for i := range 3 {
 		v := c.Nodes[base.NodeID(1+i)].Store.View(routertest.ShardedRange + base.RangeID(i))
-		if records += len(v.Records.GetRecords()); v.Intents != nil {
+		records += len(v.Records.GetRecords())
+		if v.Intents != nil {
 			intents++
 		}
 	}

@@ -94,7 +94,8 @@ func (d connGate) accept(
 	case d.acceptor == nil:
 	case first == protocolTLS:
 		var conn *tls.Conn
-		if conn, a.caller, err = d.acceptor.AcceptTLS(ctx, raw); err != nil {
+		conn, a.caller, err = d.acceptor.AcceptTLS(ctx, raw)
+		if err != nil {
 			return nil, first, err
 		}
 		a.Conn, first = conn, protocolGRPC

@@ -184,7 +184,8 @@ func (r *connBudget) close() {
 func (b *backlog) addWaiting(n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.waiting += n; b.waiting > 0 && !b.checking {
+	b.waiting += n
+	if b.waiting > 0 && !b.checking {
 		b.checking = true
 		time.AfterFunc(stallCheckInterval, b.makeRoom)
 	}

@@ -157,7 +157,8 @@ func TestUnreadBatchesUseLimitedMemory(t *testing.T) {
 	for grown > limitMiB && time.Now().Before(settled) {
 		grown = (liveBytes() - before) >> 20
 	}
-	if t.Logf("the unread results take %d MiB", grown); grown > limitMiB {
+	t.Logf("the unread results take %d MiB", grown)
+	if grown > limitMiB {
 		t.Errorf("want at most %d MiB", limitMiB)
 	}
 	if _, err := healthy.Range(t.Context(), get); err != nil {

@@ -172,7 +172,8 @@ func (s *connMux) untrack(c net.Conn) {
 	defer s.mu.Unlock()
 	host := s.undecided[c]
 	delete(s.undecided, c)
-	if s.hosts[host]--; s.hosts[host] == 0 {
+	s.hosts[host]--
+	if s.hosts[host] == 0 {
 		delete(s.hosts, host)
 	}
 }

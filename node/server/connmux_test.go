@@ -177,7 +177,8 @@ func (temporaryError) Temporary() bool { return true }
 var errBroken = errors.New("broken")
 
 func (l *failingListener) Accept() (net.Conn, error) {
-	if l.temporary--; l.temporary >= 0 {
+	l.temporary--
+	if l.temporary >= 0 {
 		return nil, temporaryError{}
 	}
 	return nil, errBroken

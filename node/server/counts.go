@@ -105,7 +105,8 @@ func (c activeCall) end(err error) {
 	}
 	if m.took != nil {
 		took := time.Since(c.start)
-		if m.took.Record(took); took >= slowCallThreshold {
+		m.took.Record(took)
+		if took >= slowCallThreshold {
 			m.slow.add(took, err)
 		}
 	}

@@ -189,7 +189,8 @@ func TestRefusedStreamIsResetOnce(t *testing.T) {
 	for range 5 {
 		client.must(client.WriteData(id, false, make([]byte, 1000)))
 	}
-	if resets += client.sync(); resets > 1 {
+	resets += client.sync()
+	if resets > 1 {
 		t.Errorf("the stream was reset %d times, want at most once", resets)
 	}
 }

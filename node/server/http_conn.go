@@ -77,7 +77,8 @@ func (c *httpConn) Read(p []byte) (int, error) {
 		case c.lineBytes == 0 || c.lineBytes == 1 && c.lastByte == '\r':
 			c.inHeader, c.lineBytes = c.lines == 0, 0 // an empty line may precede the request
 		default:
-			if c.lines, c.lineBytes = c.lines+1, 0; c.lines > 1+headerFieldsMax {
+			c.lines, c.lineBytes = c.lines+1, 0
+			if c.lines > 1+headerFieldsMax {
 				return i, errManyHeaders
 			}
 		}

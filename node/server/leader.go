@@ -175,8 +175,11 @@ func (x *leaderGuards) run(stop <-chan struct{}) {
 		for _, g := range all {
 			if g.hasLeader(known) {
 				g.missed = 0
-			} else if g.missed++; g.missed >= MaxLeaderlessChecks {
-				g.end(rpctypes.ErrGRPCNoLeader)
+			} else {
+				g.missed++
+				if g.missed >= MaxLeaderlessChecks {
+					g.end(rpctypes.ErrGRPCNoLeader)
+				}
 			}
 		}
 	}

@@ -38,7 +38,8 @@ func newFakeLeases() *fakeLeases { return &fakeLeases{ttls: make(map[int64]int64
 func (f *fakeLeases) Grant(_ context.Context, ks base.KeyspaceID, id, ttl int64) (*kvpb.LeaseGrantResponse, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.taken--; f.taken >= 0 || f.ttls[id] != 0 {
+	f.taken--
+	if f.taken >= 0 || f.ttls[id] != 0 {
 		return nil, rpctypes.ErrGRPCLeaseExist
 	}
 	f.ttls[id], f.keyspaces = ttl, append(f.keyspaces, ks)
@@ -230,7 +231,8 @@ func TestKeepAliveOrder(t *testing.T) {
 	const leases = 500
 	var ids []int64
 	for id := int64(1); id <= leases; id++ {
-		if ids = append(ids, id); id%7 != 0 {
+		ids = append(ids, id)
+		if id%7 != 0 {
 			f.ttls[id] = id
 		}
 	}

@@ -131,7 +131,8 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
 			c := &lockCalls{queueNode: n}
 			c.call = func(value string) error { return c.acquire(t.Context(), value) }
 			c.acquire = func(ctx context.Context, value string) (err error) {
-				if ctx = admit(ctx); method == "Lock" {
+				ctx = admit(ctx)
+				if method == "Lock" {
 					_, err = locks.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: 7})
 				} else {
 					req := &electionpb.CampaignRequest{Name: name, Lease: 7, Value: []byte(value)}
@@ -140,7 +141,8 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
 				return err
 			}
 			c.release = func(ctx context.Context, rev int64) (err error) {
-				if ctx = admit(ctx); method == "Lock" {
+				ctx = admit(ctx)
+				if method == "Lock" {
 					_, err = locks.Unlock(ctx, &lockpb.UnlockRequest{Key: key, Rev: rev})
 				} else {
 					leader := &electionpb.LeaderKey{Name: name, Key: key, Rev: rev, Lease: 7}
@@ -279,12 +281,14 @@ func TestLateDeletionKeepsNextLock(t *testing.T) {
 			rev := c.own(t)
 			ctx, cancel := context.WithCancel(t.Context())
 			c.beforeNextWrite(func() {
-				if cancel(); repeats {
+				cancel()
+				if repeats {
 					_ = c.release(t.Context(), rev)
 				}
 				c.own(t)
 			})
-			if _ = c.release(ctx, rev); c.key() == nil {
+			_ = c.release(ctx, rev)
+			if c.key() == nil {
 				t.Fatalf("release repeated: %t: the late deletion has released the next lock", repeats)
 			}
 		}

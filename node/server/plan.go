@@ -113,7 +113,8 @@ func (p *responsePlan) sharedEventsAt(header headerFields, at int32) *sharedEven
 	if p.prev != nil && sameRuns(p.runs, p.prev.runs) {
 		return p.prev
 	}
-	if p.prev = p.serverLast.Load(); p.prev == nil || !sameRuns(p.runs, p.prev.runs) {
+	p.prev = p.serverLast.Load()
+	if p.prev == nil || !sameRuns(p.runs, p.prev.runs) {
 		p.prev = &sharedEvents{runs: slices.Clone(p.runs), section: newSection(p.runs), term: p.termNow(header)}
 		p.serverLast.Store(p.prev)
 	}

@@ -276,7 +276,8 @@ func (t *trackedMessage) split(encoded mem.BufferSlice) (chunks mem.BufferSlice)
 			if len(data) >= 2*responseChunkBytes {
 				chunk = data[:responseChunkBytes]
 			}
-			if data = data[len(chunk):]; !mem.IsBelowBufferPoolingThreshold(cap(chunk)) {
+			data = data[len(chunk):]
+			if !mem.IsBelowBufferPoolingThreshold(cap(chunk)) {
 				t.chunks.Add(1) // gRPC calls Put only for buffers above its pooling threshold
 			}
 			chunks = append(chunks, mem.NewBuffer(&chunk, t))

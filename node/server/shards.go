@@ -53,7 +53,8 @@ func (s *clusterService) ListShards(
 	add := func(d *metapb.RangeDescriptor, copies ...*clusterpb.CopyStatus) {
 		if i := desc.ShardNumber(d) - req.First; i < req.Limit && d.GetKeyspaceId() == rec.KeyspaceId {
 			st := resp.Shards[i]
-			if st.Copies = append(st.Copies, copies...); d.Generation > st.Descriptor_.GetGeneration() {
+			st.Copies = append(st.Copies, copies...)
+			if d.Generation > st.Descriptor_.GetGeneration() {
 				st.Descriptor_ = d
 			}
 		}
@@ -186,7 +187,8 @@ func (c *services) shardGroups(ctx context.Context) (records []*metapb.KeyspaceR
 	for _, from := range []sysrecords.Reader{c.node().Router, sysrecords.Serializable(c.node().Router)} {
 		ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
 		records, err = sysrecords.Keyspaces(ctx, from)
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			break
 		}
 	}

@@ -76,7 +76,8 @@ func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest)
 				answers[i].status, answers[i].err = c.nodeStatus(asking, req)
 				return nil
 			}
-			if answers[i].status, answers[i].err = c.askNode(asking, n, req); answers[i].err != nil {
+			answers[i].status, answers[i].err = c.askNode(asking, n, req)
+			if answers[i].err != nil {
 				answers[i].err = membership.ExplainUnreachable(ctx, n.Address, answers[i].err)
 			}
 			return nil
@@ -168,7 +169,8 @@ func mergeAhead(all, report []*clusterpb.KeyspaceAhead) []*clusterpb.KeyspaceAhe
 			all = append(all, a)
 			continue
 		}
-		if all[i].Ranges += a.Ranges; a.LeadMicros > all[i].LeadMicros {
+		all[i].Ranges += a.Ranges
+		if a.LeadMicros > all[i].LeadMicros {
 			all[i].RangeId, all[i].LeadMicros = a.RangeId, a.LeadMicros
 		}
 	}

@@ -52,7 +52,8 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 		}
 	}
 	var err error
-	if w.nodeStream, err = services.node().Watches.Open(w); err != nil {
+	w.nodeStream, err = services.node().Watches.Open(w)
+	if err != nil {
 		return err
 	}
 	s.server.watchStreams.add(w)
@@ -282,7 +283,8 @@ func (w *watchStream) send(plan *responsePlan) {
 	}
 	var outs []watchhub.Out
 	for {
-		if outs = w.next(plan, outs); outs == nil {
+		outs = w.next(plan, outs)
+		if outs == nil {
 			return
 		}
 		plan.arrange(outs)
@@ -291,7 +293,8 @@ func (w *watchStream) send(plan *responsePlan) {
 			if w.stream.SendMsg(plan.encode(header, at)) != nil {
 				return // the stream is over, which ends receive too
 			}
-			if bytes += plan.bytes[at]; bytes >= watch.WatchSentBytes {
+			bytes += plan.bytes[at]
+			if bytes >= watch.WatchSentBytes {
 				w.onSent(bytes)
 				bytes = 0
 			}

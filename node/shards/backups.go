@@ -107,7 +107,8 @@ func (s *Shards) backUpIfDue(ctx context.Context, c *localCopy, r *backupRunner)
 		return
 	}
 	var job *backup.Job
-	if r.plan(func(p *backup.Planner, now time.Time) { job = p.Start(now) }); job != nil {
+	r.plan(func(p *backup.Planner, now time.Time) { job = p.Start(now) })
+	if job != nil {
 		s.backUp(ctx, c, r, job)
 	}
 }
@@ -124,7 +125,8 @@ func (s *Shards) backUp(ctx context.Context, c *localCopy, r *backupRunner, job 
 	if err != nil {
 		sleep(ctx, backupEpochGrace)
 	}
-	if s.refreshBackups(ctx, c, r); ctx.Err() != nil {
+	s.refreshBackups(ctx, c, r)
+	if ctx.Err() != nil {
 		record("the backup was interrupted by a change of the leader, a restore or an upgrade")
 		return
 	}

@@ -75,7 +75,8 @@ func (s *Shards) BackUp(ctx context.Context, in *nodepb.BackUpRequest) (*nodepb.
 	r.plan(func(p *backup.Planner, now time.Time) {
 		job = p.Request(now, job)
 		resp.SinceUnixMicros = job.Since.UnixMicro()
-		if resp.Backup, resp.Failure = p.Result(now, job); resp.Backup == nil && resp.Failure == "" {
+		resp.Backup, resp.Failure = p.Result(now, job)
+		if resp.Backup == nil && resp.Failure == "" {
 			resp.Waiting = fmt.Sprint(p.Progress(now, job), " on ", s.cfg.Node)
 		}
 	})

@@ -38,7 +38,8 @@ func (s *Shards) loadClaims() error {
 	records, err := s.store.ShardCopies()
 	for _, r := range records {
 		c := s.add(r)
-		if c.record, s.owners[c.shardName] = r, c; c.isPartitioned() {
+		c.record, s.owners[c.shardName] = r, c
+		if c.isPartitioned() {
 			c.slot.Store(r.Slot)
 			s.spansOf(r.Group).Put(r)
 		}
@@ -91,7 +92,8 @@ func (s *Shards) claimResults(results []*localCopy, replica, generation uint64) 
 	}
 	records := make([]*metapb.ShardCopy, len(results))
 	for i, c := range results {
-		if records[i], err = s.reserve(c, replica, generation); err != nil {
+		records[i], err = s.reserve(c, replica, generation)
+		if err != nil {
 			return err
 		}
 	}
@@ -153,7 +155,8 @@ func (c *localCopy) storesClaim() bool {
 // rewriteClaim durably changes an existing claim, but not its generation or slot. c.recordLock is held.
 func (s *Shards) rewriteClaim(c *localCopy, change func(*metapb.ShardCopy)) error {
 	next := proto.CloneOf(c.record)
-	if change(next); proto.Equal(next, c.record) {
+	change(next)
+	if proto.Equal(next, c.record) {
 		return nil
 	}
 	if err := s.store.SetShardCopies(next); err != nil {
@@ -218,7 +221,8 @@ func (s *Shards) release(c *localCopy, sync bool) error {
 		return err
 	}
 	c.record = nil
-	if s.unreserve(c); c.isPartitioned() {
+	s.unreserve(c)
+	if c.isPartitioned() {
 		for _, other := range s.copiesInSpan(c) {
 			s.wake(other)
 		}
@@ -233,7 +237,8 @@ func (s *Shards) unreserve(c *localCopy) {
 	if s.owners[c.shardName] != c {
 		return
 	}
-	if delete(s.owners, c.shardName); c.isPartitioned() {
+	delete(s.owners, c.shardName)
+	if c.isPartitioned() {
 		table := s.spansOf(c.groupName)
 		table.Remove(c.part)
 		table.broadcast()

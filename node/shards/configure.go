@@ -97,7 +97,8 @@ func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 	}
 	defer a.configuring.Release(1)
-	if a.config = agentwire.EncodeConfig(c); a.lacksFeature(agentwire.FeatureConfigure) {
+	a.config = agentwire.EncodeConfig(c)
+	if a.lacksFeature(agentwire.FeatureConfigure) {
 		return errors.ErrUnsupported
 	}
 	session := a.session.Load()

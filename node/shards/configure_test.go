@@ -90,7 +90,8 @@ func TestAttachedAgentGetsSettingsWhenItIsReady(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			client := &scriptedAgent{answers: answers}
-			if attachAgain(t, client, func(*agent) {}); client.calls != len(answers) {
+			attachAgain(t, client, func(*agent) {})
+			if client.calls != len(answers) {
 				t.Errorf("%s: got %d calls, want %d", name, client.calls, len(answers))
 			}
 		})

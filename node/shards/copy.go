@@ -154,7 +154,8 @@ func (s *Shards) run(c *localCopy) {
 		}
 		done, err := s.step(c)
 		c.mu.Lock()
-		if c.waitReason = ""; err != nil {
+		c.waitReason = ""
+		if err != nil {
 			c.waitReason = reasonOf(err)
 		}
 		done = done && err == nil && len(c.woken) == 0
@@ -167,7 +168,8 @@ func (s *Shards) run(c *localCopy) {
 			pause = 0
 			continue
 		}
-		if pause = min(max(2*pause, base.RetryMin), base.RetryMax); pause == base.RetryMax && !logged {
+		pause = min(max(2*pause, base.RetryMin), base.RetryMax)
+		if pause == base.RetryMax && !logged {
 			logged = true
 			s.cfg.Logger.Info("shard is waiting", "shard", c.shardName, "reason", err)
 		}

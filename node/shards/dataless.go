@@ -82,7 +82,8 @@ func (s *Shards) askSuccessor(c *localCopy, f leadership.Facts, to base.ReplicaI
 	c.releaseSlot()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.handOver.target = 0; c.peerObstacles == nil {
+	c.handOver.target = 0
+	if c.peerObstacles == nil {
 		c.peerObstacles = map[base.ReplicaID]obstacle{}
 	}
 	if now := time.Now(); now.After(c.peerObstacles[to].until) {

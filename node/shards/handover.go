@@ -148,7 +148,8 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, f leadership.Fa
 		return false
 	}
 	if reason := reasonOf(err); ctx.Err() == nil && reason != c.handOver.refusal {
-		if c.handOver.refusal = reason; err != nil {
+		c.handOver.refusal = reason
+		if err != nil {
 			s.recordEvent(c.shardName, &clusterpb.Event{
 				Kind:    clusterpb.Kind_KIND_REFUSED,
 				Message: "cannot hand over: " + reason,
@@ -163,7 +164,8 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, f leadership.Fa
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.handOver.until = time.Now().Add(handOverTimeout); err != nil {
+	c.handOver.until = time.Now().Add(handOverTimeout)
+	if err != nil {
 		c.handOver.target = 0
 	}
 	return err == nil
@@ -201,7 +203,8 @@ func (s *Shards) failOverIfForced(ctx context.Context, c *localCopy, f leadershi
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	weight := int64(1)
 	if c.group.IsDataless() {
-		if weight = idleHandOvers; s.stopping.Load() || s.latestStatus(c.id).Obstacle != "" {
+		weight = idleHandOvers
+		if s.stopping.Load() || s.latestStatus(c.id).Obstacle != "" {
 			weight /= ownerHandOvers
 		}
 	} else if s.store.Rate(c.id) > 0 {
@@ -285,7 +288,8 @@ func (s *Shards) startHandOver(
 		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica || r.Kind == desc.Witness {
 			continue
 		}
-		if otherVoters++; s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
+		otherVoters++
+		if s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
 			obstacles[id] == "" {
 			candidates = append(candidates, r)
 		}

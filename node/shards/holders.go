@@ -71,7 +71,8 @@ func (s *Shards) askHolders(ctx context.Context, d *metapb.RangeDescriptor) *met
 		}
 		call, cancel := context.WithTimeout(ctx, statusTimeout)
 		resp, err := nodepb.NewShardsClient(s.router.Conn(base.NodeID(node))).ReadPosition(call, req)
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			return resp.Position
 		}
 	}

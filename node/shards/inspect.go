@@ -173,7 +173,8 @@ func readStatus(ctx context.Context, g *Group, selected map[*localCopy]bool) (ma
 			ids = append(ids, c.shard)
 		}
 	}
-	if slices.Sort(ids); len(ids) == 0 {
+	slices.Sort(ids)
+	if len(ids) == 0 {
 		ids = append(ids, 0)
 	}
 	all, err := g.Storage.Status(ctx, ids...)

@@ -84,7 +84,8 @@ func (c *localCopy) interruptIfOutdated(d *metapb.RangeDescriptor) {
 
 // addSetFacts adds the facts that only a shard with an in-sync set needs. c.mu is held.
 func (s *Shards) addSetFacts(c *localCopy, f *leadership.Facts) {
-	if f.LeaveReason = c.leaveReason(); !f.Leads {
+	f.LeaveReason = c.leaveReason()
+	if !f.Leads {
 		return
 	}
 	lease, ok := s.store.Lease(c.id)
@@ -190,7 +191,8 @@ func (s *Shards) leaveSets(ctx context.Context, copies []*localCopy) {
 		}
 	}
 	for ctx.Err() == nil {
-		if copies = slices.DeleteFunc(copies, needNotWait); len(copies) == 0 {
+		copies = slices.DeleteFunc(copies, needNotWait)
+		if len(copies) == 0 {
 			return
 		}
 		select {
@@ -203,7 +205,8 @@ func (s *Shards) leaveSets(ctx context.Context, copies []*localCopy) {
 // cacheSet records what the functions of this file need to know about the descriptor. c.mu is held.
 func (c *localCopy) cacheSet(f leadership.Facts) {
 	d := f.Descriptor
-	if c.ledSet = nil; desc.HasInSyncSet(d) && c.core.Opened(f) {
+	c.ledSet = nil
+	if desc.HasInSyncSet(d) && c.core.Opened(f) {
 		c.ledSet = d
 	}
 	c.mayLeave = c.ledSet == nil && desc.Replica(d, f.Replica).GetSync() != desc.Out && desc.SpareCopies(d) > 0

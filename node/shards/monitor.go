@@ -98,7 +98,8 @@ func (m *monitor) onTick(sweep bool) {
 	m.recordLoad(rates)
 	for id := range rates {
 		if c := m.shards.findCopy(id); c != nil {
-			if inUse = true; c.group == m.group {
+			inUse = true
+			if c.group == m.group {
 				active = append(active, c.shard)
 			}
 		}
@@ -163,7 +164,8 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	m.mu.Unlock()
 	limit := int64(cmp.Or(policy.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond))
 	if reason != "" {
-		if limit = 0; m.limit != 0 {
+		limit = 0
+		if m.limit != 0 {
 			m.shards.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
 		}
 	}

@@ -76,7 +76,8 @@ func (s *Shards) ReportObstacles(
 		if c.peerObstacles == nil {
 			c.peerObstacles = map[base.ReplicaID]obstacle{}
 		}
-		if c.peerObstacles[id] = (obstacle{o.Reason, time.Now().Add(obstacleTTL)}); o.Reason == "" {
+		c.peerObstacles[id] = obstacle{o.Reason, time.Now().Add(obstacleTTL)}
+		if o.Reason == "" {
 			delete(c.peerObstacles, id)
 		}
 		c.mu.Unlock()
@@ -106,7 +107,8 @@ func (s *Shards) reportObstacles() {
 			return
 		}
 		byNode := s.collectObstacles()
-		if repeat = nil; len(byNode) > 0 {
+		repeat = nil
+		if len(byNode) > 0 {
 			repeat = time.After(obstacleInterval)
 		}
 		ctx, cancel := context.WithTimeout(s.ctx, obstacleInterval)

@@ -61,7 +61,8 @@ func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
 	c.mu.Unlock()
 	f := &reshard.ClaimFacts{Node: s.cfg.Node}
 	err := c.withRecord(ctx, func() error {
-		if f.Claim = c.record; f.Claim == nil || c.group == nil {
+		f.Claim = c.record
+		if f.Claim == nil || c.group == nil {
 			s.retire(c)
 		}
 		return nil
@@ -272,7 +273,8 @@ func (s *Shards) callCut(ctx context.Context, c *localCopy, origin *metapb.Shard
 	err = fmt.Errorf("the storage cannot cut the copy: %s", reasonOf(err))
 	first := false
 	s.updateOutdated(c, func(o *outdated) {
-		if first, o.cutErr = o.cutErr == nil, err; first {
+		first, o.cutErr = o.cutErr == nil, err
+		if first {
 			o.cutFailedAt = began
 		}
 	})

@@ -126,7 +126,8 @@ func (c *localCopy) interruptIfStopped(d *metapb.RangeDescriptor) {
 	if !desc.IsStopped(d) {
 		return
 	}
-	if c.started = false; c.action != leadership.Idle {
+	c.started = false
+	if c.action != leadership.Idle {
 		c.cancel()
 	}
 }
@@ -203,7 +204,8 @@ func (s *Shards) switchLineage(ctx context.Context, c *localCopy, d *metapb.Rang
 	c.mu.Unlock()
 	return s.updateClaim(c, func(r *metapb.ShardCopy) {
 		// A copy without the new data is new. But one that the switch has put into the in-sync set would be lost.
-		if r.Lineage, r.ReplicaId = l.Id, 0; next.Prepared && desc.HasInSyncSet(d) {
+		r.Lineage, r.ReplicaId = l.Id, 0
+		if next.Prepared && desc.HasInSyncSet(d) {
 			r.ReplicaId = replica
 		}
 		if r.Replacement.GetId() == l.Id {

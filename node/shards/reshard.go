@@ -158,7 +158,8 @@ func (s *Shards) runAttempt(ctx context.Context, a *attempt) {
 	default:
 		a.update(func(st *clusterpb.Reshard) { st.State, st.Waiting = reshard.Committed, "" })
 		event.Kind, event.Message = clusterpb.Kind_KIND_SHARD_SPLIT, reshard.Describe(a.request.Sources[0], a.cut)
-		if parts = append(parts, a.cut.To...); a.request.IsMerge() {
+		parts = append(parts, a.cut.To...)
+		if a.request.IsMerge() {
 			event.Kind = clusterpb.Kind_KIND_SHARD_MERGED
 		}
 	}

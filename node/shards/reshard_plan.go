@@ -40,11 +40,13 @@ func (s *Shards) plan(ctx context.Context, a *attempt) (err error) {
 	}
 	if !r.IsMerge() && len(r.Key) == 0 {
 		a.setWaiting("the storage is choosing the key")
-		if r.Key, err = s.askForKey(ctx, a); err != nil {
+		r.Key, err = s.askForKey(ctx, a)
+		if err != nil {
 			return err
 		}
 	}
-	if a.cut = r.Cut(); !a.dryRun {
+	a.cut = r.Cut()
+	if !a.dryRun {
 		first, err := s.ranges.AllocateShards(ctx, r.Sources[0], len(a.cut.To))
 		if err == nil && !r.IsMerge() {
 			a.rightRange, err = s.ranges.AllocateRange(ctx)
@@ -154,7 +156,8 @@ func (s *Shards) gather(ctx context.Context, a *attempt) error {
 			}
 			waiting += ": " + reasonOf(err)
 		}
-		if a.setWaiting(waiting); slices.ContainsFunc(other.Replicas, isLearner) {
+		a.setWaiting(waiting)
+		if slices.ContainsFunc(other.Replicas, isLearner) {
 			changedAt = time.Now()
 		}
 		switch {
@@ -275,7 +278,8 @@ func (s *Shards) startPreparation(c *localCopy, req *nodepb.PrepareCutRequest) *
 	s.spawn(func() {
 		defer close(p.done)
 		splitter, err := c.splitter()
-		if p.err = err; err == nil {
+		p.err = err
+		if err == nil {
 			p.err = splitter.PrepareCut(ctx, agentwire.DecodeCut(req.Cut))
 		}
 	})

@@ -35,7 +35,8 @@ func (s *Shards) RequestReshard(
 	for _, st := range sources {
 		r.Sources = append(r.Sources, st.Descriptor_)
 		for _, c := range st.Copies {
-			if busy = busy || c.Reshard.GetState() == reshard.Running; c.Serves && c.Bytes > homeBytes {
+			busy = busy || c.Reshard.GetState() == reshard.Running
+			if c.Serves && c.Bytes > homeBytes {
 				home, homeBytes = st.Descriptor_, c.Bytes
 			}
 		}
@@ -139,7 +140,8 @@ func (s *Shards) AwaitReshard(ctx context.Context, st *clusterpb.Reshard) (*clus
 		node := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.NodeId)))
 		resp, err := node.PollReshard(ctx, &nodepb.PollReshardRequest{Id: st.Id})
 		if err == nil && resp.Reshard != nil {
-			if st = resp.Reshard; st.State == reshard.Running {
+			st = resp.Reshard
+			if st.State == reshard.Running {
 				return st, nil
 			}
 		}
@@ -184,7 +186,8 @@ func (s *Shards) readOutcome(ctx context.Context, st *clusterpb.Reshard) (*clust
 		return nil, err
 	}
 	st = proto.CloneOf(st)
-	if st.State, st.Waiting = state, text; state == reshard.Cancelled {
+	st.State, st.Waiting = state, text
+	if state == reshard.Cancelled {
 		st.Waiting, st.Refusal = "", text
 	}
 	return st, nil

@@ -236,7 +236,8 @@ func (v *service) respond(session *serviceSession, arrived base.Instant) (*clust
 	}
 	loan, renewIn := v.lender.Next()
 	for _, right := range loan.Changes {
-		if session.leased[right.Shard] = right.Epoch; right.Epoch == 0 {
+		session.leased[right.Shard] = right.Epoch
+		if right.Epoch == 0 {
 			delete(session.leased, right.Shard)
 		}
 	}
@@ -281,7 +282,8 @@ func (v *service) detach() {
 	for _, t := range v.session.tasks {
 		t.released <- cause
 	}
-	if v.session = nil; v.shards.ctx.Err() == nil {
+	v.session = nil
+	if v.shards.ctx.Err() == nil {
 		v.record(clusterpb.Kind_KIND_AGENT_DETACHED, cause.Error())
 		v.onAvailabilityChanged()
 	}

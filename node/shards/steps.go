@@ -24,7 +24,8 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 	l := step.Leader
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	if l.Endpoint = s.endpoint(c.group, l.NodeId); l.Endpoint == "" {
+	l.Endpoint = s.endpoint(c.group, l.NodeId)
+	if l.Endpoint == "" {
 		return unknownEndpoint(l.NodeId)
 	}
 	body := &kvpb.SetShardLeader{Leader: l}
@@ -164,7 +165,8 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	s.monitors[c.group].resizer.onLeading(c, f.Descriptor)
 	c.updateUnlessRestarted(func() {
 		c.started, c.creating = true, false
-		if c.core.OnLeading(epoch, goal.Generation); c.core.Serves(f) {
+		c.core.OnLeading(epoch, goal.Generation)
+		if c.core.Serves(f) {
 			c.setServing(&servingRight{epoch: epoch, term: f.Term})
 		}
 	})

@@ -91,7 +91,8 @@ func (z *resizer) onTick() (active []shard.ID) {
 			continue
 		}
 		// Without its policy or its size, a shard could split against the operator's wish, or seem to be empty.
-		if l.servedAt = time.Now(); p == nil || !l.copy.hasStatusSince(l.openedAt) {
+		l.servedAt = time.Now()
+		if p == nil || !l.copy.hasStatusSince(l.openedAt) {
 			continue
 		}
 		f := z.facts(l, p)
@@ -169,7 +170,8 @@ func (z *resizer) start(l *ledShard, a reshard.TriggerAction, running *bool) {
 		z.mu.Lock()
 		defer z.mu.Unlock()
 		*running = false
-		if l.core.End(z.shards.store.Now(), outcome, reasonOf(err)); outcome == reshard.TriggerDone {
+		l.core.End(z.shards.store.Now(), outcome, reasonOf(err))
+		if outcome == reshard.TriggerDone {
 			z.done[a]++
 		}
 	})

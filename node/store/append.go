@@ -170,7 +170,8 @@ func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
 
 func (a *appender) setProto(b engine.Writer, key []byte, m proto.Message) error {
 	var err error
-	if a.buf, err = (proto.MarshalOptions{}).MarshalAppend(a.buf[:0], m); err != nil {
+	a.buf, err = (proto.MarshalOptions{}).MarshalAppend(a.buf[:0], m)
+	if err != nil {
 		return fmt.Errorf("%s: %w", keys.Pretty(key), err)
 	}
 	return b.Set(key, a.buf)

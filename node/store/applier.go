@@ -220,7 +220,8 @@ func (a *applier) replica(ap *raftgroup.Apply, result *apply.Result) (*replica, 
 	}
 	if r != nil && r.machine == nil {
 		if err := a.store.reload(ap.Range, r); err != nil {
-			if r = a.store.replicaAfterSplit(ap.Range); r != nil {
+			r = a.store.replicaAfterSplit(ap.Range)
+			if r != nil {
 				return nil, err
 			}
 			// The load failed because another loop's applier has merged the range meanwhile.

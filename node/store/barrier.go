@@ -22,7 +22,8 @@ func (s *Store) BlockWrites(
 	}
 	full := false
 	ok := s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
-		if full = len(ev.Barriers) >= maxMailboxReads; !full {
+		full = len(ev.Barriers) >= maxMailboxReads
+		if !full {
 			ev.Barriers = append(ev.Barriers, raftgroup.Barrier{Range: id, ID: barrier, Waiter: raftgroup.ReadID(seq)})
 		}
 	})

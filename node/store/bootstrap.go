@@ -92,7 +92,8 @@ func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) e
 	}()
 	for batch := range slices.Chunk(ds, createBatch) {
 		written, err := s.writeNewReplicas(batch)
-		if created = append(created, written...); err != nil {
+		created = append(created, written...)
+		if err != nil {
 			return err
 		}
 	}

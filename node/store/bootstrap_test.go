@@ -33,7 +33,8 @@ func TestLateCreationDoesNotOverlapRightHalf(t *testing.T) {
 	} {
 		s := newSplitNode(t, func(engine.Writer) {}).store
 		must(t, occupy(s, right))
-		if must(t, s.CreateFollowers(first)); s.Has(firstID) {
+		must(t, s.CreateFollowers(first))
+		if s.Has(firstID) {
 			t.Errorf("the range was created over a %s of its right half", name)
 		}
 	}
@@ -44,7 +45,8 @@ func TestLateCreationDoesNotOverlapRightHalf(t *testing.T) {
 			t.Error("a snapshot of the right half was accepted during the creation")
 		}
 	}}
-	if must(t, s.CreateFollowers(first)); !s.Has(firstID) {
+	must(t, s.CreateFollowers(first))
+	if !s.Has(firstID) {
 		t.Error("the range was not created")
 	}
 }

@@ -127,7 +127,8 @@ func (p *polls) drop(id base.RangeID, seq uint64) {
 	if _, ok := p.byRange[id][seq]; !ok {
 		return
 	}
-	if delete(p.byRange[id], seq); len(p.byRange[id]) == 0 {
+	delete(p.byRange[id], seq)
+	if len(p.byRange[id]) == 0 {
 		delete(p.byRange, id)
 	}
 	p.count.Add(-1)

@@ -53,7 +53,8 @@ func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest
 	r := &cachedPage{keyspace: env.Keyspace, req: req, lastUsed: s.Now()}
 	r.req.MostBytes *= changesCachePages
 	var err error
-	if r.page, err = eval.Changes(s.eng, env, r.req); err != nil {
+	r.page, err = eval.Changes(s.eng, env, r.req)
+	if err != nil {
 		return eval.ChangesPage{}, err
 	}
 	page := r.page.Slice(req)
@@ -89,7 +90,8 @@ func (x *changesCache) add(r *cachedPage) {
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.pages = append(x.pages, r); len(x.pages) > changesCacheScans {
+	x.pages = append(x.pages, r)
+	if len(x.pages) > changesCacheScans {
 		x.pages = slices.Delete(x.pages, 0, 1)
 	}
 }

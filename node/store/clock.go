@@ -28,7 +28,8 @@ func (c *steadyClock) now() base.Instant {
 	if raw+c.shift < c.last {
 		// Another goroutine may have read the clock later but taken the lock first. Read again to tell that from a real
 		// backward step, because each false step would make this clock run fast.
-		if raw = c.read(); raw+c.shift < c.last {
+		raw = c.read()
+		if raw+c.shift < c.last {
 			c.shift = c.last - raw
 		}
 	}

@@ -228,7 +228,8 @@ func TestChangesFromZeroReturnsRange(t *testing.T) {
 		t.Error("request for future changes is ready, want it to wait")
 	}
 	n.split()
-	if v = n.store.View(leftRange); !pollIsReady(v, req) {
+	v = n.store.View(leftRange)
+	if !pollIsReady(v, req) {
 		t.Errorf("request for the span before the split still waits; the range is now %v", v.Descriptor)
 	}
 }

@@ -32,7 +32,8 @@ func (w *worker) expireSegment() error {
 	if err := w.moveEntries(x); err != nil {
 		return err
 	}
-	if x.running = len(x.ranges) > 0; x.running {
+	x.running = len(x.ranges) > 0
+	if x.running {
 		w.mailbox.wake()
 	} else if w.store.segmentsEmptied.Add(1)%int64(len(w.store.workers)) == 0 {
 		w.store.exec.run(w.store.releaseSegment)

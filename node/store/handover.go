@@ -26,7 +26,8 @@ func (h *handover) onLeadershipLost(id base.RangeID) {
 	if _, ok := h.pending[id]; !ok {
 		return
 	}
-	if delete(h.pending, id); len(h.pending) == 0 {
+	delete(h.pending, id)
+	if len(h.pending) == 0 {
 		close(h.done)
 	}
 }

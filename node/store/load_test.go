@@ -112,7 +112,8 @@ func TestNoSplitHelpsOneHotKey(t *testing.T) {
 		n.turn()
 		n.now = until
 		for _, h := range n.store.MeasureLoads(100) {
-			if found++; h.Helps || h.Windows != found {
+			found++
+			if h.Helps || h.Windows != found {
 				t.Fatalf("window %d: got %+v, want a split not to help", found, h)
 			}
 		}

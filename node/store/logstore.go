@@ -55,7 +55,8 @@ func (s *logStore) load(id base.RangeID) (raftgroup.StoredReplica, error) {
 	if _, err := getProto(s.eng, keys.RaftHardState(id), l.HardState); err != nil {
 		return l, err
 	}
-	if l.Truncated, err = readTruncated(s.eng, id); err != nil {
+	l.Truncated, err = readTruncated(s.eng, id)
+	if err != nil {
 		return l, err
 	}
 	if h := l.HardState; h.GetTerm() < l.Truncated.Term {
@@ -66,7 +67,8 @@ func (s *logStore) load(id base.RangeID) (raftgroup.StoredReplica, error) {
 			Commit: new(max(h.GetCommit(), l.Truncated.Index)),
 		}
 	}
-	if l.LastIndex, err = s.lastIndex(id, l.Truncated.Index); err != nil {
+	l.LastIndex, err = s.lastIndex(id, l.Truncated.Index)
+	if err != nil {
 		return l, err
 	}
 	replicated, err := apply.Load(s.eng, id)
@@ -144,7 +146,8 @@ func (s *logStore) Entries(id base.RangeID, lo, hi, maxBytes uint64, terms raftg
 			}
 			return out, err
 		}
-		if bytes += uint64(proto.Size(e)); bytes > maxBytes && len(out) > 0 {
+		bytes += uint64(proto.Size(e))
+		if bytes > maxBytes && len(out) > 0 {
 			return out, nil
 		}
 		out = append(out, e)
@@ -160,7 +163,8 @@ func (s *logStore) readEntries(
 	full := false
 	add := func(e *raftpb.Entry) bool {
 		usedBytes += uint64(proto.Size(e))
-		if full = usedBytes > maxBytes && len(out) > 0; !full {
+		full = usedBytes > maxBytes && len(out) > 0
+		if !full {
 			out, lo = append(out, e), lo+1
 		}
 		return !full && lo < hi

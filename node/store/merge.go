@@ -135,7 +135,8 @@ func (s *Store) AwaitGeneration(id base.RangeID, generation base.Generation, dea
 func (s *Store) syncWrite(p pendingSync) {
 	var err error
 	p.began = s.Now()
-	if p.wait, err = s.commitNoOpWrite(); err != nil {
+	p.wait, err = s.commitNoOpWrite()
+	if err != nil {
 		s.fatal(err)
 		return
 	}

@@ -196,7 +196,8 @@ func (s *Store) takeParked(id base.RangeID) (ready, expired []parkedWaiter) {
 		}
 		return true
 	})
-	if q.closed = q.closed && leads && v != nil && v.Intents != nil; v != nil {
+	q.closed = q.closed && leads && v != nil && v.Intents != nil
+	if v != nil {
 		ready = append(ready, q.takeTxns(v)...)
 	}
 	if len(q.waiters) == 0 && !q.closed {
@@ -222,7 +223,8 @@ func (q *lockQueue) takeTxns(v *apply.View) (ready []parkedWaiter) {
 		default:
 			_, waits = w.Claim.Blocker(ahead)
 		}
-		if ahead = w.appendClaim(ahead); !waits {
+		ahead = w.appendClaim(ahead)
+		if !waits {
 			ready = append(ready, w)
 		}
 		return !waits

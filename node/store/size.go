@@ -33,11 +33,13 @@ func (s *Store) SizeBelow(ctx context.Context, d *metapb.RangeDescriptor, limit 
 		if err != nil {
 			return false, err
 		}
-		if total += int64(len(it.Key()) + len(value)); total >= limit {
+		total += int64(len(it.Key()) + len(value))
+		if total >= limit {
 			return false, nil
 		}
 		if total-lastCheck >= sampleBytes {
-			if lastCheck = total; ctx.Err() != nil {
+			lastCheck = total
+			if ctx.Err() != nil {
 				return false, ctx.Err()
 			}
 		}

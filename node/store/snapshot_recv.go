@@ -255,7 +255,8 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 		n := uint64(len(c.Data))
 		sn.updateStats(func(s *SnapshotStats) { s.BytesReceived += n })
 		st.file, st.offset = c.File, c.Offset+n
-		if unacked += n; unacked >= snapshotCreditBytes/2 {
+		unacked += n
+		if unacked >= snapshotCreditBytes/2 {
 			ack := &kvpb.SnapshotMessage{
 				Body: &kvpb.SnapshotMessage_Ack{Ack: &kvpb.SnapshotAck{Credits: unacked}},
 			}

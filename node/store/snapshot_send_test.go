@@ -37,7 +37,8 @@ func TestSnapshotToDeadNodeFreesItsSlot(t *testing.T) {
 				l.store.transport = net
 				messages := 0
 				b.through = func(stream int, _ *kvpb.SnapshotMessage) error {
-					if messages++; messages < x.diesAt || x.sent && stream > 1 {
+					messages++
+					if messages < x.diesAt || x.sent && stream > 1 {
 						return nil
 					}
 					net.peer.Up = false

@@ -185,7 +185,8 @@ func TestSnapshotStreamResumes(t *testing.T) {
 		"no failure": {through: func(int, *kvpb.SnapshotMessage) error { return nil }, streams: 1},
 		"two failures": {streams: 3, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if m.GetChunk() != nil {
-				if chunks++; stream == 1 && chunks == 5 || stream == 2 && chunks == 12 {
+				chunks++
+				if stream == 1 && chunks == 5 || stream == 2 && chunks == 12 {
 					return errBroken
 				}
 			}
@@ -199,7 +200,8 @@ func TestSnapshotStreamResumes(t *testing.T) {
 		}},
 		"damaged chunk": {streams: 2, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if m.GetChunk() != nil {
-				if chunks++; chunks == 7 {
+				chunks++
+				if chunks == 7 {
 					m.GetChunk().Data[100] ^= 1
 				}
 			}
@@ -207,7 +209,8 @@ func TestSnapshotStreamResumes(t *testing.T) {
 		}},
 		"damaged file": {streams: 2, again: true, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if c := m.GetChunk(); c != nil && stream == 1 {
-				if chunks++; chunks == 3 {
+				chunks++
+				if chunks == 3 {
 					c.Data[100] ^= 1
 					c.Checksum = xxhash.Sum64(c.Data)
 				}
@@ -216,7 +219,8 @@ func TestSnapshotStreamResumes(t *testing.T) {
 		}},
 		"missing chunk": {streams: 2, through: func(stream int, m *kvpb.SnapshotMessage) error {
 			if c := m.GetChunk(); c != nil && stream == 1 {
-				if chunks++; chunks == 3 {
+				chunks++
+				if chunks == 3 {
 					c.Offset += uint64(len(c.Data))
 				}
 			}
@@ -489,7 +493,8 @@ func TestAbandonedSnapshotIsRemoved(t *testing.T) {
 	chunks := 0
 	l, n, m, b := snapshotPair(t, func(_ int, m *kvpb.SnapshotMessage) error {
 		if m.GetChunk() != nil {
-			if chunks++; chunks == 5 {
+			chunks++
+			if chunks == 5 {
 				cancel()
 				return errBroken
 			}

@@ -340,7 +340,8 @@ func (e *exporter) writeSpan(r engine.Reader, span engine.Span, clear bool) erro
 		if err := e.table.Set(it.Key(), v); err != nil {
 			return err
 		}
-		if e.unpaced += len(it.Key()) + len(v); e.unpaced >= snapshotChunkBytes {
+		e.unpaced += len(it.Key()) + len(v)
+		if e.unpaced >= snapshotChunkBytes {
 			if err := e.throttle(); err != nil {
 				return err
 			}
@@ -378,7 +379,8 @@ func (e *exporter) nextTable() error {
 	if err != nil {
 		return err
 	}
-	if e.table, err = e.eng.NewTable(f, e.format); err != nil {
+	e.table, err = e.eng.NewTable(f, e.format)
+	if err != nil {
 		f.Close()
 		return err
 	}

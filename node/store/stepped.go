@@ -74,7 +74,8 @@ func (h *Stepped) Pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err
 		default:
 		}
 		if due {
-			if h.wake[i], err = w.pass(inspect); err != nil {
+			h.wake[i], err = w.pass(inspect)
+			if err != nil {
 				h.store.fatal(err)
 				return base.Never, err
 			}

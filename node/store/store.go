@@ -202,7 +202,8 @@ func New(cfg Config) (*Store, error) {
 	s.bulk = bulkDeletes{store: s, wake: make(chan struct{}, 1), byRange: make(map[base.RangeID]*bulkDeleteStep)}
 	s.txns = unfinishedTxns{byRange: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
 	s.parked.byRange = make(map[base.RangeID]*lockQueue)
-	if s.supports, err = newSupports(s); err != nil {
+	s.supports, err = newSupports(s)
+	if err != nil {
 		return nil, fmt.Errorf("store: %w", err)
 	}
 	for i := range cfg.Loops {
@@ -434,7 +435,8 @@ func (s *Store) ReadIndex(id base.RangeID, deadline base.Instant, done Done) {
 	}
 	full := false
 	ok := s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
-		if full = len(ev.Reads) >= maxMailboxReads; !full {
+		full = len(ev.Reads) >= maxMailboxReads
+		if !full {
 			ev.Reads = append(ev.Reads, raftgroup.Read{Range: id, ID: raftgroup.ReadID(seq)})
 		}
 	})

@@ -70,10 +70,12 @@ func newSupports(s *Store) (*supports, error) {
 	}
 	now := s.Now()
 	var err error
-	if p.requester, err = support.NewRequester(cfg, now); err != nil {
+	p.requester, err = support.NewRequester(cfg, now)
+	if err != nil {
 		return nil, err
 	}
-	if p.supporter, err = support.NewSupporter(cfg, now); err != nil {
+	p.supporter, err = support.NewSupporter(cfg, now)
+	if err != nil {
 		return nil, err
 	}
 	p.lastDurableWrite.Store(int64(now))
@@ -165,7 +167,8 @@ func (p *supports) pass() (next base.Instant) {
 	var asks []support.OutgoingRequest
 	// A request from this process makes the peers end their promises to the previous process. That process may have
 	// lent leases that rest on those promises, so wait until its loans have expired.
-	if next = p.lenders.oldLoansEnd; now >= next {
+	next = p.lenders.oldLoansEnd
+	if now >= next {
 		asks, next = p.requester.DueRequests(now)
 	}
 	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.requester.DiskStale(now))
@@ -174,7 +177,8 @@ func (p *supports) pass() (next base.Instant) {
 	probe := false
 	if len(p.sharedReplicas) > 0 {
 		due, at := p.requester.ProbeDue(now)
-		if next = min(next, at); due && !p.probing && !hangs {
+		next = min(next, at)
+		if due && !p.probing && !hangs {
 			probe, p.probing = true, true
 		}
 	}
@@ -339,7 +343,8 @@ func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 		if n == p.store.node {
 			continue
 		}
-		if p.sharedReplicas[n]--; p.sharedReplicas[n] == 0 {
+		p.sharedReplicas[n]--
+		if p.sharedReplicas[n] == 0 {
 			delete(p.sharedReplicas, n)
 			delete(p.roundTrips, n)
 		}

@@ -230,7 +230,8 @@ func appendRecord(b []byte, id base.RangeID, entries []*raftpb.Entry) []byte {
 func DecodeRecord(b []byte) (id base.RangeID, entries []*raftpb.Entry, err error) {
 	valid := true
 	skip := func(n int) {
-		if valid = valid && n > 0; valid {
+		valid = valid && n > 0
+		if valid {
 			b = b[n:]
 		}
 	}
@@ -243,7 +244,8 @@ func DecodeRecord(b []byte) (id base.RangeID, entries []*raftpb.Entry, err error
 	for index := number(); valid && len(b) > 0; index++ {
 		e := &raftpb.Entry{Index: new(index), Term: new(number()), Type: raftpb.EntryType(number()).Enum()}
 		data, n := protowire.ConsumeBytes(b)
-		if skip(n); len(data) > 0 {
+		skip(n)
+		if len(data) > 0 {
 			e.Data = slices.Clip(data)
 		}
 		entries = append(entries, e)

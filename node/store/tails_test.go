@@ -65,7 +65,8 @@ func (x *logWorld) append(id base.RangeID, overwrite bool) {
 		first -= uint64(x.rand.Int63n(int64(len(m.terms) + 1)))
 		maps.DeleteFunc(m.terms, func(index, _ uint64) bool { return index >= first })
 	}
-	if m.synced = min(m.synced, first-1); m.terms[first-1] != x.term {
+	m.synced = min(m.synced, first-1)
+	if m.terms[first-1] != x.term {
 		a.HardState = &raftpb.HardState{Term: new(x.term), Commit: new(first)}
 	}
 	for i := range uint64(1 + x.rand.Int63n(3)) {
@@ -126,7 +127,8 @@ func (x *logWorld) stored(id base.RangeID) (m modelLog) {
 	must(x.t, err)
 	m = modelLog{truncated: l.Truncated.Index, synced: l.LastIndex, terms: map[uint64]uint64{}}
 	for _, e := range entries {
-		if m.terms[e.GetIndex()] = e.GetTerm(); string(e.Data) != fmt.Sprint(id, e.GetIndex(), e.GetTerm()) ||
+		m.terms[e.GetIndex()] = e.GetTerm()
+		if string(e.Data) != fmt.Sprint(id, e.GetIndex(), e.GetTerm()) ||
 			e.GetTerm() > l.HardState.GetTerm() {
 			x.t.Fatalf("%s: got the entry %v with the HardState %v", id, e, l.HardState)
 		}

@@ -109,7 +109,8 @@ func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 	for _, r := range v.Records.GetRecords() {
 		add(txn.Unfinished{Keyspace: ks, Record: r}, txn.RecordTimeout)
 	}
-	if t.byRange[id] = list; list == nil {
+	t.byRange[id] = list
+	if list == nil {
 		delete(t.byRange, id)
 	}
 	if t.count.Swap(int64(len(t.byRange))) == 0 {

@@ -36,7 +36,8 @@ func TestWaitingResolveEndsWithItsReplica(t *testing.T) {
 			got := unanswered
 			n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: data}, base.Never,
 				func(_ proto.Message, err error) { got = err })
-			if n.turn(); got != unanswered {
+			n.turn()
+			if got != unanswered {
 				t.Fatalf("behind an undecided intent: got %v, want no answer", got)
 			}
 			end(n)

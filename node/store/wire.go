@@ -117,7 +117,8 @@ func decodeRaftFrame(frame []byte, from, to base.NodeID) ([]raftgroup.Message, e
 		}
 		if m.Fortification != nil {
 			var err error
-			if g.Fortify, err = decodeFortification(m.Fortification); err != nil {
+			g.Fortify, err = decodeFortification(m.Fortification)
+			if err != nil {
 				return nil, fmt.Errorf("%s: message from %s: %w", g.Range, from, err)
 			}
 		} else if g.StaleReplica == 0 {

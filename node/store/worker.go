@@ -102,7 +102,8 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 			r.committed.Store(c.Index)
 		}
 	}
-	if w.store.supports.publishLeases(eff.Leases...); eff.LeaseRegained {
+	w.store.supports.publishLeases(eff.Leases...)
+	if eff.LeaseRegained {
 		w.store.notifySupportGained()
 	}
 	if len(eff.Messages) > 0 {

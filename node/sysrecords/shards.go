@@ -72,7 +72,8 @@ func IndexedShards(ctx context.Context, r Reader, ks base.KeyspaceID) ([]*metapb
 			return nil, err
 		}
 		page, err := DecodeAll[metapb.RangeDescriptor](resp.Kvs)
-		if all = append(all, page...); err != nil || !resp.More || len(page) == 0 {
+		all = append(all, page...)
+		if err != nil || !resp.More || len(page) == 0 {
 			return desc.LiveShards(all), err
 		}
 		start = append(slices.Clip(resp.Kvs[len(page)-1].Key), 0)

@@ -47,7 +47,8 @@ type Options struct {
 func FromEnvironment(getenv func(string) string, endpoint string) Options {
 	if endpoint == "" && !strings.EqualFold(getenv("OTEL_SDK_DISABLED"), "true") &&
 		getenv("OTEL_TRACES_EXPORTER") != "none" {
-		if endpoint = getenv("OTEL_EXPORTER_OTLP_ENDPOINT"); endpoint != "" {
+		endpoint = getenv("OTEL_EXPORTER_OTLP_ENDPOINT")
+		if endpoint != "" {
 			endpoint = strings.TrimSuffix(endpoint, "/") + tracesPath
 		}
 		endpoint = cmp.Or(getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"), endpoint)

@@ -103,7 +103,8 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 		if s.unsent == 0 {
 			s.lastProgress = now
 		}
-		if s.unsent += o.Bytes; s.unsent >= watchhub.WatchStreamBytes && !s.behind {
+		s.unsent += o.Bytes
+		if s.unsent >= watchhub.WatchStreamBytes && !s.behind {
 			s.behind = true
 			w.counts.behind.Add(1)
 		}
@@ -139,7 +140,8 @@ func (w *Watches) onSent(id watchhub.StreamID, bytes int, now base.Instant) {
 		return
 	}
 	s.lastProgress = now
-	if s.unsent -= bytes; s.behind && s.unsent <= watchhub.WatchStreamBytes/2 {
+	s.unsent -= bytes
+	if s.behind && s.unsent <= watchhub.WatchStreamBytes/2 {
 		s.behind = false
 		w.counts.behind.Add(-1)
 	}

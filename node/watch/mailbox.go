@@ -138,7 +138,8 @@ func (m *mailbox) addSent(id watchhub.StreamID, bytes int) {
 // wakeUnlessHeld signals input that is not urgent. If the loop is running or pausing, the signal is deferred until
 // resumeWakeups.
 func (m *mailbox) wakeUnlessHeld() {
-	if m.wakeupPending = true; !m.wakeupsHeld {
+	m.wakeupPending = true
+	if !m.wakeupsHeld {
 		m.wake()
 	}
 }
@@ -172,7 +173,8 @@ func (m *mailbox) take() mail {
 func (m *mailbox) resumeWakeups() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.wakeupsHeld = false; m.wakeupPending {
+	m.wakeupsHeld = false
+	if m.wakeupPending {
 		m.wake()
 	}
 }

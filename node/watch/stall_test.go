@@ -37,7 +37,8 @@ func TestQueuesOfAllStreamsAreLimited(t *testing.T) {
 		time.Sleep(stallTimeout / 2)
 		total := 0
 		for _, to := range stalled {
-			if total += to.queued(); len(to.ended) > 0 {
+			total += to.queued()
+			if len(to.ended) > 0 {
 				t.Fatalf("a stream was ended after %s", stallTimeout/2)
 			}
 		}

@@ -112,7 +112,8 @@ func (r *Requester) SetBusy(now base.Instant, busy bool) {
 // node sends its requests early, together with those of an idle peer, if at least half of its interval has passed. So
 // idle nodes synchronize, and each wakes up once per interval, instead of once for itself and once for every peer.
 func (r *Requester) AlignWith(now base.Instant, q Request) (due bool) {
-	if due = !r.busy && q.Duration >= r.cfg.IdleDuration && r.nextRequestAt.Sub(now) <= r.interval/2; due {
+	due = !r.busy && q.Duration >= r.cfg.IdleDuration && r.nextRequestAt.Sub(now) <= r.interval/2
+	if due {
 		r.nextRequestAt = min(r.nextRequestAt, now)
 	}
 	return due

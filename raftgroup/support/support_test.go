@@ -129,7 +129,8 @@ func TestInvalidMessagesAreRejected(t *testing.T) {
 	}
 	q := ask(t, r, 0)
 	for _, a := range []Answer{{1, q.Seq + 1, Token{1, 1}}, {2, q.Seq, Token{1, 1}}} {
-		if r.OnAnswer(0, 2, a); r.peers[2].until != 0 {
+		r.OnAnswer(0, 2, a)
+		if r.peers[2].until != 0 {
 			t.Errorf("answer %+v was accepted", a)
 		}
 	}
@@ -280,7 +281,8 @@ func TestPromisesAreKept(t *testing.T) {
 	relied := 0
 	for seed := range uint64(5000) {
 		what, n := chaos(t, seed, MaxDrift)
-		if relied += n; what != "" {
+		relied += n
+		if what != "" {
 			t.Fatalf("seed %d: %s", seed, what)
 		}
 	}
@@ -357,12 +359,14 @@ func TestIdleNodesWakeUpTogether(t *testing.T) {
 	awake, probes := map[base.Instant]bool{}, 0
 	for now := slices.Min(next[:]); now < 10_000*ms; now = slices.Min(next[:]) {
 		i := slices.Index(next[:], now)
-		if awake[now] = true; nodes[i].DiskStale(now) {
+		awake[now] = true
+		if nodes[i].DiskStale(now) {
 			t.Fatalf("the disk of node %d is stale at %d ms", i+1, now/ms)
 		}
 		asks, requestAt := nodes[i].DueRequests(now)
 		probe, probeAt := nodes[i].ProbeDue(now)
-		if next[i] = min(requestAt, probeAt); probe {
+		next[i] = min(requestAt, probeAt)
+		if probe {
 			nodes[i].OnSynced(now)
 			probes++
 		}

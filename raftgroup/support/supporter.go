@@ -117,7 +117,8 @@ func (s *Supporter) OnRefused(id base.NodeID) []Ended {
 	if p == nil || p.refused {
 		return nil
 	}
-	if p.refused = true; p.live {
+	p.refused = true
+	if p.live {
 		return nil
 	}
 	return []Ended{s.ended(id, p)}

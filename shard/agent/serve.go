@@ -209,7 +209,8 @@ func (a *server) endSession(s *session) {
 // A nil req means that it should not wait. The caller holds a.mu.
 func (a *server) publishFailoverAfter(req *agentpb.LendRequest) {
 	wait := req.GetFailoverAfter()
-	if a.failoverAfter.Store(wait); !req.GetLeading() {
+	a.failoverAfter.Store(wait)
+	if !req.GetLeading() {
 		wait = 0
 	}
 	a.file.wait.Store(wait)

@@ -123,7 +123,8 @@ func (n *node) lend(until uint64, epochs ...uint64) *agentpb.LendResponse {
 }
 
 func (n *node) want(code codes.Code, err error) {
-	if n.t.Helper(); status.Code(err) != code {
+	n.t.Helper()
+	if status.Code(err) != code {
 		n.t.Errorf("got %v, want %s", err, code)
 	}
 }
@@ -183,7 +184,8 @@ func TestAttachEndsPreviousSession(t *testing.T) {
 	old := n.session
 	go func() { _, _ = n.Drop(old, &agentpb.DropRequest{}) }()
 	<-n.db.dropping
-	if n.attach(101); !n.db.dropped.Load() {
+	n.attach(101)
+	if !n.db.dropped.Load() {
 		t.Error("Attach returned during a call of the previous session")
 	}
 	n.leads(false)

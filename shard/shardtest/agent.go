@@ -56,11 +56,13 @@ const session = 1
 func throughAgent(open func(string, string, net.Listener) (Agent, error)) func(string, net.Listener) (Database, error) {
 	return func(dir string, l net.Listener) (_ Database, err error) {
 		r := &remote{copies: map[shard.ID]shard.Copy{}}
-		if r.socketDir, err = os.MkdirTemp("", ""); err != nil { // dir may be too long for a socket
+		r.socketDir, err = os.MkdirTemp("", "")
+		if err != nil { // dir may be too long for a socket
 			return nil, err
 		}
 		socket := filepath.Join(r.socketDir, "socket")
-		if r.agent, err = open(dir, socket, l); err != nil {
+		r.agent, err = open(dir, socket, l)
+		if err != nil {
 			return nil, errors.Join(err, os.RemoveAll(r.socketDir))
 		}
 		if err := r.attach(socket); err != nil {

@@ -151,7 +151,8 @@ func (c cut) stopSources(nodes ...*node) {
 		for range nodes {
 			g.must("Yield to each copy, including the leader,", g.leader, <-errs)
 		}
-		if g.end = ends[0]; len(slices.Compact(slices.Clone(ends))) > 1 {
+		g.end = ends[0]
+		if len(slices.Compact(slices.Clone(ends))) > 1 {
 			g.Fatalf("concurrent calls of Yield returned different positions: %+v", ends)
 		}
 		start = shard.Position{Epoch: max(start.Epoch, g.end.Epoch), Offset: max(start.Offset, g.end.Offset)}

@@ -90,7 +90,8 @@ func newGroup(t testing.TB, open func(string, net.Listener) (Database, error)) *
 }
 
 func (g *group) must(call string, n *node, err error) {
-	if g.Helper(); err != nil {
+	g.Helper()
+	if err != nil {
 		g.Fatalf("%s on node %s at epoch %d: %v", call, n.name, g.epoch, err)
 	}
 }
@@ -99,7 +100,8 @@ func (g *group) must(call string, n *node, err error) {
 func (g *group) mustNot(message string, f func(context.Context) error) {
 	ctx, cancel := context.WithTimeout(g.ctx, g.refusalWait)
 	defer cancel()
-	if g.Helper(); f(ctx) == nil {
+	g.Helper()
+	if f(ctx) == nil {
 		g.Fatalf("%s", message)
 	}
 }
@@ -249,7 +251,8 @@ func (g *group) mustNotServe(when string) {
 func (g *group) wantValue(key, want string) {
 	g.Helper()
 	got, err := g.leader.Get(g.ctx, g.id, key)
-	if g.must("Get", g.leader, err); got != want {
+	g.must("Get", g.leader, err)
+	if got != want {
 		g.Fatalf("key %q on node %s at epoch %d: got %q, want %q", key, g.leader.name, g.epoch, got, want)
 	}
 }
@@ -257,7 +260,8 @@ func (g *group) wantValue(key, want string) {
 func (g *group) status(n *node) (_ shard.Status, exists bool) {
 	g.Helper()
 	all, err := n.Status(g.ctx, g.id)
-	if g.must("Status", n, err); len(all) == 0 {
+	g.must("Status", n, err)
+	if len(all) == 0 {
 		return shard.Status{}, false
 	}
 	if len(all) > 1 || all[0].ID != g.id {

@@ -224,7 +224,8 @@ func wantFailure(t *testing.T, open func(string, net.Listener) (Database, error)
 		defer close(done)
 		check(g)
 	}()
-	if <-done; !strings.Contains(f.message, want) {
+	<-done
+	if !strings.Contains(f.message, want) {
 		t.Errorf("got failure %q, want %q", f.message, want)
 	}
 }

@@ -100,7 +100,8 @@ func cutNeedsExactPositions(g *group) {
 				{Epoch: source.end.Epoch + 1, Offset: source.end.Offset},
 			} {
 				arg := c.argument()
-				if arg.From[i].Position = wrong; g.a.splitter().Cut(g.ctx, arg) == nil {
+				arg.From[i].Position = wrong
+				if g.a.splitter().Cut(g.ctx, arg) == nil {
 					g.Fatalf("Cut at %+v succeeded, although the source's log ends at %+v", wrong, source.end)
 				}
 				c.wantSources(g.a, "after a failed Cut")
@@ -155,7 +156,8 @@ func cancelledCutIsAtomic(g *group) {
 }
 
 func (c cut) wantAllOrNothing(when string) {
-	if c.Helper(); c.hasCopy(c.a) {
+	c.Helper()
+	if c.hasCopy(c.a) {
 		c.wantSources(c.a, when)
 	} else {
 		c.wantResults(c.a, when)
@@ -226,7 +228,8 @@ func cutTimeIsIndependentOfSize(g *group) {
 	var large []time.Duration
 	for attempt := range g.cutAttempts {
 		pause(g.ctx, time.Duration(attempt)*pollInterval) // the disk may still be busy with the data
-		if large = append(large, splitAndMerge()); slices.Min(large) <= 2*small[1]+cutTolerance {
+		large = append(large, splitAndMerge())
+		if slices.Min(large) <= 2*small[1]+cutTolerance {
 			return
 		}
 	}

@@ -133,7 +133,8 @@ func (s *badSplitter) Close() error {
 
 func (s *badSplitter) Put(ctx context.Context, id shard.ID, key, value string) error {
 	defer s.lock()()
-	if s.values[key] = value; s.flaw == "ignores the span" && !s.trueStatus(id).Span.Contains([]byte(key)) {
+	s.values[key] = value
+	if s.flaw == "ignores the span" && !s.trueStatus(id).Span.Contains([]byte(key)) {
 		return nil
 	}
 	return s.sample.Put(ctx, id, key, value)

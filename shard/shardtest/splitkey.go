@@ -62,7 +62,8 @@ func hotKeyStopsSplitting(g *group) {
 func (g *group) splitKey(byLoad bool) []byte {
 	g.Helper()
 	key, err := g.leader.splitter().SplitKey(g.ctx, g.id, byLoad)
-	switch g.must("SplitKey", g.leader, err); {
+	g.must("SplitKey", g.leader, err)
+	switch {
 	case len(key) == 0:
 		return nil
 	case !g.span.Contains(key) || string(key) == g.span.Start:

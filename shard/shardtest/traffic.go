@@ -28,7 +28,8 @@ func (t *traffic) stopAfter(n int64) (resume func()) {
 func (t *traffic) stopped() bool { return t.bytes.Load() > t.limit.Load() }
 
 func (t *traffic) pass(n int) {
-	if t.bytes.Add(int64(n)); t.stopped() {
+	t.bytes.Add(int64(n))
+	if t.stopped() {
 		<-t.resumed
 	}
 }

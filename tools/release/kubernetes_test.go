@@ -186,7 +186,8 @@ func TestStatefulSet(t *testing.T) {
 	var stop func()
 	for i, p := range pods {
 		p.create(t, dir, image, token)
-		if stop = startPod(p); i == 0 && p.probe(c.ReadinessProbe) == nil {
+		stop = startPod(p)
+		if i == 0 && p.probe(c.ReadinessProbe) == nil {
 			t.Error("a pod without a cluster is ready")
 		}
 	}

@@ -93,7 +93,8 @@ func (r *release) describe(binDir string) error {
 	}
 	r.version = strings.TrimSuffix(strings.Fields(banner)[1], ",")
 
-	if r.npmPackages, err = embeddedNPMPackages(); err != nil {
+	r.npmPackages, err = embeddedNPMPackages()
+	if err != nil {
 		return err
 	}
 	r.manuals, err = r.generateManuals(binDir)

@@ -132,7 +132,8 @@ func (r *release) manPage(words []string, summary, help string) (page string, su
 func paragraphs(text string) string {
 	var all []string
 	for p := range strings.SplitSeq(strings.Trim(text, "\n"), "\n\n") {
-		switch p = escape("\n" + p + "\n"); {
+		p = escape("\n" + p + "\n")
+		switch {
 		case strings.Contains(p, "\n "):
 			all = append(all, ".nf"+p+".fi\n")
 		case strings.TrimSpace(p) != "":

@@ -58,11 +58,13 @@ func (t *target) compile(version string) error {
 func (t *target) pack(r *release) (err error) {
 	t.release, t.binaries = r, map[string][]byte{}
 	for _, program := range t.programs {
-		if t.binaries[program], err = os.ReadFile(filepath.Join(t.dir, t.executable(program))); err != nil {
+		t.binaries[program], err = os.ReadFile(filepath.Join(t.dir, t.executable(program)))
+		if err != nil {
 			return err
 		}
 	}
-	if t.licences, err = t.collectLicences(); err != nil {
+	t.licences, err = t.collectLicences()
+	if err != nil {
 		return err
 	}
 

@@ -345,7 +345,8 @@ func testStreamFlowControl(t *testing.T, c *Cluster, _, two *Recorder) {
 	for stuck := false; !stuck; {
 		select {
 		case <-sent:
-			if n++; n == total {
+			n++
+			if n == total {
 				t.Fatalf("sent %d MiB to a receiver that does not read", total)
 			}
 			quiet.Reset(300 * time.Millisecond)

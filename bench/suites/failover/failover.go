@@ -74,7 +74,8 @@ func (b *benchmark) run(ctx context.Context, env *suite.Env) (err error) {
 	if err := suite.CheckChoices("faults", b.faults, faultNames()...); err != nil {
 		return err
 	}
-	if b.machines, err = cluster.NewMachines(ctx, 0, cluster.Size); err != nil {
+	b.machines, err = cluster.NewMachines(ctx, 0, cluster.Size)
+	if err != nil {
 		return err
 	}
 	b.Env, b.table = env, env.NewTable("Faults of the leader's node", suite.Etcd)

@@ -43,10 +43,12 @@ keeps following its cluster for a minute after the last page has closed.`,
 }
 
 func (c *console) run(ctx context.Context, env *suite.Env) (err error) {
-	if c.control, err = env.Start(ctx, suite.Cairn, cluster.Config{Name: "control"}); err != nil {
+	c.control, err = env.Start(ctx, suite.Cairn, cluster.Config{Name: "control"})
+	if err != nil {
 		return err
 	}
-	if c.watched, err = env.Start(ctx, suite.Cairn, cluster.Config{Name: "watched"}); err != nil {
+	c.watched, err = env.Start(ctx, suite.Cairn, cluster.Config{Name: "watched"})
+	if err != nil {
 		return err
 	}
 	if err := load.Sleep(ctx, c.idleLength); err != nil { // new clusters still move their leaders

@@ -123,7 +123,8 @@ func (t *throughput) compareWith(ctx context.Context, peer string, data load.Dat
 	}
 	writtenBefore := make([]float64, len(clusters))
 	for i, c := range clusters {
-		if writtenBefore[i], err = c.BytesWritten(); err != nil {
+		writtenBefore[i], err = c.BytesWritten()
+		if err != nil {
 			return err
 		}
 	}

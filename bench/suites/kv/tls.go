@@ -41,7 +41,8 @@ func compareTLS(ctx context.Context, env *suite.Env) error {
 	for _, server := range []string{suite.Cairn, suite.Etcd} {
 		clusters := map[string]*suite.Cluster{}
 		for subject, config := range map[string]cluster.Config{"plain": {}, "TLS": {TLS: certificate}} {
-			if clusters[subject], err = env.Start(ctx, server, config); err != nil {
+			clusters[subject], err = env.Start(ctx, server, config)
+			if err != nil {
 				return err
 			}
 			if err := data.Store(ctx, clusters[subject].Clients); err != nil {

@@ -67,7 +67,8 @@ func (b *benchmark) startDatabase(ctx context.Context, w worker) (_ *database, e
 	n := int(b.clustersCreated.Add(1))
 	db := &database{worker: w, dir: filepath.Join(b.tempDir, fmt.Sprint(w.name, "-", n))}
 	db.manager = w.newManager(db)
-	if db.machines, err = cluster.NewMachines(ctx, n, 2*servers); err != nil {
+	db.machines, err = cluster.NewMachines(ctx, n, 2*servers)
+	if err != nil {
 		return nil, err
 	}
 	if err = db.manager.start(ctx); err == nil {

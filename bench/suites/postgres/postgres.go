@@ -119,7 +119,8 @@ func (b *benchmark) withCairnInstalled(
 	ctx context.Context, env *suite.Env, run func(context.Context) error,
 ) (err error) {
 	// The clusters cannot run in env.Dir: the user postgres needs access, and the paths of Unix sockets must be short.
-	if b.tempDir, err = os.MkdirTemp("", "bench-pg"); err != nil {
+	b.tempDir, err = os.MkdirTemp("", "bench-pg")
+	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, proc.Run(context.WithoutCancel(ctx), "mv", b.tempDir, env.Dir)) }()

@@ -141,7 +141,8 @@ func (b *benchmark) measureCommits(ctx context.Context, clients int, t commitTar
 	}
 	sessions := make([]*pgx.Conn, clients)
 	for i := range sessions {
-		if sessions[i], err = t.db.connect(ctx, t.machine); err != nil {
+		sessions[i], err = t.db.connect(ctx, t.machine)
+		if err != nil {
 			return err
 		}
 		defer sessions[i].Close(ctx)

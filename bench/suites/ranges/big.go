@@ -43,7 +43,8 @@ compacted. The suite ends when the keyspace has a single range again.`,
 }
 
 func (l *lifecycle) run(ctx context.Context, env *suite.Env) (err error) {
-	if l.Cluster, err = startCairn(ctx, env, noLoadSplits); err != nil {
+	l.Cluster, err = startCairn(ctx, env, noLoadSplits)
+	if err != nil {
 		return err
 	}
 	if err := createKeyspace(ctx, l.Cluster, bigKeyspace, load.Dataset{}, 1); err != nil {

@@ -43,7 +43,8 @@ different key. The suite fails if the memory of a node grows by more than 256 Mi
 }
 
 func (d *deletion) run(ctx context.Context, env *suite.Env) (err error) {
-	if d.Cluster, err = startCairn(ctx, env, noLoadSplits); err != nil {
+	d.Cluster, err = startCairn(ctx, env, noLoadSplits)
+	if err != nil {
 		return err
 	}
 	if err := storeScattered(ctx, d.Cluster, load.Dataset{Keys: d.keys, ValueBytes: 16}, &storeProgress{}); err != nil {

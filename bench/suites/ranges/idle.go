@@ -103,7 +103,8 @@ func IdleLoad() suite.Suite {
 func startIdle(ctx context.Context, env *suite.Env, count int) (c idleCluster, err error) {
 	c.ranges = cluster.BuiltinRanges + count
 	config := cluster.Config{Name: fmt.Sprint(count, " idle ranges"), Flags: []string{"--unsafe-testing"}}
-	if c.Cluster, err = env.Start(ctx, suite.Cairn, config); err != nil {
+	c.Cluster, err = env.Start(ctx, suite.Cairn, config)
+	if err != nil {
 		return c, err
 	}
 	// With balancing, leaders would move for minutes after the creation and after a restart.

@@ -28,7 +28,8 @@ type cairnManager struct {
 }
 
 func (m *cairnManager) start(ctx context.Context) (err error) {
-	if m.binary, err = suite.Build(ctx, suite.Cairn); err != nil {
+	m.binary, err = suite.Build(ctx, suite.Cairn)
+	if err != nil {
 		return err
 	}
 	if err := m.db.startNodes(); err != nil {

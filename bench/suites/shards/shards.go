@@ -125,7 +125,8 @@ func (db *database) run(ctx context.Context) (err error) {
 		m := &cairnManager{db: db}
 		db.manager, parts["join"], parts["decommission"] = m, m.join, m.decommission
 	}
-	if db.topology, err = newTopology(db.nodes, db.shards); err != nil {
+	db.topology, err = newTopology(db.nodes, db.shards)
+	if err != nil {
 		return err
 	}
 	if err := db.manager.start(ctx); err != nil {
@@ -136,7 +137,8 @@ func (db *database) run(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if db.routes, err = db.manager.createShards(ctx); err != nil {
+	db.routes, err = db.manager.createShards(ctx)
+	if err != nil {
 		return err
 	}
 	db.client = shardkv.NewClient(db.routes)

@@ -154,7 +154,8 @@ func (s *splits) slowestWrite(ctx context.Context, change func(context.Context) 
 		err := s.client.Put(ctx, key, []byte("value"))
 		mu.Lock()
 		defer mu.Unlock()
-		if slowest = max(slowest, time.Since(start)); err != nil {
+		slowest = max(slowest, time.Since(start))
+		if err != nil {
 			s.failed = append(s.failed, err)
 		}
 	}
@@ -199,7 +200,8 @@ func (s *splits) reshard(ctx context.Context, start func() (*clusterpb.Reshard, 
 		for err == nil && r.State != clusterpb.ReshardState_RESHARD_STATE_DONE {
 			var resp *clusterpb.AwaitReshardResponse
 			resp, err = s.cluster.AwaitReshard(ctx, &clusterpb.AwaitReshardRequest{Reshard: r})
-			if r = resp.GetReshard(); r.GetState() == clusterpb.ReshardState_RESHARD_STATE_CANCELLED {
+			r = resp.GetReshard()
+			if r.GetState() == clusterpb.ReshardState_RESHARD_STATE_CANCELLED {
 				err = errors.New(r.Refusal)
 			}
 		}

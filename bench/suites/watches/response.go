@@ -71,7 +71,8 @@ func findField(message []byte, wanted protowire.Number) []byte {
 // nextField returns the first field of a message, and the size of its encoding, which is negative after an error.
 // A numeric value is returned in its encoded form.
 func nextField(message []byte) (number protowire.Number, value []byte, size int) {
-	if _, _, size = protowire.ConsumeField(message); size < 0 {
+	_, _, size = protowire.ConsumeField(message)
+	if size < 0 {
 		return 0, nil, size
 	}
 	number, wireType, tagSize := protowire.ConsumeTag(message)

@@ -110,7 +110,8 @@ func testMinRevision(t *testing.T, e engine.Engine) {
 	within := 0
 	for ok := it.First(); ok; ok = it.Next() {
 		if rev, ok := keys.DataRevision(it.Key()); ok && rev >= 300 && rev < below {
-			if within++; within == 100 {
+			within++
+			if within == 100 {
 				below = 500 // lower the bound during the iteration
 			}
 		}

@@ -42,14 +42,16 @@ func TestConversionLosesNoWrite(t *testing.T) {
 	if *exhaustive {
 		b := bounds{terms: 1, generations: 6, records: 1}
 		states, violation := exhaust(b, "resize, change role, restart storage, step down")
-		if t.Logf("%d states", states); violation != "" {
+		t.Logf("%d states", states)
+		if violation != "" {
 			t.Error(violation)
 		}
 	}
 	for _, r := range conversionRules {
 		removed, checkProgress = r.name, r.progress
 		violation := search(maxRuns)
-		if t.Logf("%s: %s", r.without, violation); violation == "" {
+		t.Logf("%s: %s", r.without, violation)
+		if violation == "" {
 			t.Errorf("without %s: got no violation, want one", r.name)
 		}
 	}

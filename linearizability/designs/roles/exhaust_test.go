@@ -42,7 +42,8 @@ func exhaust(b bounds, skip string) (states int, violation string) {
 					h := maphash.Bytes(seed, unsafe.Slice((*byte)(unsafe.Pointer(&w.state)), size))
 					if _, ok := seen[h]; !ok {
 						seen[h], stack = struct{}{}, append(stack, w.state)
-						if w.check(); w.exposed != 0 && w.violation == "" {
+						w.check()
+						if w.exposed != 0 && w.violation == "" {
 							r := &run{world: new(*w), rand: rand.New(rand.NewPCG(h, 1))}
 							r.terms, r.generations = 120, 120
 							r.exploit()

@@ -27,7 +27,8 @@ func TestDesignHasNoViolation(t *testing.T) {
 	}
 	for _, c := range small {
 		states, violation := exhaust(c.bounds, c.skip)
-		if t.Logf("%s: %d states", c.name, states); violation != "" {
+		t.Logf("%s: %d states", c.name, states)
+		if violation != "" {
 			t.Errorf("%s: %s", c.name, violation)
 		}
 	}
@@ -48,7 +49,8 @@ func TestEachRuleIsNecessary(t *testing.T) {
 					_, violation = exhaust(c.bounds, c.skip)
 				}
 			}
-			if t.Logf("%s: %s", r.without, violation); violation == "" {
+			t.Logf("%s: %s", r.without, violation)
+			if violation == "" {
 				t.Error("got no violation, want one")
 			}
 		})

@@ -109,13 +109,15 @@ func (w *world) addLearner(i, j int) bool {
 		return false
 	}
 	if !w.change(i, func(d *descriptor) {
-		if d.learners |= only(n); d.witnesses.has(j) && !repair {
+		d.learners |= only(n)
+		if d.witnesses.has(j) && !repair {
 			d.witnesses |= only(n)
 		}
 	}) {
 		return false
 	}
-	if w.n, w.site[n] = w.n+1, w.site[j]; repair {
+	w.n, w.site[n] = w.n+1, w.site[j]
+	if repair {
 		w.site[n] = 2
 	}
 	return true

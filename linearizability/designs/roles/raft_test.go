@@ -57,7 +57,8 @@ func (w *world) appendLog(i, j int) bool {
 		return false
 	}
 	f.stepDown()
-	if f.term, f.log = l.term, l.log; behind {
+	f.term, f.log = l.term, l.log
+	if behind {
 		f.applied = l.applied
 	}
 	return true
@@ -77,7 +78,8 @@ func (w *world) commit(i, _ int) bool {
 	})) {
 		return false
 	}
-	if l.applied = next; next.last().index > w.committed.last().index {
+	l.applied = next
+	if next.last().index > w.committed.last().index {
 		w.committed = next
 	}
 	if d := l.view(); !(d.voters | d.old).has(i) {

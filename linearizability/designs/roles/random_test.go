@@ -42,12 +42,14 @@ func (r *run) play(attempts, wild int, goal func() bool) bool {
 		if r.down.has(i) && s.name != "expire" || !s.do(r.world, i, arg) {
 			continue
 		}
-		if r.taken++; r.trace {
+		r.taken++
+		if r.trace {
 			x := &r.r[i]
 			fmt.Printf("r%d %-15s %d  term %d data %b promised %b, log ends with %+v\n",
 				i, s.name, arg, x.term, x.data, r.promised, x.log.last().descriptor)
 		}
-		if r.check(); goal != nil && goal() {
+		r.check()
+		if goal != nil && goal() {
 			return true
 		}
 		if r.wild && r.exposed != 0 {
@@ -107,7 +109,8 @@ func (r *run) expect(what string, goal func() bool) {
 func (r *run) acknowledged() func() bool {
 	first := r.writes + 1
 	return func() bool {
-		if r.records = r.writes; r.those(func(i int, x *replica) bool {
+		r.records = r.writes
+		if r.those(func(i int, x *replica) bool {
 			return r.serves(i) && x.data>>first == 0
 		}) != 0 {
 			r.records = min(r.writes+1, 15)
@@ -167,7 +170,8 @@ func (r *run) injectFaults() {
 		case 3, 4:
 			r.network(0, 0, 0)
 		}
-		if r.weigh(4); stable { // elections would interrupt the long sequences within an epoch
+		r.weigh(4)
+		if stable { // elections would interrupt the long sequences within an epoch
 			r.lots = slices.DeleteFunc(r.lots, func(k uint8) bool { return steps[k].weight < 5 })
 		}
 		r.records = uint8(1 + 10*phase/phases)
@@ -180,11 +184,13 @@ func (r *run) injectFaults() {
 func (r *run) chaos() {
 	r.injectFaults()
 	// With majorities, a lost disk and a cut link together can leave the Raft leader with too few answers to Fence.
-	if r.network(0, 0, 0); !r.reshape && !(converting && r.losses > 0) && r.rand.IntN(2) == 0 {
+	r.network(0, 0, 0)
+	if !r.reshape && !(converting && r.losses > 0) && r.rand.IntN(2) == 0 {
 		r.network(0, r.at(0), r.at(1))
 	}
 	written := r.acknowledged()
-	if r.expect("after the faults", func() bool { return written() || r.needsRecovery() }); r.needsRecovery() {
+	r.expect("after the faults", func() bool { return written() || r.needsRecovery() })
+	if r.needsRecovery() {
 		excused++
 		return
 	}
@@ -205,7 +211,8 @@ func (r *run) shortFault() {
 	r.play(r.rand.IntN(4000), 0, nil)
 	r.network(0, 0, 0)
 	r.patient = false
-	if r.expect("after a short fault", r.acknowledged()); r.violation == "" && checkProgress && r.topEpoch != 1 {
+	r.expect("after a short fault", r.acknowledged())
+	if r.violation == "" && checkProgress && r.topEpoch != 1 {
 		r.violation = "no progress in the same epoch after a short fault"
 	}
 }

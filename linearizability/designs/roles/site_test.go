@@ -135,7 +135,8 @@ func (r *run) continueAlone(i int, survivors set) {
 		stopped &= survivors
 	}
 	for j := range int(r.n) {
-		if x.term = max(x.term, r.r[j].term); j == i || stopped.has(j) {
+		x.term = max(x.term, r.r[j].term)
+		if j == i || stopped.has(j) {
 			r.r[j].stepDown()
 			r.r[j].fence(r.r[j].accepted)
 		}

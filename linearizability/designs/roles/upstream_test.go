@@ -91,13 +91,15 @@ func exhaustFollowing() (states int, violation string) {
 func TestPromotionLosesNoWrite(t *testing.T) {
 	removed = "none"
 	states, violation := exhaustFollowing()
-	if t.Logf("%d states", states); violation != "" {
+	t.Logf("%d states", states)
+	if violation != "" {
 		t.Error(violation)
 	}
 	for _, r := range upstreamRules {
 		removed = r.name
 		_, violation := exhaustFollowing()
-		if t.Logf("%s: %s", r.without, violation); violation == "" {
+		t.Logf("%s: %s", r.without, violation)
+		if violation == "" {
 			t.Errorf("without %s: got no violation, want one", r.name)
 		}
 	}

@@ -12,13 +12,15 @@ func (w *world) check() {
 		var disk writes
 		for s := 1; s <= w.shards; s++ {
 			c := &w.nodes[n].copies[s]
-			if disk |= c.data; !w.serves(n, c) {
+			disk |= c.data
+			if !w.serves(n, c) {
 				continue
 			}
 			if served&c.span != 0 {
 				fail("one leader: keys %05b are served twice", served&c.span)
 			}
-			if served |= c.span; w.acked&writesOf(c.span)&^c.data != 0 {
+			served |= c.span
+			if w.acked&writesOf(c.span)&^c.data != 0 {
 				fail("loss: n%d serves shard %d without an acknowledged write", n, s)
 			}
 		}
@@ -48,7 +50,8 @@ func (w *world) missing() string {
 				continue
 			}
 			c := &w.nodes[n].copies[d.shard]
-			if wanted[n][d.shard] = true; w.hasData(n) && (!c.whole || c.at.epoch != d.epoch) {
+			wanted[n][d.shard] = true
+			if w.hasData(n) && (!c.whole || c.at.epoch != d.epoch) {
 				return "a copy is not rebuilt"
 			}
 		}

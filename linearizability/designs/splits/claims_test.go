@@ -38,7 +38,8 @@ func (w *world) anyOutdated(n int) (shard int) {
 	for s := 1; s <= w.shards && !w.nodes[n].down; s++ {
 		if span := w.nodes[n].claims[s].span; span != 0 {
 			if d := w.local(n, span.first()); d == nil || d.shard != s {
-				if seen++; w.pick(seen) == 0 {
+				seen++
+				if w.pick(seen) == 0 {
 					shard = s
 				}
 			}
@@ -176,7 +177,8 @@ func (w *world) beginCut(n int, o *origin) {
 	if !w.wrong(claimsAfterCut) {
 		w.claimResults(n, o)
 	}
-	if w.nodes[n].cuts = append(w.nodes[n].cuts, cutCall{origin: o}); w.trace {
+	w.nodes[n].cuts = append(w.nodes[n].cuts, cutCall{origin: o})
+	if w.trace {
 		w.say("n%d: claims %v", n, o.to)
 	}
 	w.mayCrash(n)
@@ -229,7 +231,8 @@ func (w *world) cut(n int, o *origin) {
 			*c = shardCopy{exists: true, whole: true, span: p.span, at: p.at, data: data & writesOf(p.span)}
 		}
 	}
-	if w.count.cuts++; w.trace {
+	w.count.cuts++
+	if w.trace {
 		w.say("n%d: Cut %v into %v", n, o.from, o.to)
 	}
 }
@@ -244,7 +247,8 @@ func (w *world) drop(n, shard int) {
 		}
 	}
 	nd.copies[shard], nd.claims[shard], nd.accepted[shard], w.changed = shardCopy{}, claim{}, 0, true
-	if w.count.drops++; w.trace {
+	w.count.drops++
+	if w.trace {
 		w.say("n%d: Drop shard %d", n, shard)
 	}
 }

@@ -12,7 +12,8 @@ func (w *world) mayCrash(n int) bool {
 
 func (w *world) pause() {
 	if n := w.pick(nodes); w.up().len() == nodes || w.pick(4) == 0 {
-		if w.nodes[n].down = true; w.trace {
+		w.nodes[n].down = true
+		if w.trace {
 			w.say("n%d: pauses", n)
 		}
 	}
@@ -20,7 +21,8 @@ func (w *world) pause() {
 
 func (w *world) resume() {
 	if n := w.pick(nodes); w.nodes[n].down {
-		if w.nodes[n].down = false; w.trace {
+		w.nodes[n].down = false
+		if w.trace {
 			w.say("n%d: resumes", n)
 		}
 	}
@@ -59,7 +61,8 @@ func (w *world) loseDisk() {
 			w.nodes[m].copies[s].match[n] = position{} // its streams break
 		}
 	}
-	if w.count.disks++; w.trace {
+	w.count.disks++
+	if w.trace {
 		w.say("n%d: loses its disk", n)
 	}
 }

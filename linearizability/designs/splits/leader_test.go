@@ -92,7 +92,8 @@ func (w *world) fence(r *raft, d *descriptor, n int) {
 	case c.whole || c.lost || w.wrong(partialReportsSource):
 		r.held[n] = held{c.at, c.whole}
 	}
-	if r.answered |= one(n); w.trace {
+	r.answered |= one(n)
+	if w.trace {
 		w.say("n%d: fenced shard %d at epoch %d, holds %v", n, d.shard, r.epoch, r.held[n])
 	}
 }
@@ -155,7 +156,8 @@ func (w *world) callLead(r *raft, d *descriptor, c *shardCopy) {
 		c.voters = d.inSync
 	}
 	r.called = true
-	if w.acknowledge(n, c); w.trace {
+	w.acknowledge(n, c)
+	if w.trace {
 		w.say("n%d: Lead shard %d at %v", n, d.shard, c.at)
 	}
 }
@@ -213,13 +215,15 @@ func (w *world) plan(v verb) {
 		return
 	}
 	d, p := r.last(), command{verb: v}
-	if r.prepared = d.voters & w.up(); w.wrong(noPrepare) {
+	r.prepared = d.voters & w.up()
+	if w.wrong(noPrepare) {
 		r.prepared = d.voters
 	} else if r.prepared&w.refuses != 0 {
 		return
 	}
 	if v == split {
-		if p.leftSpan = d.span & (one(w.pick(keys)) - 1); p.leftSpan != 0 && p.leftSpan != d.span {
+		p.leftSpan = d.span & (one(w.pick(keys)) - 1)
+		if p.leftSpan != 0 && p.leftSpan != d.span {
 			r.plan = p
 		}
 		return

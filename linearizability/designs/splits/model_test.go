@@ -33,7 +33,8 @@ func TestDesignHasNoViolation(t *testing.T) {
 	} {
 		t.Run(cmp.Or(string(s.disaster), string(s.kind)), func(t *testing.T) {
 			found, count := search(s, none, *runs)
-			if t.Logf("%+v", count); found != "" {
+			t.Logf("%+v", count)
+			if found != "" {
 				t.Error(found)
 			}
 		})
@@ -44,7 +45,8 @@ func TestEachRuleIsNecessary(t *testing.T) {
 	for m := none + 1; int(m) < len(mistakes); m++ {
 		t.Run(mistakes[m].name, func(t *testing.T) {
 			found, _ := search(mistakes[m].scenario, m, maxRuns)
-			if t.Log(found); found == "" {
+			t.Log(found)
+			if found == "" {
 				t.Error("got no violation, want one")
 			}
 		})

@@ -124,7 +124,8 @@ func (w *world) playPhase() {
 	for left := 200 + w.pick(4000); left > 0; left-- {
 		shards := w.shards
 		steps[lots[w.pick(len(lots))]].do(w)
-		if w.check(); w.shards != shards && w.pick(2) == 0 { // the phase ends in the middle of a split or merge
+		w.check()
+		if w.shards != shards && w.pick(2) == 0 { // the phase ends in the middle of a split or merge
 			left = 1 + w.pick(1<<w.pick(10))
 		}
 	}
@@ -141,7 +142,8 @@ func (w *world) endFaults(dead set) {
 		w.nodes[n].down = dead.has(n)
 	}
 	w.count.dead += dead.len()
-	if w.calm, w.served = true, 0; w.trace {
+	w.calm, w.served = true, 0
+	if w.trace {
 		w.say("the faults end; nodes %04b are up, and Cut fails on %04b", w.up(), w.broken)
 	}
 }

@@ -81,7 +81,8 @@ func (w *world) elect(needless bool) {
 			}
 		}
 	}
-	if w.count.elections++; w.trace {
+	w.count.elections++
+	if w.trace {
 		w.say("n%d: leads r%d in term %d", n, d.rangeID, r.term)
 	}
 }
@@ -150,7 +151,8 @@ func (w *world) apply() {
 		d.origin = &origin{[]part{source}, []part{left, right}, d.gen + 1}
 		o := d
 		d.begin(left, d.epoch)
-		if o.begin(right, o.epoch); w.wrong(splitNoFloor) {
+		o.begin(right, o.epoch)
+		if w.wrong(splitNoFloor) {
 			o.begin(right, 0)
 		}
 		o.rangeID, o.gen, d.right = len(w.ranges), d.gen+1, &o

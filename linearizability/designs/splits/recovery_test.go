@@ -29,7 +29,8 @@ func (w *world) strike(what disaster) bool {
 		victims |= one(w.pick(nodes))
 	}
 	for n := range nodes {
-		if w.restart(n); victims.has(n) {
+		w.restart(n)
+		if victims.has(n) {
 			w.nodes[n].copies, w.nodes[n].accepted = [maxShards]shardCopy{}, [maxShards]int{}
 		}
 	}
@@ -41,8 +42,11 @@ func (w *world) strike(what disaster) bool {
 	}
 	if what == twoDisks {
 		w.endFaults(0)
-	} else if w.endFaults(victims); !w.recoverRanges() {
-		return false
+	} else {
+		w.endFaults(victims)
+		if !w.recoverRanges() {
+			return false
+		}
 	}
 	w.disaster = what
 	w.count.recoveries++
@@ -111,7 +115,8 @@ func (w *world) recoverRanges() bool {
 		d.gen, d.floor = d.gen+recoveryStep, d.floor+recoveryStep
 		d.settled = d.settled || !w.wrong(recoveredUnsettled)
 		r.log, r.merged = append(r.log, d), false
-		if w.nodes[hosts[i]].applied[d.rangeID] = len(r.log); w.trace {
+		w.nodes[hosts[i]].applied[d.rangeID] = len(r.log)
+		if w.trace {
 			w.say("r%d: shard %d, keys %05b, is recovered on n%d", d.rangeID, d.shard, d.span, hosts[i])
 		}
 	}

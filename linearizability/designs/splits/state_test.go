@@ -238,7 +238,8 @@ func (w *world) anyCopy() (n, shard int, c *shardCopy) {
 	seen := 0
 	for s := 1; s <= w.shards && !w.nodes[n].down; s++ {
 		if o := &w.nodes[n].copies[s]; o.exists {
-			if seen++; w.pick(seen) == 0 {
+			seen++
+			if w.pick(seen) == 0 {
 				shard, c = s, o
 			}
 		}

@@ -23,7 +23,8 @@ func (w *world) follow() {
 		lost := nd.claims[d.shard].mayHaveAcked
 		*c = shardCopy{exists: true, span: d.span, lost: lost, whole: !lost}
 	}
-	if c.epoch, c.source, nd.claims[d.shard].mayHaveAcked = d.epoch, d.leader, true; w.trace {
+	c.epoch, c.source, nd.claims[d.shard].mayHaveAcked = d.epoch, d.leader, true
+	if w.trace {
 		w.say("n%d: Follow shard %d at epoch %d", n, d.shard, d.epoch)
 	}
 }
@@ -102,16 +103,19 @@ func (w *world) write() {
 	if w.calm && w.served.has(k) {
 		return
 	}
-	if w.served |= one(k); w.kind == owner || w.written[k] == 64/keys {
+	w.served |= one(k)
+	if w.kind == owner || w.written[k] == 64/keys {
 		return
 	}
 	bit := writes(1) << (w.written[k]*keys + k)
 	w.written[k]++
 	c.at.offset++
-	if c.data |= bit; w.kind == async {
+	c.data |= bit
+	if w.kind == async {
 		w.acked |= bit
 	}
-	if w.acknowledge(to.node, c); w.trace {
+	w.acknowledge(to.node, c)
+	if w.trace {
 		w.say("n%d: writes key %d to shard %d at %v", to.node, k, to.shard, c.at)
 	}
 }

@@ -35,7 +35,8 @@ func TestProtocolHoldsInEveryState(t *testing.T) {
 	}
 	for _, c := range configs {
 		last, states := explore(&c)
-		if t.Logf("keys %v: %d states", c.keys, states); last.violation != "" {
+		t.Logf("keys %v: %d states", c.keys, states)
+		if last.violation != "" {
 			t.Errorf("%s: %+v", last.violation, last.state)
 		}
 	}
@@ -71,7 +72,8 @@ func TestEveryRuleIsNeeded(t *testing.T) {
 func explore(c *config) (last world, states int) {
 	first := state{revisions: c.revisions, recoveries: c.recoveries, crashes: c.crashes, writes: c.writes}
 	for t := range first.txns {
-		if first.txns[t].end(); c.rangesOf(t) != 0 {
+		first.txns[t].end()
+		if c.rangesOf(t) != 0 {
 			first.txns[t] = transaction{todo: 1 << c.anchorOf(t)}
 		}
 	}
@@ -99,7 +101,8 @@ func explore(c *config) (last world, states int) {
 // try appends the world after a step to list, if the step changes it.
 func (w world) try(list []world, step func(*world)) []world {
 	before := w.state
-	if step(&w); w.state != before {
+	step(&w)
+	if w.state != before {
 		list = append(list, w)
 	}
 	return list

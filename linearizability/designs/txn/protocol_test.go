@@ -118,7 +118,8 @@ func (w *world) deliver(t, r int) {
 		if blocker > 0 || x.todo&(1<<r-1) != 0 {
 			return
 		}
-		if in.ceiling = noCeiling; w.mistake == queuesWithCeilings {
+		in.ceiling = noCeiling
+		if w.mistake == queuesWithCeilings {
 			w.takeCeiling(t, r)
 		}
 	case takingCeilings:
@@ -225,7 +226,8 @@ func (w *world) commit(t, r int) {
 
 func (w *world) decide(t, r int) {
 	if in := &w.txns[t].intents[r]; in.ceiling > 0 {
-		if in.decided = true; w.mistake != ceilingStays {
+		in.decided = true
+		if w.mistake != ceilingStays {
 			in.ceiling = w.txns[t].revision
 		}
 	}
@@ -257,7 +259,8 @@ func (w *world) recover(t, r int) {
 		x.intents[anchor] = intent{}
 		w.executeDecided(anchor)
 	}
-	if w.decide(t, r); !x.committed {
+	w.decide(t, r)
+	if !x.committed {
 		x.intents[r] = intent{}
 	}
 	w.executeDecided(r)

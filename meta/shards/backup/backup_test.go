@@ -61,7 +61,8 @@ func (l *leader) run(d time.Duration) {
 			continue
 		}
 		l.attempts = append(l.attempts, l.now.Format("Mon 15:04 ")+KindName(job.Incremental))
-		if l.now = l.now.Add(10 * time.Minute); l.now.After(end) {
+		l.now = l.now.Add(10 * time.Minute)
+		if l.now.After(end) {
 			break
 		}
 		if !l.storesNothing {

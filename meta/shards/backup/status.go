@@ -39,7 +39,8 @@ func (s *Summary) Add(c *clusterpb.CopyStatus) {
 			s.Problems = slices.Insert(s.Problems, i, &clusterpb.BackupProblem{Kind: p.Kind})
 		}
 		sum := s.Problems[i]
-		if sum.Shards++; !ok || p.Shard < sum.Shard {
+		sum.Shards++
+		if !ok || p.Shard < sum.Shard {
 			sum.Shard, sum.Cause = p.Shard, p.Cause
 		}
 	}

@@ -51,7 +51,8 @@ func TestBannedCopyLeadsOnlyToSaveWrites(t *testing.T) {
 			if c.acks == inSync && offset != 5 {
 				r.Sync = desc.InSync
 			}
-			if d.Replicas = append(d.Replicas, r); offset == nodeDown {
+			d.Replicas = append(d.Replicas, r)
+			if offset == nodeDown {
 				f.Down = append(f.Down, base.ReplicaID(r.ReplicaId))
 			}
 		}
@@ -59,7 +60,8 @@ func TestBannedCopyLeadsOnlyToSaveWrites(t *testing.T) {
 			f.NeverLeads = map[base.ReplicaID]bool{1: false, 2: false}
 		}
 		for i, offset := range c.offsets {
-			if f.Replica = base.ReplicaID(i + 1); offset == nodeDown {
+			f.Replica = base.ReplicaID(i + 1)
+			if offset == nodeDown {
 				continue
 			}
 			if got := runElection(f, c.offsets); got != c.want {

@@ -72,7 +72,8 @@ func (c *Copy) continueConversion(f Facts) Step {
 func (c *Copy) convert(f Facts, acks metapb.ShardAcks, state metapb.SyncState, reason string) Step {
 	next := newSetChange(f)
 	for _, r := range next.after.Replicas {
-		if r.Sync = desc.Out; isVoter(r) {
+		r.Sync = desc.Out
+		if isVoter(r) {
 			r.Sync = state
 		}
 	}

@@ -93,7 +93,8 @@ func TestUncutCopyDoesNotLead(t *testing.T) {
 	for _, hasWitness := range []bool{false, true} {
 		c, f := new(leadership.Copy), afterSplit(t, partitionedShard(hasWitness))
 		epoch := wantAction(t, c, f, leadership.Fence).Epoch
-		if c.OnHeld(epoch, 1, leadership.Held{Whole: true}); !hasWitness {
+		c.OnHeld(epoch, 1, leadership.Held{Whole: true})
+		if !hasWitness {
 			c.OnHeld(epoch, 3, leadership.Held{Whole: true})
 			wantAction(t, c, f, leadership.Fence)
 			c.OnHeld(epoch, 2, leadership.Held{Position: cutAt, Whole: true})

@@ -67,7 +67,8 @@ func (c *Copy) Opened(f Facts) bool {
 // facts change during another step, because Lead, Confirm and Yield may be waiting for a copy that has to leave the
 // set.
 func (c *Copy) Review(f Facts) Step {
-	if c.reviewAt = 0; !desc.HasInSyncSet(f.Descriptor) || !c.Opened(f) {
+	c.reviewAt = 0
+	if !desc.HasInSyncSet(f.Descriptor) || !c.Opened(f) {
 		return Step{}
 	}
 	next := newSetChange(f)
@@ -308,7 +309,8 @@ func (s *setChange) step(epoch uint64) Step {
 		if proto.Equal(r, before.Replicas[i]) {
 			continue
 		}
-		if change.Replicas = append(change.Replicas, r); r.Sync == desc.Out {
+		change.Replicas = append(change.Replicas, r)
+		if r.Sync == desc.Out {
 			step.Replicas = append(step.Replicas, idOf(r))
 		}
 	}

@@ -105,7 +105,8 @@ func TestChoice(t *testing.T) {
 				ReplicaId: uint64(i + 1),
 				Role:      a.role,
 			})
-			if core.Next(f); a.offset == 0 {
+			core.Next(f)
+			if a.offset == 0 {
 				continue
 			}
 			core.OnHeld(7, base.ReplicaID(i+1), leadership.Held{

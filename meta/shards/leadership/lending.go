@@ -170,7 +170,8 @@ func (l *Lender) changes() []*agentpb.Right {
 			if ends {
 				ended = append(ended, &agentpb.Right{Shard: o.sentShard})
 			}
-			if o.sentShard, o.sentEpoch = o.Shard, epoch; epoch != 0 {
+			o.sentShard, o.sentEpoch = o.Shard, epoch
+			if epoch != 0 {
 				granted = append(granted, &agentpb.Right{Shard: o.Shard, Epoch: epoch})
 			}
 		}

@@ -106,7 +106,8 @@ func TestIdleShardsCostNothing(t *testing.T) {
 	l := lend(leases...)
 	l.Next(0, nil)
 	l.OnAnswered()
-	if sends(t, l, 0, "500"); shared.reads != 2 || l.Due() {
+	sends(t, l, 0, "500")
+	if shared.reads != 2 || l.Due() {
 		t.Errorf("got %d readings of a lease in two requests, and due=%t; want 2 and false", shared.reads, l.Due())
 	}
 	for id := range leases {

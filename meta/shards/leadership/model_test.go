@@ -127,7 +127,8 @@ func newModel(seed uint64, seen map[string]int) *model {
 }
 
 func (w *model) note(format string, args ...any) {
-	if w.log = append(w.log, fmt.Sprintf(format, args...)); len(w.log) > 60 {
+	w.log = append(w.log, fmt.Sprintf(format, args...))
+	if len(w.log) > 60 {
 		w.log = w.log[1:]
 	}
 }
@@ -421,7 +422,8 @@ func (w *model) storage(n *modelNode, f Facts, next Step, life int, done func(fu
 			c.members = f.Descriptor
 			w.until(n, life, c, done, func() bool { return c.committed(f.Replica) >= c.first }, func() {
 				done(func() {
-					if n.core.OnLeading(next.Epoch, f.Descriptor.Generation); n.core.Serves(n.facts()) {
+					n.core.OnLeading(next.Epoch, f.Descriptor.Generation)
+					if n.core.Serves(n.facts()) {
 						c.open = true
 						w.served(n, c)
 					}

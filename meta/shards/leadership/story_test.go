@@ -131,7 +131,8 @@ func (s *story) finishCall(t *testing.T) {
 func (s *story) wait(d time.Duration) {
 	start := s.facts.Now
 	for at := s.core.ReviewAt(); at != 0 && at <= start.Add(d); at = s.core.ReviewAt() {
-		if s.facts.Now = at; s.core.Review(s.facts).Action != leadership.Idle {
+		s.facts.Now = at
+		if s.core.Review(s.facts).Action != leadership.Idle {
 			fmt.Fprintf(&s.out, "after %s:\n", at.Sub(start))
 			return
 		}

@@ -49,7 +49,8 @@ func (c *Copy) takeOverSet(f Facts) Step {
 	case answered:
 		return c.findWorkingCopy(f, Step{Reason: waitForSet(d) + " (the local copy is not complete)"})
 	}
-	if fence.Reason = waitForSet(d); c.ownFenceFailed {
+	fence.Reason = waitForSet(d)
+	if c.ownFenceFailed {
 		return c.findWorkingCopy(f, fence)
 	}
 	return fence
@@ -94,7 +95,8 @@ func (c *Copy) passOn(f Facts, meanwhile Step) Step {
 	var voters, inSync []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
 		if id := idOf(r); isVoter(r) && id != f.Replica && f.reaches(id) {
-			if voters = append(voters, id); f.canLead(id) {
+			voters = append(voters, id)
+			if f.canLead(id) {
 				inSync = append(inSync, id)
 			}
 		}

@@ -274,7 +274,8 @@ func (p *pass) end(state metapb.OperationState, outcome string) {
 
 func (p *pass) note(notes ...string) {
 	for _, n := range notes {
-		if n = clip(n); len(p.r.Notes) < maxNotes && !slices.Contains(p.r.Notes, n) {
+		n = clip(n)
+		if len(p.r.Notes) < maxNotes && !slices.Contains(p.r.Notes, n) {
 			p.r.Notes = append(p.r.Notes, n)
 		}
 	}

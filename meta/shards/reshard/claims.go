@@ -195,7 +195,8 @@ func (f *ClaimFacts) Cover() (out []*metapb.RangeDescriptor) {
 		if d == nil || d.Generation < f.Claim.Generation {
 			return nil
 		}
-		if out, key = append(out, d), d.End; len(key) == 0 || !contains(f.Claim, key) {
+		out, key = append(out, d), d.End
+		if len(key) == 0 || !contains(f.Claim, key) {
 			return out
 		}
 	}

@@ -66,14 +66,16 @@ func change(t *testing.T, f *ClaimFacts, c *datadriven.TestData) {
 		*f = ClaimFacts{Node: 1, Claim: claim, Copies: map[uint32]OutdatedCopy{id: local}}
 		f.Elsewhere = map[uint32]leadership.Position{}
 	case "copy":
-		if f.Copies[id] = local; c.HasArg("missing") {
+		f.Copies[id] = local
+		if c.HasArg("missing") {
 			delete(f.Copies, id)
 		}
 	case "shard":
 		f.Descriptors = append(f.Descriptors, descriptorOf(claim, age, c))
 		f.Elsewhere[id] = local.Position
 	case "elsewhere":
-		if f.Elsewhere[id] = local.Position; c.HasArg("missing") {
+		f.Elsewhere[id] = local.Position
+		if c.HasArg("missing") {
 			delete(f.Elsewhere, id)
 		}
 	case "overlap":

@@ -59,7 +59,8 @@ func (h *HeatHistory) Record(now base.Instant, samples []HeatSample) {
 	decay := math.Exp2(-elapsed.Seconds() / weightHalfLife.Seconds())
 	open := map[HeatShard]*band{}
 	for _, b := range h.bands {
-		if b.weight *= decay; b.until == h.last && elapsed <= HeatStep {
+		b.weight *= decay
+		if b.until == h.last && elapsed <= HeatStep {
 			open[b.HeatShard] = b
 		}
 	}

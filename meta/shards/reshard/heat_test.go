@@ -89,7 +89,8 @@ func TestHistoryIsBounded(t *testing.T) {
 				samples = append(samples, sample(id, float64(id)))
 			}
 			r.now = r.now.Add(pause)
-			if r.Record(r.now, samples); len(r.bands) > MaxHeatBands {
+			r.Record(r.now, samples)
+			if len(r.bands) > MaxHeatBands {
 				t.Fatalf("got %d bands, want at most %d", len(r.bands), MaxHeatBands)
 			}
 			for _, b := range r.bands {

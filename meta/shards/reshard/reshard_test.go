@@ -72,7 +72,8 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) string {
 
 func (s *story) start(t *testing.T, cmd *datadriven.TestData) error {
 	replicas, acks := cmd.Input, ""
-	if cmd.ScanArgs(t, "acks", &acks); replicas == "" {
+	cmd.ScanArgs(t, "acks", &acks)
+	if replicas == "" {
 		replicas = "out out out"
 	}
 	d := desctest.InSyncShard(replicas, 7)
@@ -106,7 +107,8 @@ func TestOperatorHalvesEmptySpanUntilOneHashIsLeft(t *testing.T) {
 		d.Shard.Partition = metapb.ShardPartition_SHARD_PARTITION_HASH
 		r, splits := reshard.Request{Sources: []*metapb.RangeDescriptor{d}}, 0
 		for key, err := r.ChooseKey(nil); err == nil && splits <= 64; key, err = r.ChooseKey(nil) {
-			if splits++; keepsLeft {
+			splits++
+			if keepsLeft {
 				d.End = key
 			} else {
 				d.Start = key
@@ -168,7 +170,8 @@ func TestMergeWaitsForRepairAndConversion(t *testing.T) {
 		"converted": func(d *metapb.RangeDescriptor) { d.Shard.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY },
 	} {
 		r := reshard.Request{Sources: []*metapb.RangeDescriptor{newShard(1, "", "m"), newShard(2, "m", "")}}
-		if change(r.Sources[0]); !strings.Contains(fmt.Sprint(r.Check()), want) {
+		change(r.Sources[0])
+		if !strings.Contains(fmt.Sprint(r.Check()), want) {
 			t.Errorf("got %v, want %q", r.Check(), want)
 		}
 	}

@@ -62,7 +62,8 @@ func (s *Stop) OnYielded(n base.NodeID, at leadership.Position) {
 // OnFailed records that Yield has failed for the copy on a node.
 func (s *Stop) OnFailed(n base.NodeID, reason string) {
 	s.remove(n)
-	if s.absent[n] = "cannot reach the leader's position: " + reason; n == s.leader() {
+	s.absent[n] = "cannot reach the leader's position: " + reason
+	if n == s.leader() {
 		s.failure = errors.New("the leader cannot stop: " + reason)
 	}
 }

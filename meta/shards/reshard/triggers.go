@@ -229,7 +229,8 @@ func (f TriggerFacts) isCold() bool {
 func (f TriggerFacts) peakIsOver() bool { return f.LatestLoad < f.Limits.Load/2 }
 
 func (t *trigger) observe(now base.Instant, holds bool) {
-	if t.since = min(t.since, now); !holds {
+	t.since = min(t.since, now)
+	if !holds {
 		t.since, t.obstacle = base.Never, ""
 	}
 }
@@ -251,7 +252,8 @@ func (s *Triggers) remaining(a TriggerAction) time.Duration {
 // judgeSplit finds out whether the split that has created this shard has spread the load. No split does if the keys
 // only grow, or if the storage proposes keys without knowing the requests.
 func (s *Triggers) judgeSplit() {
-	switch s.unjudged = false; {
+	s.unjudged = false
+	switch {
 	case !s.facts.HasSibling: // the split counts neither way
 	case s.facts.SiblingLoad >= s.facts.Load/futileFraction:
 		s.futileSplits = 0

@@ -133,7 +133,8 @@ func (n *testNode) connect(
 	t.Cleanup(func() { _, _ = end.Close(), raw.Close() })
 	dialed := make(chan error)
 	go func() { dialed <- dial(end) }()
-	if _, who, errAccept = n.AcceptTLS(context.Background(), raw); errAccept != nil {
+	_, who, errAccept = n.AcceptTLS(context.Background(), raw)
+	if errAccept != nil {
 		_ = raw.Close()
 	}
 	return who, end, errAccept, <-dialed
@@ -201,11 +202,13 @@ func TestConnectionEndsWithItsCertificate(t *testing.T) {
 	} {
 		n := newNode(t, 1, ca, Options{})
 		_, conn, err, _ := n.connect(t, asClient(ca, issue(ca, pki.UserTemplate("app", time.Now(), time.Hour))))
-		if n.closeInvalid(); err != nil || len(n.conns.open) != 1 {
+		n.closeInvalid()
+		if err != nil || len(n.conns.open) != 1 {
 			t.Fatalf("before %s: got %v and %d connections, want one", name, err, len(n.conns.open))
 		}
 		end(n)
-		if n.closeInvalid(); len(n.conns.open)+len(n.conns.count) != 0 {
+		n.closeInvalid()
+		if len(n.conns.open)+len(n.conns.count) != 0 {
 			t.Fatalf("after %s: the connection is still tracked", name)
 		}
 		_, _ = io.Copy(io.Discard, conn) // returns only if the node has closed it
@@ -251,7 +254,8 @@ func TestNodes(t *testing.T) {
 	want("certificate of a stolen CA", newNode(t, 2, ca, Options{}), n1, "but not its key")
 	n1.known = registry{n1.record(0), n2.record(metapb.NodeState_NODE_STATE_LEFT)}
 	want("dialing a removed node", n1, n2, "n2 was removed")
-	if want("removed node", n2, n1, "n2 was removed"); n2.removed.GetNodeId() != 2 {
+	want("removed node", n2, n1, "n2 was removed")
+	if n2.removed.GetNodeId() != 2 {
 		t.Errorf("the removed node has received the record %v, want its own", n2.removed)
 	}
 
@@ -502,12 +506,14 @@ func TestNodeWithoutRecordEndsWithItsCA(t *testing.T) {
 		_, _, errAccept, errDial := n.connect(t, peer.dial)
 		must(0, errors.Join(errAccept, errDial))
 	}
-	if n.closeInvalid(); len(n.conns.open) != 2 {
+	n.closeInvalid()
+	if len(n.conns.open) != 2 {
 		t.Fatalf("got %d connections of nodes whose records are not known yet, want 2", len(n.conns.open))
 	}
 	n.known = registry{member.record(0)}
 	n.set(func(v *view) { v.state.Trust.Authorities[0].Certificate = newCA(2).Certificate.Raw })
-	if n.closeInvalid(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
+	n.closeInvalid()
+	if n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
 		t.Errorf("after a new CA: got the connections %v, want only that of node 2", n.conns.count)
 	}
 }
@@ -541,7 +547,8 @@ func TestRecordsInSysDecide(t *testing.T) {
 	}
 	n.skew = recordWait
 	must(0, n.closeUnrecorded(c.Context(), a.cluster))
-	if n.closeInvalid(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
+	n.closeInvalid()
+	if n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
 		t.Errorf("got the connections %v, want only that of node 2", n.conns.count)
 	}
 }

@@ -132,8 +132,11 @@ func (a *Authority) addAuthority(r *clusterpb.TrustRecord, previous *pki.Authori
 	next.Certificate = ca.Certificate.Raw
 	if previous == nil {
 		r.Authorities, r.Revoked = nil, nil
-	} else if next.CrossSigned, err = previous.CrossSign(ca); err != nil {
-		return err
+	} else {
+		next.CrossSigned, err = previous.CrossSign(ca)
+		if err != nil {
+			return err
+		}
 	}
 	r.Authorities = append(r.Authorities, next)
 	_, sealKey := a.creds.PublicKeys()

@@ -178,7 +178,8 @@ func (c *Credentials) forget(raw net.Conn) {
 	delete(s.open, raw)
 	c.clients.onClosed(id, c.cfg.Now())
 	for _, a := range id.accounts(raw, s.maxFiles) {
-		if s.count[a.name]--; s.count[a.name] == 0 {
+		s.count[a.name]--
+		if s.count[a.name] == 0 {
 			delete(s.count, a.name)
 		}
 	}

@@ -85,7 +85,8 @@ func Open(cfg Config) (*Credentials, error) {
 		return nil, err
 	}
 	if cfg.Token != "" {
-		if c.token, err = pki.ParseToken(cfg.Token); err != nil {
+		c.token, err = pki.ParseToken(cfg.Token)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -110,7 +111,8 @@ func Open(cfg Config) (*Credentials, error) {
 	if err != nil {
 		return nil, err
 	}
-	if c.acceptsPlain = cfg.Insecure || !c.Secure(); !c.Secure() {
+	c.acceptsPlain = cfg.Insecure || !c.Secure()
+	if !c.Secure() {
 		c.markCertified()
 	}
 	c.warnIfCertificateInvalid(operatorFiles)
@@ -215,10 +217,12 @@ func (c *Credentials) updateView(modify func(*view) error) error {
 // derive sets the derived fields of a view.
 func (c *Credentials) derive(v *view) error {
 	parsed, err := x509.ParsePKCS8PrivateKey(v.state.Key)
-	if v.key, _ = parsed.(*ecdsa.PrivateKey); v.key == nil {
+	v.key, _ = parsed.(*ecdsa.PrivateKey)
+	if v.key == nil {
 		return errors.Join(errors.New("invalid key"), err)
 	}
-	if v.sealKey, err = ecdh.X25519().NewPrivateKey(v.state.SealKey); err != nil {
+	v.sealKey, err = ecdh.X25519().NewPrivateKey(v.state.SealKey)
+	if err != nil {
 		return err
 	}
 	chain := v.state.Chain

@@ -47,7 +47,8 @@ func readContents(o *Options) (contents [3]string, err error) {
 }
 
 func readFiles(o *Options) (f files, err error) {
-	if f.contents, err = readContents(o); err != nil {
+	f.contents, err = readContents(o)
+	if err != nil {
 		return f, err
 	}
 	if o.CertFile != "" {
@@ -62,7 +63,8 @@ func readFiles(o *Options) (f files, err error) {
 		f.certificate, f.validity = &pair, validityOf(chain)
 	}
 	if o.ClientCAFile != "" {
-		if f.clientCAs, err = parseCertificates([]byte(f.contents[2])); err != nil {
+		f.clientCAs, err = parseCertificates([]byte(f.contents[2]))
+		if err != nil {
 			return f, base.Settings{"client-ca"}.Errorf("{client-ca} %s: %w", o.ClientCAFile, err)
 		}
 	}
@@ -73,7 +75,8 @@ func readFiles(o *Options) (f files, err error) {
 func parseCertificates(rest []byte) (all []*x509.Certificate, err error) {
 	for {
 		var block *pem.Block
-		if block, rest = pem.Decode(rest); block == nil {
+		block, rest = pem.Decode(rest)
+		if block == nil {
 			break
 		}
 		c, err := x509.ParseCertificate(block.Bytes)

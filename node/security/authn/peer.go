@@ -54,8 +54,9 @@ func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 		return id, nil
 	}
 	var err error
-	if id.Node, err = pki.VerifyNode(chain, c.view.Load().authorities,
-		c.cfg.Identity().ClusterId, c.cfg.Now()); err != nil {
+	id.Node, err = pki.VerifyNode(chain, c.view.Load().authorities,
+		c.cfg.Identity().ClusterId, c.cfg.Now())
+	if err != nil {
 		if bytes.Equal(chain[0].RawIssuer, chain[0].RawSubject) { // see pki.SelfSigned
 			err = errors.New("its certificate is self-signed, which is normal for a moment while a node joins")
 		}

@@ -40,7 +40,8 @@ func (a *Authority) shareKey(r *clusterpb.TrustRecord, ca *pki.Authority) (err e
 		if r.SealedKeys[replica.NodeId] != nil || len(node.GetSealKey()) == 0 || liveness.IsFinal(node.State) {
 			continue
 		}
-		if r.SealedKeys[replica.NodeId], err = ca.Seal(node.SealKey); err != nil {
+		r.SealedKeys[replica.NodeId], err = ca.Seal(node.SealKey)
+		if err != nil {
 			return err
 		}
 	}

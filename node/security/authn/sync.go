@@ -40,9 +40,12 @@ func (a *Authority) run() {
 		if a.creds.view.Load().key != nil {
 			if err := a.syncAndMaintain(); err == nil {
 				retry = syncRetry
-			} else if pause, retry = retry, min(2*retry, syncInterval); pause == syncInterval &&
-				a.creds.logLimiter.shouldLog("sync", a.now()) {
-				a.creds.cfg.Logger.Warn("cannot update certificates and tokens; trying again", "error", err)
+			} else {
+				pause, retry = retry, min(2*retry, syncInterval)
+				if pause == syncInterval &&
+					a.creds.logLimiter.shouldLog("sync", a.now()) {
+					a.creds.cfg.Logger.Warn("cannot update certificates and tokens; trying again", "error", err)
+				}
 			}
 		}
 		select {

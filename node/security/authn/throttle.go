@@ -52,7 +52,8 @@ func (s handshakeSlots) acquire(
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if h.users--; h.users == 0 {
+		h.users--
+		if h.users == 0 {
 			delete(s.hosts, host)
 		}
 	}

@@ -157,7 +157,8 @@ func (a *Authority) CreateToken(
 				Instead: "revoke some with cairn token revoke",
 			}
 		}
-		if record.RemovedNodes = removed; req.SurvivesRemovals {
+		record.RemovedNodes = removed
+		if req.SurvivesRemovals {
 			record.RemovedNodes = math.MaxUint32
 		}
 		for _, t := range a.creds.view.Load().tokens { // delete the tokens that a removal has ended

@@ -76,7 +76,8 @@ func (s *callsByHost) add(host netip.Addr, n int) int {
 	if s.calls == nil {
 		s.calls = make(map[netip.Addr]int)
 	}
-	if s.calls[host] += n; s.calls[host] == 0 {
+	s.calls[host] += n
+	if s.calls[host] == 0 {
 		delete(s.calls, host)
 	}
 	return s.calls[host]

@@ -104,7 +104,8 @@ func (s *Store) readExtensions(ctx context.Context) (cleanup *sysrecords.Txn, er
 	e := &s.cfg.Guard.extensions
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.others = all; e.own == nil {
+	e.others = all
+	if e.own == nil {
 		e.own = own // this node saved them before it restarted, and its next save must keep them
 	}
 	return cleanup, nil

@@ -130,7 +130,8 @@ func (g *Guard) Screen(c *Call) error {
 	case caller.Joiner:
 		bestCase = Public | Joiner
 	default:
-		if bestCase = Public; c.Method.Etcd && c.Token != "" {
+		bestCase = Public
+		if c.Method.Etcd && c.Token != "" {
 			bestCase = rootPermissions
 		}
 	}
@@ -181,11 +182,13 @@ func (p *Pass) admit(ctx context.Context) (err error) {
 		if badToken != nil && p.Caller.Kind != caller.Insecure {
 			return p.refuse(badToken)
 		}
-		if p.Keyspace, p.keyspaceName, err = p.Keyspaces.KeyspaceOf(ctx, p.Method); err != nil {
+		p.Keyspace, p.keyspaceName, err = p.Keyspaces.KeyspaceOf(ctx, p.Method)
+		if err != nil {
 			return err
 		}
 	}
-	if p.firstDecision.access, err = p.heldRules.accessOf(p.Caller, p.login, p.Keyspace); err != nil {
+	p.firstDecision.access, err = p.heldRules.accessOf(p.Caller, p.login, p.Keyspace)
+	if err != nil {
 		if badToken != nil {
 			err = badToken
 		} else if !p.Method.Etcd {
@@ -193,7 +196,8 @@ func (p *Pass) admit(ctx context.Context) (err error) {
 		}
 		return p.refuse(err)
 	}
-	if p.needs = p.Method.neededBy(p.Request, p.firstDecision.user); p.needs&p.firstDecision.permissions == 0 {
+	p.needs = p.Method.neededBy(p.Request, p.firstDecision.user)
+	if p.needs&p.firstDecision.permissions == 0 {
 		return p.refuse(p.denial())
 	}
 	if err := p.startMeters(); err != nil {

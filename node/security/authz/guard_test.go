@@ -166,7 +166,8 @@ func TestLeaseIsCheckedAgain(t *testing.T) {
 			t.Errorf("renewing the checked lease: %t, the one that was missing: %t, revoking: %t; want only the first",
 				remembered, missing, revoke)
 		}
-		if time.Sleep(leaseCheckTTL); renew(1) {
+		time.Sleep(leaseCheckTTL)
+		if renew(1) {
 			t.Errorf("the lease is renewed after %s", leaseCheckTTL)
 		}
 	})
@@ -284,7 +285,8 @@ func TestLeasesWithoutKeysAreHidden(t *testing.T) {
 	p, err := g.Admit(t.Context(), c)
 	must(t, err)
 	list := &pb.LeaseLeasesResponse{Leases: []*pb.LeaseStatus{{ID: 1}, {ID: 2}}}
-	if must(t, p.CheckResponse(t.Context(), list)); len(list.Leases) != 1 || list.Leases[0].ID != 2 {
+	must(t, p.CheckResponse(t.Context(), list))
+	if len(list.Leases) != 1 || list.Leases[0].ID != 2 {
 		t.Errorf("got the leases %v, want only 2", list.Leases)
 	}
 	for _, req := range []any{&pb.LeaseGrantRequest{}, &pb.LeaseRevokeRequest{ID: 1}} {

@@ -250,7 +250,8 @@ func sizeOf(msg any) int {
 // exceeded, AddWatch returns an error, but still counts the watch. The watch counts with the returned weight, which is
 // 1 for usual keys, until DropWatch or End.
 func (p *Pass) AddWatch(keyBytes int) (weight int64, err error) {
-	if weight = 1 + int64(keyBytes/watchKeyBytes); p.countWatches(weight) {
+	weight = 1 + int64(keyBytes/watchKeyBytes)
+	if p.countWatches(weight) {
 		err = p.refuse(&base.Throttled{What: "limit of watches", RetryAfter: rateBurst})
 	}
 	return weight, err

@@ -152,7 +152,8 @@ func scan(ctx context.Context, kv *shardkv.Client, from, to string) error {
 func connect(addresses, certs string) (_ *client.Client, err error) {
 	cfg := client.Config{Endpoints: strings.Split(addresses, ",")}
 	if certs != "" {
-		if cfg.Credentials, err = client.LoadCredentials(certs); err != nil {
+		cfg.Credentials, err = client.LoadCredentials(certs)
+		if err != nil {
 			return nil, err
 		}
 	}
