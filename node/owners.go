@@ -90,7 +90,7 @@ func (n *Node) ensureGroup(ctx context.Context, g *shards.Group, awaitFounders b
 	}
 	if rec.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
 		found := rec.ShardGroup
-		if err := g.CheckSettings(found.GetDataless(), found.GetShards(), found.GetPartition()); err != nil {
+		if err := g.CheckSettings(desc.GroupMode(found), found.GetShards(), found.GetPartition()); err != nil {
 			return configError{err}
 		}
 		return nil

@@ -135,7 +135,7 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	// Data loss can be accepted only while the current epoch has no leader. Otherwise the setting would apply to some
 	// future failover. A fork cannot be taken back, because the storages may have seen its epoch.
 	if c.AcceptLoss != nil && !next.Forked {
-		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) && next.Upstream == "" &&
+		next.AcceptLoss = *c.AcceptLoss && desc.ModeOf(p.desc) != desc.ModeSelfElecting && next.Upstream == "" &&
 			!desc.IsStopped(p.desc) && p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
 	}
 	if !proto.Equal(next, p.desc.Shard) {

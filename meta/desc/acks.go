@@ -14,11 +14,12 @@ var errConverting = errors.New("the shard is being converted to an in-sync set")
 // ConvertingAcks reports whether a shard is between majorities and an in-sync set. All its voters are Joining, so
 // writes wait for all of them, but a majority still elects its leader. See docs/rfc/0022-conversion.md.
 func ConvertingAcks(d *metapb.RangeDescriptor) bool {
-	return HasMajorityAcks(d) && slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool { return r.Sync != Out })
+	return hasMajorityAcks(d) && slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool { return r.Sync != Out })
 }
 
-// HasMajorityAcks reports whether a majority of the copies of the range's shard has every acknowledged write.
-func HasMajorityAcks(d *metapb.RangeDescriptor) bool {
+// hasMajorityAcks reports whether a majority of the copies of the range's shard has every acknowledged write.
+// It reads the stored field instead of the Mode, because it validates changes of that field.
+func hasMajorityAcks(d *metapb.RangeDescriptor) bool {
 	return d.GetShard().GetAcks() == metapb.ShardAcks_SHARD_ACKS_MAJORITY
 }
 
@@ -37,7 +38,7 @@ func checkConversion(d, next *metapb.RangeDescriptor) error {
 		return errors.New("a conversion must include all voters")
 	case d.Shard.Acks == next.Shard.Acks:
 	case ConvertingAcks(d) && HasInSyncSet(next) && AllVotersAre(next, InSync):
-	case HasInSyncSet(d) && HasMajorityAcks(next) && AllVotersAre(d, InSync):
+	case HasInSyncSet(d) && hasMajorityAcks(next) && AllVotersAre(d, InSync):
 	default:
 		return fmt.Errorf("%s cannot change to %s, because a voter may lack writes",
 			base.RangeID(d.RangeId), next.Shard.Acks)

@@ -24,9 +24,7 @@ const (
 )
 
 // HasInSyncSet reports whether a write to the range's shard needs all copies that are not Out, instead of a majority.
-func HasInSyncSet(d *metapb.RangeDescriptor) bool {
-	return d.GetShard().GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
-}
+func HasInSyncSet(d *metapb.RangeDescriptor) bool { return ModeOf(d) == ModeInSync }
 
 // Acknowledges reports whether the acknowledgements of a replica's copy count for a write to the shard.
 func Acknowledges(d *metapb.RangeDescriptor, r *metapb.Replica) bool {
@@ -162,7 +160,7 @@ func validateKinds(d *metapb.RangeDescriptor) error {
 			problem = "is an observer, which cannot vote"
 		case kind == Witness && !HasInSyncSet(d):
 			problem = "is a witness, which needs a shard with an in-sync set"
-		case sync == Joining && r.Role == voter && HasMajorityAcks(d): // see ConvertingAcks
+		case sync == Joining && r.Role == voter && hasMajorityAcks(d): // see ConvertingAcks
 			continue
 		case sync != Out && (kind != Copy || !HasInSyncSet(d)):
 			problem = "cannot be in an in-sync set"

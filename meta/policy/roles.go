@@ -49,21 +49,22 @@ func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
 
 // CheckGroup returns a *base.Refused if a placement asks for roles that a group with these settings cannot have.
 func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
-	hasInSyncSet := p.GetWitnesses() > 0 || g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
+	mode := desc.GroupMode(g)
+	hasInSyncSet := p.GetWitnesses() > 0 || mode == desc.ModeInSync
 	if key := firstSetKey(p, splitKeys()); key != "" && !desc.PartitionedGroup(g) {
 		return malformed(key+" applies only to a group whose shards can split",
 			"create a group with --partition key or --partition hash")
 	}
 	switch key := firstSetKey(p, roleKeys(), backupKeys()); {
 	case key == "":
-	case g.GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE:
+	case mode == desc.ModeSelfElecting:
 		return malformed(key+" does not apply to a database that elects its own leaders",
 			"configure that in the database")
-	case g.GetDataless() && backup.IsScheduled(p):
+	case mode == desc.ModeDataless && backup.IsScheduled(p):
 		return malformed("a group without data has no backups", "leave the schedule out")
-	case g.GetDataless() && key != "never_lead":
+	case mode == desc.ModeDataless && key != "never_lead":
 		return malformed(key+" does not apply to a group without data", "leave it out")
-	case g.GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC && p.Witnesses > 0:
+	case mode == desc.ModeAsync && p.Witnesses > 0:
 		return malformed("an asynchronous group cannot have witnesses, because no follower is known to have all writes",
 			"use three copies, or a group without --acks async")
 	case p.MinCopies > 0 && !hasInSyncSet:

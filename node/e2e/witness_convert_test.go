@@ -37,7 +37,7 @@ func (c *witnessed) isConverted(d *metapb.RangeDescriptor, witnesses int) bool {
 		return false
 	}
 	if witnesses == 0 {
-		return desc.HasMajorityAcks(d) && !desc.ConvertingAcks(d)
+		return desc.ModeOf(d) == desc.ModeMajority && !desc.ConvertingAcks(d)
 	}
 	return strings.Count(text, "(witness)") == witnesses && strings.Count(text, "(in-sync)") == voters-witnesses
 }

@@ -37,12 +37,13 @@ func groupSettings(g *metapb.ShardGroup, p *metapb.PlacementPolicy) *metapb.Shar
 func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 	invalid := func(format string, args ...any) error { return status.Errorf(codes.InvalidArgument, format, args...) }
 	g, p := groupSettings(req.ShardGroup, req.Placement), req.Placement
-	elects := g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE
-	majority, inSync := g.Acks == metapb.ShardAcks_SHARD_ACKS_MAJORITY, g.Acks == metapb.ShardAcks_SHARD_ACKS_IN_SYNC
 	if err := policy.CheckGroup(p, g); err != nil {
 		return err
 	}
-	switch {
+	if err := desc.CheckGroupMode(g); err != nil {
+		return invalid("%v", err)
+	}
+	switch mode := desc.GroupMode(g); {
 	case req.Single:
 		return invalid("a shard group cannot be a single keyspace")
 	case g.Shards == 0 || g.Shards > maxShards:
@@ -51,24 +52,20 @@ func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 		return invalid("unknown value %d for acks", g.Acks)
 	case metapb.ShardPartition_name[int32(g.Partition)] == "":
 		return invalid("unknown value %d for partition", g.Partition)
-	case desc.PartitionedGroup(g) && elects:
+	case desc.PartitionedGroup(g) && mode == desc.ModeSelfElecting:
 		return invalid("--partition needs leaders that Cairn elects, because Cairn stops a leader to split its shard")
 	case desc.PartitionedGroup(g) && g.Upstream != "":
 		return invalid("a group that follows a foreign primary cannot split: omit --partition or --follow")
 	case g.Partition == metapb.ShardPartition_SHARD_PARTITION_KEY && g.Shards > 1:
 		return invalid("a group with --partition key starts with one shard, because Cairn does not know its keys: " +
 			"omit --shards, and add shards with cairn shard split --key")
-	case elects && (g.Upstream != "" || g.Dataless):
-		return invalid("--follow and --storage none need leaders that Cairn elects, but this database elects its own")
-	case elects && !majority:
-		return invalid("a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
-	case elects && cmp.Or(p.GetReplicas(), defaultReplicas) < defaultReplicas:
+	case g.Upstream != "" && (mode == desc.ModeSelfElecting || mode == desc.ModeDataless):
+		return invalid("a %s group cannot follow a foreign primary: omit --follow", mode)
+	case mode == desc.ModeSelfElecting && cmp.Or(p.GetReplicas(), defaultReplicas) < defaultReplicas:
 		return invalid(
 			"a database that elects its own leaders needs at least %d replicas to keep its quorum during a move",
 			defaultReplicas)
-	case g.Dataless && (!majority || g.Upstream != ""):
-		return invalid("a group without data has nothing to replicate: omit --acks and --follow")
-	case g.Witnesses > 0 && !inSync:
+	case g.Witnesses > 0 && mode != desc.ModeInSync:
 		return invalid("a witness cannot acknowledge writes, so a group with witnesses needs --acks in-sync")
 	}
 	if g.Upstream != "" {

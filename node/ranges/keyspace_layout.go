@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -42,7 +43,8 @@ func planLayout(
 			return l, err
 		}
 	}
-	mayHaveFewer := req.ShardGroup == nil || req.ShardGroup.Dataless && req.Placement.GetReplicas() == 0
+	mode := desc.GroupMode(req.ShardGroup)
+	mayHaveFewer := mode == desc.ModeNone || mode == desc.ModeDataless && req.Placement.GetReplicas() == 0
 	if len(hosts) < l.copies && mayHaveFewer {
 		l.copies = len(hosts)
 		if l.copies > 2 && l.copies%2 == 0 { // the planner also stops at an odd number

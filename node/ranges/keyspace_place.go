@@ -92,7 +92,7 @@ func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDe
 			d.Shard.Partition, d.Shard.Id = g.Partition, uint32(i)
 			d.Sticky = i > 0 // the operator has asked for this many shards
 		}
-		if g.Dataless {
+		if desc.GroupMode(g) == desc.ModeDataless {
 			d.Shard.GroupShards, d.Shard.EpochBase = g.Shards, leadership.EpochBase(rec.CreatedUnixMicros)
 		}
 		if i > 0 {

@@ -27,7 +27,7 @@ func (s *Shards) RequireCapability(
 // checkCapabilities returns an error if the local storage must not run a copy of the shard, because it would ignore
 // a field of shard.Copy. Fence and Follow check it, and a copy leads only after Fence.
 func (c *localCopy) checkCapabilities(d *metapb.RangeDescriptor) error {
-	if err := c.checkDataless(d.Shard); err != nil {
+	if err := c.checkDataless(d); err != nil {
 		return err
 	}
 	if desc.Partitioned(d) {

@@ -23,9 +23,9 @@ func (g *Group) IsDataless() bool { return g.Shards > 0 || shard.Supports(g.Stor
 
 // CheckSettings returns an error if the group in the cluster is not the one that this process expects. A process that
 // assumes another number of shards would assign work to them differently, so some work would have two owners.
-func (g *Group) CheckSettings(dataless bool, shards uint32, partition metapb.ShardPartition) error {
+func (g *Group) CheckSettings(mode desc.Mode, shards uint32, partition metapb.ShardPartition) error {
 	switch {
-	case g.IsDataless() && !dataless:
+	case g.IsDataless() && mode != desc.ModeDataless:
 		return fmt.Errorf("%s exists and has data, but this process stores none: choose another name for the group",
 			g.Name)
 	case g.Shards > 0 && g.Partition != shard.Partition(partition):
@@ -59,16 +59,17 @@ func (s *Shards) StopOwners(ctx context.Context) error {
 }
 
 // checkDataless returns an error unless the storage and the shard agree on whether there is data.
-func (c *localCopy) checkDataless(settings *metapb.ShardSettings) error {
+func (c *localCopy) checkDataless(d *metapb.RangeDescriptor) error {
 	if c.group == nil {
 		return errNoStorage
 	}
-	if settings.Dataless {
+	mode := desc.ModeOf(d)
+	if mode == desc.ModeDataless {
 		if err := c.require(shard.Dataless); err != nil {
 			return err
 		}
 	}
-	return c.group.CheckSettings(settings.Dataless, settings.GroupShards, settings.Partition)
+	return c.group.CheckSettings(mode, d.Shard.GroupShards, d.Shard.Partition)
 }
 
 // askSuccessor reports whether a replica would take a dataless shard now, and otherwise cancels the hand-over. A
@@ -97,7 +98,8 @@ func (s *Shards) askSuccessor(c *localCopy, f leadership.Facts, to base.ReplicaI
 func (c *localCopy) knownRefusal(d *metapb.RangeDescriptor, r *metapb.Replica) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if o := c.peerObstacles[base.ReplicaID(r.ReplicaId)]; d.Shard.Dataless && time.Now().Before(o.until) {
+	o := c.peerObstacles[base.ReplicaID(r.ReplicaId)]
+	if desc.ModeOf(d) == desc.ModeDataless && time.Now().Before(o.until) {
 		return errors.New(o.reason)
 	}
 	return nil

@@ -39,7 +39,7 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 	c.mu.Unlock()
 	previous, cause := before.ShardLeader, ""
 	switch {
-	case leadership.DatabaseElects(before):
+	case desc.ModeOf(before) == desc.ModeSelfElecting:
 		cause = "elected by the database: " + l.Endpoint
 	case previous == nil:
 		cause = "first leader"

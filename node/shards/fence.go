@@ -64,7 +64,7 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 			c.updateUnlessRestarted(func() {
 				if a.err == nil {
 					c.core.OnHeld(step.Epoch, id, a.held)
-				} else if f.Descriptor.Shard.AcceptLoss && !f.Descriptor.Shard.Dataless {
+				} else if f.Descriptor.Shard.AcceptLoss && desc.ModeOf(f.Descriptor) != desc.ModeDataless {
 					c.core.OnNoAnswer(step.Epoch, id)
 				} else if id == f.Replica {
 					c.core.OnOwnFenceFailed(step.Epoch)
@@ -156,7 +156,7 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	case overlap != nil: // even if a loss is accepted, because the cut may produce the last copy of the data
 		return nil, overlap
 	}
-	if view.Descriptor.Shard.Dataless && s.stopping.Load() {
+	if desc.ModeOf(view.Descriptor) == desc.ModeDataless && s.stopping.Load() {
 		return nil, errNodeStopping
 	}
 	var held shard.Held

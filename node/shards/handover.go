@@ -89,7 +89,7 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 		return nil
 	}
 	s.store.KeepAwake(c.id) // wake the range now, while the copy still serves clients
-	if !s.acquireSlot(ctx, c) || f.Descriptor.Shard.Dataless && !s.askSuccessor(c, f, step.To) {
+	if !s.acquireSlot(ctx, c) || desc.ModeOf(f.Descriptor) == desc.ModeDataless && !s.askSuccessor(c, f, step.To) {
 		return nil
 	}
 	c.setServing(nil)
@@ -107,7 +107,7 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 		if err != nil {
 			c.handOver.retryAt = time.Now().Add(transferRetry)
 		}
-		if err != nil || leadership.DatabaseElects(f.Descriptor) {
+		if err != nil || desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting {
 			c.handOver.target = 0
 			c.core.OnYielded(step.Epoch, nil)
 			return
@@ -177,8 +177,9 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, f leadership.Fa
 // have caught up, because the election finds every acknowledged write. With asynchronous acknowledgements it does not,
 // so such a leader continues.
 func (s *Shards) failOverIfForced(ctx context.Context, c *localCopy, f leadership.Facts, cause error) bool {
-	if errors.Is(ctx.Err(), context.Canceled) || f.Descriptor.Shard.Paused || leadership.DatabaseElects(f.Descriptor) ||
-		f.Descriptor.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC {
+	mode := desc.ModeOf(f.Descriptor)
+	if errors.Is(ctx.Err(), context.Canceled) || f.Descriptor.Shard.Paused ||
+		mode == desc.ModeSelfElecting || mode == desc.ModeAsync {
 		return false
 	}
 	c.mu.Lock()

@@ -274,7 +274,7 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 		History:       leader.GetHistory(),
 		Generation:    d.Generation,
 		GroupID:       d.KeyspaceId,
-		Async:         d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC,
+		Async:         desc.ModeOf(d) == desc.ModeAsync,
 		All:           desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
 		Notify:        func() { s.notify(c.group, c.shard) },
 		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
@@ -290,7 +290,8 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 			m.Endpoint = leader.Endpoint
 			goal.Leader = m
 		}
-		if m.Endpoint == "" && leadership.DatabaseElects(d) { // if Cairn elects, only the leader's endpoint is needed
+		// If Cairn elects, only the leader's endpoint is needed.
+		if m.Endpoint == "" && desc.ModeOf(d) == desc.ModeSelfElecting {
 			return goal, unknownEndpoint(r.NodeId)
 		}
 		goal.Members = append(goal.Members, m)

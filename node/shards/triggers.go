@@ -194,7 +194,7 @@ func (z *resizer) checkReady(ctx context.Context, c *localCopy) (*metapb.RangeDe
 	lagging, err := s.Lagging(ctx, d)
 	for _, r := range d.Replicas {
 		node := base.NodeID(r.NodeId)
-		if r.Kind == desc.Copy && node != s.cfg.Node && !d.Shard.Dataless &&
+		if r.Kind == desc.Copy && node != s.cfg.Node && desc.ModeOf(d) != desc.ModeDataless &&
 			(slices.Contains(lagging, base.ReplicaID(r.ReplicaId)) || !s.store.SupportedBy(node)) {
 			return nil, fmt.Errorf("the copy on %s has not caught up", node)
 		}

@@ -34,7 +34,7 @@ func (c *Copy) startConversion(f Facts) Step {
 	isWitness := func(r *metapb.Replica) bool { return r.Kind == desc.Witness }
 	switch {
 	case f.Policy == nil || d.GetShard().GetPaused() || desc.Joint(d):
-	case f.Policy.Witnesses > 0 && desc.HasMajorityAcks(d):
+	case f.Policy.Witnesses > 0 && desc.ModeOf(d) == desc.ModeMajority:
 		for _, r := range f.otherCopies() {
 			if isVoter(r) && !f.reaches(idOf(r)) {
 				return Step{Reason: fmt.Sprintf("%s: %s is down", ConversionWaits, base.NodeID(r.NodeId))}

@@ -14,7 +14,7 @@ import (
 // not stop. Once the cut may have been proposed, the copy must not lead at this epoch again, even if the proposal has
 // failed. The command could still be applied, and would cut off all later writes.
 func (c *Copy) OnStoppedForCut(f Facts, at *Position, mayBeProposed bool) {
-	if !mayBeProposed && !f.Descriptor.Shard.Dataless { // an owner's function cannot be resumed
+	if !mayBeProposed && desc.ModeOf(f.Descriptor) != desc.ModeDataless { // an owner's function cannot be resumed
 		at = nil
 	}
 	c.OnYielded(Epoch(f.Descriptor, f.Term), at)

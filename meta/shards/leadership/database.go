@@ -20,11 +20,6 @@ type Elected struct {
 	Term    uint64
 }
 
-// DatabaseElects reports whether the database elects the leaders of a shard.
-func DatabaseElects(d *metapb.RangeDescriptor) bool {
-	return d.GetShard().GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE
-}
-
 // OnMember records that the local copy has received the members of a descriptor generation. If the database elects its
 // leaders, this call completes a Follow step.
 func (c *Copy) OnMember(generation uint64) { c.memberGeneration = max(c.memberGeneration, generation) }

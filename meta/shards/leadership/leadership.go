@@ -241,7 +241,7 @@ func (c *Copy) Next(f Facts) Step {
 		return Step{Reason: desc.ShardStopped}
 	case desc.IsFrozen(f.Descriptor): // the merge may be applied at any time, and would cut off all later writes
 		return Step{Reason: "the shard is being merged into its left neighbor"}
-	case DatabaseElects(f.Descriptor):
+	case desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting:
 		return c.nextIfDatabaseElects(f, last)
 	case FollowsUpstream(f.Descriptor):
 		return c.followUpstream(f)
@@ -249,7 +249,7 @@ func (c *Copy) Next(f Facts) Step {
 		return c.fenceAsCandidate(f)
 	case !f.Leads:
 		return c.follow(f, last)
-	case last.GetEpoch() < epoch && c.acceptLoss && !f.Descriptor.Shard.Dataless:
+	case last.GetEpoch() < epoch && c.acceptLoss && desc.ModeOf(f.Descriptor) != desc.ModeDataless:
 		return c.electAfterLoss(f, last)
 	case last.GetEpoch() < epoch:
 		return c.elect(f, last)
@@ -314,7 +314,7 @@ func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
 
 // takeOver begins a new epoch, if the local copy has every acknowledged write.
 func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
-	if f.Descriptor.GetShard().GetDataless() {
+	if desc.ModeOf(f.Descriptor) == desc.ModeDataless {
 		return c.takeOverDataless(f)
 	}
 	own, answered := c.answers[f.Replica]

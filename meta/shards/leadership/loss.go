@@ -22,7 +22,7 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 	last, position, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
 	var cause string
 	switch {
-	case last == nil || DatabaseElects(before) || desc.BeginsLineage(before):
+	case last == nil || desc.ModeOf(before) == desc.ModeSelfElecting || desc.BeginsLineage(before):
 		return ""
 	case last.Epoch>>termBits < before.Recovery && !before.Shard.GetForked():
 		cause = "the range was recovered without a quorum"
@@ -32,7 +32,7 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 		return ""
 	case before.Shard.GetAcceptLoss():
 		cause = "an operator accepted the loss of copies"
-	case before.Shard.GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC:
+	case desc.ModeOf(before) == desc.ModeAsync:
 		cause = "failover with asynchronous replication"
 	default:
 		return ""

@@ -37,7 +37,7 @@ func Obstacles(f Facts, reported map[base.ReplicaID]string) map[base.ReplicaID]s
 		able := slices.DeleteFunc(desc.InSyncNodes(d), func(n uint64) bool { return !canFollow(base.NodeID(n)) })
 		enough, shortage = len(able) >= int(d.Shard.MinCopies), "fewer copies than min_copies"
 	}
-	if first < 0 || d.GetShard().GetDataless() || enough {
+	if first < 0 || desc.ModeOf(d) == desc.ModeDataless || enough {
 		return out
 	}
 	example := d.Replicas[first]

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // delayMargin is the difference below which two copies count as equally quick to lead. Preferring another copy costs
@@ -53,7 +54,7 @@ func (c *Copy) losesNothing(f Facts, best, mostAdvanced base.ReplicaID) bool {
 // If not, choosing any copy but the most advanced one may lose writes, which is worse than any delay.
 func majorityHasAllWrites(d *metapb.RangeDescriptor) bool {
 	recovered := d.GetShardLeader().GetEpoch()>>termBits < d.GetRecovery()
-	return !recovered && !d.GetShard().GetAcceptLoss() && d.GetShard().GetAcks() != metapb.ShardAcks_SHARD_ACKS_ASYNC
+	return !recovered && !d.GetShard().GetAcceptLoss() && desc.ModeOf(d) != desc.ModeAsync
 }
 
 // ChoiceIsSlow reports whether the answers so far select a copy that needs a long time before it can serve. A further

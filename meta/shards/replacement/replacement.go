@@ -53,7 +53,7 @@ func Start(
 		return nil, &base.Refused{For: base.RefusedMalformed, Reason: `the kind must be "restore" or "upgrade"`}
 	case len(fmt.Sprint(options)) > maxTextBytes:
 		return nil, &base.Refused{For: base.RefusedMalformed, Reason: "the options are too long"}
-	case d.Shard.Dataless || leadership.DatabaseElects(d):
+	case desc.ModeOf(d) == desc.ModeDataless || desc.ModeOf(d) == desc.ModeSelfElecting:
 		return nil, refuse("the shard has no data, or its database elects its own leaders", "use the database's tools")
 	case leadership.FollowsUpstream(d):
 		return nil, refuse("the shard follows a foreign primary", "run cairn shard promote first")

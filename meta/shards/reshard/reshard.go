@@ -55,7 +55,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // ErrNoKey means that the storage has found no key at which a split would help.
@@ -119,7 +118,7 @@ func checkPair(left, right *metapb.RangeDescriptor) error {
 
 // CheckSource returns the reason why a shard can neither split nor merge now, or nil.
 func CheckSource(d *metapb.RangeDescriptor) error {
-	if leadership.DatabaseElects(d) {
+	if desc.ModeOf(d) == desc.ModeSelfElecting {
 		return errors.New("the database elects its own leaders, so Cairn cannot stop the shard for a cut")
 	}
 	return desc.CheckReshard(d)
@@ -187,7 +186,7 @@ func (r Request) CheckQuorum(d *metapb.RangeDescriptor, absent Absences) error {
 		rule = "a merge needs all copies"
 	case r.Automatic: // an absent copy would have to be sent over the network again
 		rule = "an automatic split needs all copies"
-	case d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC: // a former leader may still have writes to set aside
+	case desc.ModeOf(d) == desc.ModeAsync: // a former leader may still have writes to set aside
 		rule = "a split with asynchronous replication needs all copies"
 	case desc.HasInSyncSet(d):
 		rule = "a split needs the whole in-sync set"

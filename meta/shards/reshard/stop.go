@@ -29,12 +29,12 @@ type Stop struct {
 func NewStop(r Request, d *metapb.RangeDescriptor, absent Absences, now base.Instant) *Stop {
 	s := &Stop{request: r, source: d, absent: Absences{}, deadline: now.Add(stopTimeout)}
 	maps.Copy(s.absent, absent)
-	if d.Shard.Dataless {
+	if desc.ModeOf(d) == desc.ModeDataless {
 		s.deadline = now.Add(ownerStopTimeout)
 	}
 	for _, replica := range d.Replicas {
 		n := base.NodeID(replica.NodeId)
-		if n == s.leader() || !d.Shard.Dataless && replica.Kind != desc.Witness && absent[n] == "" {
+		if n == s.leader() || desc.ModeOf(d) != desc.ModeDataless && replica.Kind != desc.Witness && absent[n] == "" {
 			s.pending = append(s.pending, n)
 		}
 	}
