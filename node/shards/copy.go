@@ -275,11 +275,10 @@ func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.Rep
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
 		Elected: leadership.Elected{Replica: base.ReplicaID(c.status.Leader), Term: uint64(c.status.Term)},
 
-		StopForCut:   c.stopOrder.Load() != nil,
-		UseLeadDelay: s.store.AllowsLeadDelays(),
-		Policy:       s.policyOf(d),
-		NeverLeads:   s.neverLeads(d),
-		Now:          s.store.Now(),
+		StopForCut: c.stopOrder.Load() != nil,
+		Policy:     s.policyOf(d),
+		NeverLeads: s.neverLeads(d),
+		Now:        s.store.Now(),
 	}
 	if desc.HasInSyncSet(d) {
 		s.addSetFacts(c, &f)

@@ -119,8 +119,7 @@ type Facts struct {
 	Down       []base.ReplicaID        // replicas whose node does not support this one
 	Elected    Elected                 // only if the database elects its leaders
 
-	StopForCut   bool // a split or merge waits for the leader to stop
-	UseLeadDelay bool // all nodes report Held.LeadDelay, and choose by it
+	StopForCut bool // a split or merge waits for the leader to stop
 
 	Policy *metapb.PlacementPolicy // of the shard's group; nil while it is unknown
 	// NeverLeads tells for each replica whether Policy.NeverLead excludes its node. It omits the replicas for which

@@ -21,9 +21,6 @@ const delayMargin = 250 * time.Millisecond
 // positions still count, so the result is equally safe. Replicas that have the same answers reach the same result, and
 // so do not pass the leadership back and forth.
 func (c *Copy) preferQuickest(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
-	if !f.UseLeadDelay {
-		return mostAdvanced
-	}
 	var delays []time.Duration
 	for id, h := range c.answers {
 		if c.voterHasAnswered(f, id) && h.Whole {
@@ -61,5 +58,5 @@ func majorityHasAllWrites(d *metapb.RangeDescriptor) bool {
 // answer may show that a quicker copy is safe too.
 func (c *Copy) ChoiceIsSlow(f Facts) bool {
 	mostAdvanced, _ := c.choose(f)
-	return f.UseLeadDelay && mostAdvanced != 0 && c.answers[c.prefer(f, mostAdvanced)].LeadDelay > delayMargin
+	return mostAdvanced != 0 && c.answers[c.prefer(f, mostAdvanced)].LeadDelay > delayMargin
 }

@@ -18,11 +18,11 @@ func TestQuickestSafeCopyIsChosen(t *testing.T) {
 	type answers = []leadership.Held
 	const slow = time.Minute
 	for _, c := range []struct {
-		name       string
-		answers    answers
-		async, old bool
-		want       base.ReplicaID
-		wantSlow   bool
+		name     string
+		answers  answers
+		async    bool
+		want     base.ReplicaID
+		wantSlow bool
 	}{
 		{name: "equal positions", answers: answers{at(5, slow), at(5, 0)}, want: 2},
 		{name: "only the slow copy is safe", answers: answers{at(9, slow), at(5, 0)}, want: 1, wantSlow: true},
@@ -32,7 +32,6 @@ func TestQuickestSafeCopyIsChosen(t *testing.T) {
 		{name: "a small difference", answers: answers{at(9, time.Millisecond), at(5, 0), at(5, 0)}, want: 1},
 		{name: "asynchronous", answers: answers{at(9, slow), at(5, 0), at(5, 0)}, async: true, want: 1, wantSlow: true},
 		{name: "asynchronous and equal", answers: answers{at(5, slow), at(5, 0)}, async: true, want: 2},
-		{name: "older nodes", answers: answers{at(9, slow), at(5, 0), at(5, 0)}, old: true, want: 1},
 	} {
 		d := &metapb.RangeDescriptor{ShardLeader: &metapb.ShardLeader{Epoch: 6}, Shard: &metapb.ShardSettings{}}
 		if c.async {
@@ -43,7 +42,7 @@ func TestQuickestSafeCopyIsChosen(t *testing.T) {
 			d.Replicas = append(d.Replicas, r)
 		}
 		for local := range base.ReplicaID(len(c.answers)) {
-			f := leadership.Facts{Descriptor: d, Replica: local + 1, Term: 7, Leads: true, UseLeadDelay: !c.old}
+			f := leadership.Facts{Descriptor: d, Replica: local + 1, Term: 7, Leads: true}
 			var core leadership.Copy
 			epoch := core.Next(f).Epoch
 			for i, h := range c.answers {
