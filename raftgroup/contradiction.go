@@ -21,7 +21,7 @@ func (e *Contradiction) Error() string {
 	return fmt.Sprintf("%s: the committed log here contradicts that of the leader, %s: %s. "+
 		"One of the two nodes runs on an older copy of its store, or its disk has lost writes. "+
 		"This node has stopped to protect its data: do not delete its store before you know which one is older "+
-		"(docs/how-to/troubleshoot/store-restored.md)", e.Range, e.Leader, e.What)
+		"(docs/how-to/troubleshoot/damaged-data.md#a-store-was-restored-from-a-copy)", e.Range, e.Leader, e.What)
 }
 
 // raftPanic is the value of a panic by Raft's logger, which means that Raft found its state corrupt.

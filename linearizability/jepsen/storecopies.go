@@ -43,7 +43,7 @@ const (
 // restoreCopy copies the store of a stopped node. The node then acknowledges writes while another replica of the
 // default keyspace is down. Finally the store is replaced by the copy. Together with the replica that was down, the
 // node would form a majority without those writes, so it must refuse to run. The heal replaces the node as described in
-// docs/how-to/troubleshoot/store-lost.md.
+// docs/how-to/troubleshoot/damaged-data.md#a-store-is-lost-or-corrupt.
 func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	if !c.isOnlyNemesis() {
 		return "skipped: another fault may stop the nodes that would detect the copy", nil, nil

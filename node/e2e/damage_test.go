@@ -187,7 +187,7 @@ func TestNodesFindReplicaThatDiffers(t *testing.T) {
 	c.cairn("range", "split", "--keyspace", "shards", "--key", "0") // moves the key to a new range
 	c.wantIntact(bound, "a", 1)
 
-	// The repair of docs/how-to/troubleshoot/replica-differs.md.
+	// The repair of docs/how-to/troubleshoot/damaged-data.md#a-replica-differs-from-the-others.
 	victim.term()
 	mustDo(t, os.Rename(victim.store, victim.store+".differs"))
 	victim.args = append(victim.args, "--replace-lost")

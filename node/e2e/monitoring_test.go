@@ -75,14 +75,33 @@ func TestAlertsHaveRunbooksAndTests(t *testing.T) {
 	t.Parallel()
 	tests := readText(t, monitoringDir+"alerts_test.yaml")
 	for _, r := range alertRules(t) {
-		_, page, found := strings.Cut(r.Annotations["runbook_url"], "/docs/")
-		if !found || !strings.Contains(readText(t, "../../docs/"+page), "`"+r.Alert+"`") {
-			t.Errorf("%s: its runbook_url must lead to a page in docs that names it", r.Alert)
+		_, link, found := strings.Cut(r.Annotations["runbook_url"], "/docs/")
+		if !found || !strings.Contains(readRunbook(t, link), "`"+r.Alert+"`") {
+			t.Errorf("%s: its runbook_url must lead to a page or section in docs that names it", r.Alert)
 		}
 		if !strings.Contains(tests, `alertname="`+r.Alert+`"`) {
 			t.Errorf("%s: make it fire in alerts_test.yaml", r.Alert)
 		}
 	}
+}
+
+// readRunbook returns the text at a link that is relative to docs: a whole page, or the second-level section that the
+// link's anchor names. It returns an empty string if the page has no such section.
+func readRunbook(t *testing.T, link string) string {
+	t.Helper()
+	page, anchor, _ := strings.Cut(link, "#")
+	text := readText(t, "../../docs/"+page)
+	if anchor == "" {
+		return text
+	}
+	toAnchor := strings.NewReplacer(" ", "-", ",", "")
+	for _, section := range strings.Split(text, "\n## ")[1:] {
+		heading, body, _ := strings.Cut(section, "\n")
+		if toAnchor.Replace(strings.ToLower(heading)) == anchor {
+			return body
+		}
+	}
+	return ""
 }
 
 // TestMonitoring lets Prometheus scrape three nodes of the sample database, and one of cairn that has a quota and

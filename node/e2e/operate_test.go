@@ -112,7 +112,7 @@ func (c *cluster) countByNode(p *proc) (led, held map[uint64]int) {
 }
 
 // load writes and reads keys with a timeout of one second, until stop is called. stop returns an error if any request
-// has failed. The client follows the health checks, as docs/how-to/decommission.md describes.
+// has failed. The client follows the health checks, as docs/how-to/maintain-nodes.md#decommission-a-node describes.
 func (c *cluster) load() (stop func() error) {
 	cl := c.clientWith(clientv3.Config{Endpoints: c.endpoints(), DialOptions: []grpc.DialOption{
 		grpc.WithDisableServiceConfig(),

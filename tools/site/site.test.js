@@ -96,7 +96,7 @@ test('the first search result for a symptom is its page', () =>
     await firstResult.waitFor()
     await screenshot(tab, 'search')
     await firstResult.click()
-    await tab.getByRole('heading', { level: 1, name: 'A shard has no leader' }).waitFor()
+    await tab.getByRole('heading', { level: 2, name: 'A shard has no leader' }).waitFor()
     assert.match(tab.url(), /how-to\/troubleshoot\//)
     await screenshot(tab, 'symptom')
   }))
