@@ -15,7 +15,6 @@ import (
 	"github.com/cairndb/cairn/bench/suites/allocator"
 	"github.com/cairndb/cairn/bench/suites/failover"
 	"github.com/cairndb/cairn/bench/suites/kv"
-	"github.com/cairndb/cairn/bench/suites/loops"
 	"github.com/cairndb/cairn/bench/suites/postgres"
 	"github.com/cairndb/cairn/bench/suites/ranges"
 	"github.com/cairndb/cairn/bench/suites/shards"
@@ -23,7 +22,6 @@ import (
 )
 
 func main() {
-	log.SetOutput(os.Stderr)                    // importing dragonboat redirects the log
 	log.SetFlags(log.Ltime | log.Lmicroseconds) // precise enough to find an event in the servers' logs
 	cobra.EnableCommandSorting = false
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
@@ -59,15 +57,13 @@ standard error, and prints a report. Every suite accepts --quick and -o table|js
 			root.AddCommand(command)
 		}
 	}
-	addGroup("Puts and gets", kv.Throughput(), kv.TLS(), kv.Console())
-	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite(), postgres.Witness(),
-		postgres.Large())
+	addGroup("Puts and gets", kv.Throughput(), kv.TLS())
+	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite(), postgres.Large())
 	addGroup("Shards that split and merge", shards.Splits(), shards.Growth())
-	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.IdleLoad(), ranges.Txns(), ranges.Snapshot(),
-		ranges.Split(), ranges.Moves())
-	addGroup("Many keys", ranges.Scan(), ranges.Big(), ranges.Delete())
+	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.IdleLoad(), ranges.Txns(), ranges.Snapshot())
+	addGroup("Many keys", ranges.Scan())
 	addGroup("Watches and leases", watches.Fanout(), watches.CatchUp(), watches.Idle(), watches.Leases())
-	addGroup("Components", loops.Suite(), allocator.Suite())
+	addGroup("Components", allocator.Suite())
 	root.AddCommand(shards.NodeCommand())
 	return root
 }

@@ -51,8 +51,6 @@ func (b *benchmark) inject(ctx context.Context, db *database, fault string, vict
 		return db.switchOver(ctx)
 	case "metadata":
 		return db.loseMetadata(ctx, b.Length)
-	case "stutter":
-		return db.stutter(ctx, victim)
 	case "overload":
 		return b.overload(ctx, db, victim)
 	}

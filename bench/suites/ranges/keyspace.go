@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log"
 	"math/rand/v2"
-	"sync/atomic"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/bench/cluster"
@@ -45,7 +44,7 @@ func createKeyspace(ctx context.Context, c *suite.Cluster, name string, data loa
 	if _, err := c.Nodes[0].Admin().CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: name}); err != nil {
 		return err
 	}
-	if err := storeScattered(load.WithKeyspace(ctx, name), c, data, &storeProgress{}); err != nil {
+	if err := storeScattered(load.WithKeyspace(ctx, name), c, data); err != nil {
 		return err
 	}
 	// Each pass halves all ranges, so that concurrent splits never affect the same range.
@@ -65,21 +64,12 @@ func createKeyspace(ctx context.Context, c *suite.Cluster, name string, data loa
 	return nil
 }
 
-// storeProgress counts the keys of storeScattered.
-type storeProgress struct{ sent, acknowledged atomic.Int64 }
-
 // storeScattered stores the batches of a dataset in random order, so that all ranges grow at once.
-func storeScattered(ctx context.Context, c *suite.Cluster, data load.Dataset, progress *storeProgress) error {
+func storeScattered(ctx context.Context, c *suite.Cluster, data load.Dataset) error {
 	const writers = 24
 	batches := rand.New(rand.NewPCG(1, 1)).Perm(data.Batches())
 	return load.ForEach(ctx, len(batches), writers, func(ctx context.Context, i int) error {
-		keys := int64(min(load.BatchKeys, data.Keys-batches[i]*load.BatchKeys))
-		progress.sent.Add(keys)
-		if err := data.StoreBatch(ctx, c.Clients, batches[i]); err != nil {
-			return err
-		}
-		progress.acknowledged.Add(keys)
-		return nil
+		return data.StoreBatch(ctx, c.Clients, batches[i])
 	})
 }
 
@@ -87,9 +77,4 @@ func splitAt(ctx context.Context, c *suite.Cluster, keyspace string, key int) er
 	request := &clusterpb.SplitRangeRequest{Keyspace: keyspace, Key: []byte(load.Key(key))}
 	_, err := c.Nodes[0].Admin().SplitRange(ctx, request)
 	return err
-}
-
-func countRanges(ctx context.Context, c *suite.Cluster, keyspace string) (int, error) {
-	resp, err := c.Nodes[0].Admin().ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: keyspace})
-	return len(resp.GetRanges()), err
 }

@@ -65,7 +65,7 @@ func compareScans(ctx context.Context, env *suite.Env, data load.Dataset) error 
 	if err := createKeyspace(ctx, cairn, "scan", data, 1); err != nil {
 		return err
 	}
-	if err := storeScattered(ctx, etcd, data, &storeProgress{}); err != nil {
+	if err := storeScattered(ctx, etcd, data); err != nil {
 		return err
 	}
 	ctx = load.WithKeyspace(ctx, "scan")
