@@ -9,7 +9,6 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 // BuiltinRanges is the number of ranges of a new Cairn cluster. The last one holds the default keyspace.
@@ -53,7 +52,7 @@ func (c *Cluster) CLI(ctx context.Context, result any, args ...string) error {
 	if c.TLS != nil {
 		host = c.Nodes[0].store() // the socket in the store needs no credentials
 	}
-	output, err := proc.Output(ctx, c.System.(Cairn).Binary, append(args, "--host", host, "-o", "json")...)
+	output, err := Output(ctx, c.System.(Cairn).Binary, append(args, "--host", host, "-o", "json")...)
 	if err != nil || result == nil {
 		return err
 	}

@@ -1,5 +1,8 @@
 // Package cluster runs clusters of Cairn or etcd, on loopback or on simulated machines. The servers keep their default
 // settings, except for names, addresses and directories.
+//
+// It also runs other processes, and reads the kernel's counters for processes and for the machine. Unlike the servers'
+// own metrics, those counters have the same meaning for every system.
 package cluster
 
 import (
@@ -18,7 +21,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 const (
@@ -109,7 +111,7 @@ func (c *Cluster) Restart(node *Node) (err error) {
 	if c.token != "" {
 		cmd.Env = append(os.Environ(), "CAIRN_TOKEN="+c.token)
 	}
-	node.Process, err = proc.Start(cmd, node.Dir+".log")
+	node.Process, err = StartProcess(cmd, node.Dir+".log")
 	return err
 }
 
@@ -184,7 +186,7 @@ func (c *Cluster) Endpoints() (addresses []string) {
 
 func (c *Cluster) start(ctx context.Context) error {
 	if cairn, ok := c.System.(Cairn); ok && c.TLS != nil {
-		token, err := proc.Output(ctx, cairn.Binary, "token", "create", "--bootstrap")
+		token, err := Output(ctx, cairn.Binary, "token", "create", "--bootstrap")
 		if err != nil {
 			return err
 		}

@@ -7,8 +7,6 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
-
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 // Machine is a network namespace that simulates a machine. A bridge connects it to its peers and to this process.
@@ -41,7 +39,7 @@ func NewMachines(ctx context.Context, subnet, n int) (machines []*Machine, err e
 		)
 	}
 	for _, command := range commands {
-		if err := proc.Run(ctx, "ip", strings.Fields(command)...); err != nil {
+		if err := Run(ctx, "ip", strings.Fields(command)...); err != nil {
 			return nil, err
 		}
 	}
@@ -58,19 +56,19 @@ func (m *Machine) Command(args ...string) *exec.Cmd {
 
 // Disconnect takes the machine's link down, for clients too.
 func (m *Machine) Disconnect(ctx context.Context) error {
-	return proc.Run(ctx, "ip", "link", "set", m.name, "down")
+	return Run(ctx, "ip", "link", "set", m.name, "down")
 }
 
 // Reconnect reverts Disconnect.
 func (m *Machine) Reconnect(ctx context.Context) error {
-	return proc.Run(ctx, "ip", "link", "set", m.name, "up")
+	return Run(ctx, "ip", "link", "set", m.name, "up")
 }
 
 // Signal sends a signal to all processes of the machine, including those that are forked meanwhile.
 func (m *Machine) Signal(ctx context.Context, sig syscall.Signal) error {
 	signaled := map[int]bool{}
 	for {
-		output, err := proc.Output(ctx, "ip", "netns", "pids", m.name)
+		output, err := Output(ctx, "ip", "netns", "pids", m.name)
 		before := len(signaled)
 		for field := range strings.FieldsSeq(string(output)) {
 			if pid, err := strconv.Atoi(field); err == nil && !signaled[pid] {

@@ -11,16 +11,15 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 // Usage returns the total resource usage of the nodes. It fails if a node has ended.
-func (c *Cluster) Usage() (proc.Usage, error) {
+func (c *Cluster) Usage() (Usage, error) {
 	var pids []int
 	for _, node := range c.Nodes {
 		pids = append(pids, node.Pid())
 	}
-	usage, err := proc.UsageOf(pids...)
+	usage, err := UsageOf(pids...)
 	return usage, cmp.Or(c.checkProcesses(), err)
 }
 

@@ -12,13 +12,12 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/internal/freeport"
 )
 
 // Node is a server of a cluster.
 type Node struct {
-	*proc.Process // replaced by each restart
+	*Process // replaced by each restart
 
 	Name    string
 	Dir     string // contains the store

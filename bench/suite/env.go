@@ -16,7 +16,6 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 )
 
@@ -59,7 +58,7 @@ func Build(ctx context.Context, name string) (string, error) {
 		return "", err
 	}
 	log.Printf("building %s", name)
-	return path, proc.Run(ctx, "env", "CGO_ENABLED=0", "go", "build", "-C", module, "-trimpath", "-o", path, pkg)
+	return path, cluster.Run(ctx, "env", "CGO_ENABLED=0", "go", "build", "-C", module, "-trimpath", "-o", path, pkg)
 }
 
 // Start starts a cluster that runs until it is stopped or the suite ends. The server is "cairn", "etcd-3.6", "etcd-3.7"
@@ -147,7 +146,7 @@ func (e *Env) run(ctx context.Context, s Suite) error {
 	e.Command = "bench " + strings.Join(os.Args[1:], " ")
 	e.Date = time.Now()
 	e.Seed = cmp.Or(e.Seed, uint64(rand.Uint32()))
-	e.Machine, err = proc.DescribeMachine()
+	e.Machine, err = cluster.DescribeMachine()
 	if err != nil {
 		return err
 	}

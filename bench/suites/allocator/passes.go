@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/allocator"
-	"github.com/cairndb/cairn/bench/proc"
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/internal/base"
@@ -39,7 +39,7 @@ func timePasses(env *suite.Env, nodes, ranges int) error {
 	}
 	p.populate(nodes, ranges)
 	p.pass(nil)
-	usage, err := proc.UsageOf(os.Getpid())
+	usage, err := cluster.UsageOf(os.Getpid())
 	if err != nil {
 		return err
 	}

@@ -14,7 +14,6 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 )
@@ -114,7 +113,7 @@ func (b *benchmark) runCluster(ctx context.Context, system string, rounds int) e
 	stopWriting()
 	c.Stop()
 	for _, node := range c.Nodes {
-		err = errors.Join(err, proc.Run(ctx, "umount", node.Dir))
+		err = errors.Join(err, cluster.Run(ctx, "umount", node.Dir))
 	}
 	return err
 }

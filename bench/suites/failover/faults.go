@@ -9,7 +9,6 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/suite"
 )
 
@@ -37,8 +36,8 @@ func inject(ctx context.Context, fault string, c *suite.Cluster, node *cluster.N
 	case "cut":
 		return func() error { return node.Machine.Reconnect(ctx) }, node.Machine.Disconnect(ctx)
 	case "stall":
-		thaw := func() error { return proc.Run(ctx, "fsfreeze", "--unfreeze", node.Dir) }
-		return thaw, proc.Run(ctx, "fsfreeze", "--freeze", node.Dir)
+		thaw := func() error { return cluster.Run(ctx, "fsfreeze", "--unfreeze", node.Dir) }
+		return thaw, cluster.Run(ctx, "fsfreeze", "--freeze", node.Dir)
 	}
 	return nil, fmt.Errorf("unknown fault %q", fault)
 }
@@ -46,8 +45,8 @@ func inject(ctx context.Context, fault string, c *suite.Cluster, node *cluster.N
 // mountDisk mounts a new file system at the node's directory, so that a stall affects no other process.
 func mountDisk(ctx context.Context, node *cluster.Node) error {
 	image := node.Dir + ".img"
-	if err := proc.Run(ctx, "mkfs.ext4", "-q", image, "1G"); err != nil {
+	if err := cluster.Run(ctx, "mkfs.ext4", "-q", image, "1G"); err != nil {
 		return err
 	}
-	return proc.Run(ctx, "mount", "-o", "loop", image, node.Dir)
+	return cluster.Run(ctx, "mount", "-o", "loop", image, node.Dir)
 }

@@ -13,7 +13,6 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/client"
@@ -138,13 +137,13 @@ func (t *throughput) measure(
 	ctx context.Context, c *suite.Cluster, clients int, operation load.Operation, out *report.Block,
 ) error {
 	countFlushes := func() (float64, error) {
-		if flushes, err := proc.Flushes(t.Dir); err == nil {
+		if flushes, err := cluster.Flushes(t.Dir); err == nil {
 			return flushes, nil
 		}
 		return math.NaN(), nil // not every disk counts flushes, and the report omits NaN
 	}
 	result, err := t.Loop(clients).Run(ctx, operation,
-		c.CPUSeconds, proc.OwnCPUSeconds, proc.MachineCPUSeconds, c.BytesWritten, countFlushes, c.Syncs)
+		c.CPUSeconds, cluster.OwnCPUSeconds, cluster.MachineCPUSeconds, c.BytesWritten, countFlushes, c.Syncs)
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/bench/cluster"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/suite"
 )
 
@@ -44,8 +43,8 @@ func installCairn(ctx context.Context, dir string) error {
 		return err
 	}
 	return errors.Join(
-		proc.Run(ctx, "cp", server, agent, dir),
-		proc.Run(ctx, agent, "install-module", "--output", filepath.Join(dir, "cairn.so")),
+		cluster.Run(ctx, "cp", server, agent, dir),
+		cluster.Run(ctx, agent, "install-module", "--output", filepath.Join(dir, "cairn.so")),
 	)
 }
 
@@ -97,13 +96,13 @@ func (m *cairnManager) setUp(ctx context.Context, node *cluster.Node, installDir
 	return errors.Join(
 		os.WriteFile(configFile, config, 0o644),
 		os.WriteFile(passwordFile, []byte("bench"), 0o600),
-		proc.Run(ctx, "chown", "postgres:", passwordFile),
+		cluster.Run(ctx, "chown", "postgres:", passwordFile),
 	)
 }
 
-func (m *cairnManager) boot(i int) error            { return m.Restart(m.Nodes[i]) }
-func (m *cairnManager) process(i int) *proc.Process { return m.Nodes[i].Process }
-func (m *cairnManager) dataDir(i int) string        { return m.db.path(i, "pg/0/data") }
+func (m *cairnManager) boot(i int) error               { return m.Restart(m.Nodes[i]) }
+func (m *cairnManager) process(i int) *cluster.Process { return m.Nodes[i].Process }
+func (m *cairnManager) dataDir(i int) string           { return m.db.path(i, "pg/0/data") }
 
 func (m *cairnManager) metadataMajority() (*cluster.Cluster, []*cluster.Node) {
 	return m.Cluster, m.Nodes[servers:]

@@ -13,7 +13,6 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 const (
@@ -31,7 +30,7 @@ type manager interface {
 	start(context.Context) error
 	boot(i int) error
 	// process returns the manager's own process.
-	process(i int) *proc.Process
+	process(i int) *cluster.Process
 	dataDir(i int) string
 	// roles returns an error unless the manager considers the database healthy.
 	roles(context.Context) (roles, error)

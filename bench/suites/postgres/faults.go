@@ -13,8 +13,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 // briefPause is shorter than the default of failover_after, and far longer than a lease.
@@ -116,7 +116,7 @@ func (db *database) loseMetadata(ctx context.Context, outage time.Duration) erro
 // overload runs pgbench on the primary, beside processes that use the CPU, and one that writes to the same disk.
 func (b *benchmark) overload(ctx context.Context, db *database, primary int) error {
 	target := []string{"--host", db.machines[primary].IP, "--username", "postgres", "postgres"}
-	if err := proc.Run(ctx, "pgbench", append(target, "--initialize", "--quiet")...); err != nil {
+	if err := cluster.Run(ctx, "pgbench", append(target, "--initialize", "--quiet")...); err != nil {
 		return err
 	}
 	ctx, stop := context.WithCancel(ctx)
@@ -124,18 +124,19 @@ func (b *benchmark) overload(ctx context.Context, db *database, primary int) err
 	defer hogs.Wait()
 	defer stop()
 	for range b.cpuHogs {
-		hogs.Go(func() { _ = proc.Run(ctx, "sha256sum", "/dev/zero") })
+		hogs.Go(func() { _ = cluster.Run(ctx, "sha256sum", "/dev/zero") })
 	}
 	hogs.Go(func() {
 		for load.Sleep(ctx, time.Second) == nil {
-			_ = proc.Run(ctx, "dd", "if=/dev/zero", "of="+db.path(primary, "hog"), "bs=1M", "count=128", "conv=fsync")
+			_ = cluster.Run(ctx, "dd", "if=/dev/zero", "of="+db.path(primary, "hog"),
+				"bs=1M", "count=128", "conv=fsync")
 		}
 	})
 	db.writers.measuring.Store(false)
 	defer db.writers.measuring.Store(true)
 	args := append(target, "--client=4", "--rate=20", fmt.Sprint("--time=", int(b.Length.Seconds())))
-	output, err := proc.Output(ctx, "pgbench", args...)
-	machine, _ := proc.DescribeMachine()
+	output, err := cluster.Output(ctx, "pgbench", args...)
+	machine, _ := cluster.DescribeMachine()
 	log.Printf("%s: pgbench ended with error %v on %s\n%s", db, err, machine, output)
 	return nil // a failure of pgbench is a result, which the trial counts as a lost session
 }

@@ -16,7 +16,6 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/suite"
 )
 
@@ -91,7 +90,7 @@ func (b *largeBenchmark) tables() int { return (b.mebibytes<<20 + tableBytes - 1
 
 func (b *largeBenchmark) runSteps(ctx context.Context) (err error) {
 	repository := filepath.Join(b.tempDir, "repository")
-	if err := proc.Run(ctx, "install", "--directory", "--owner=postgres", repository); err != nil {
+	if err := cluster.Run(ctx, "install", "--directory", "--owner=postgres", repository); err != nil {
 		return err
 	}
 	newManager := func(db *database) manager {

@@ -14,7 +14,6 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/bench/cluster"
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 const patroniConfig = `scope: bench
@@ -57,7 +56,7 @@ type patroniManager struct {
 	successorRole    string // of a standby that may take over
 
 	etcd      *cluster.Cluster
-	processes [servers]*proc.Process
+	processes [servers]*cluster.Process
 }
 
 // newDebianPatroni uses the settings of /etc/patroni/config.yml.in, with which replication is asynchronous.
@@ -83,7 +82,7 @@ func newTunedPatroni(db *database) manager {
 
 func (m *patroniManager) start(ctx context.Context) error {
 	_, patroniErr := exec.LookPath("patroni")
-	binDir, err := proc.Output(ctx, "pg_config", "--bindir")
+	binDir, err := cluster.Output(ctx, "pg_config", "--bindir")
 	if err := errors.Join(patroniErr, err); err != nil {
 		return err
 	}
@@ -113,7 +112,7 @@ func (m *patroniManager) start(ctx context.Context) error {
 		).Replace(patroniConfig)
 		err = errors.Join(
 			err,
-			proc.Run(ctx, "install", "--directory", "--owner=postgres", dir),
+			cluster.Run(ctx, "install", "--directory", "--owner=postgres", dir),
 			os.WriteFile(filepath.Join(dir, "patroni.yml"), []byte(config), 0o644),
 			m.boot(i),
 		)
@@ -125,13 +124,13 @@ func (m *patroniManager) boot(i int) (err error) {
 	cmd := m.db.machines[i].Command(
 		"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups", "--reset-env", "patroni", "patroni.yml")
 	cmd.Dir = m.db.path(i, "")
-	m.processes[i], err = proc.Start(cmd, cmd.Dir+".log")
+	m.processes[i], err = cluster.StartProcess(cmd, cmd.Dir+".log")
 	return err
 }
 
-func (m *patroniManager) process(i int) *proc.Process { return m.processes[i] }
-func (m *patroniManager) dataDir(i int) string        { return m.db.path(i, "data") }
-func (m *patroniManager) url(i int) string            { return "http://" + m.db.machines[i].IP + ":8008" }
+func (m *patroniManager) process(i int) *cluster.Process { return m.processes[i] }
+func (m *patroniManager) dataDir(i int) string           { return m.db.path(i, "data") }
+func (m *patroniManager) url(i int) string               { return "http://" + m.db.machines[i].IP + ":8008" }
 
 func (m *patroniManager) metadataMajority() (*cluster.Cluster, []*cluster.Node) {
 	return m.etcd, m.etcd.Nodes[:2]

@@ -15,8 +15,8 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 )
@@ -123,7 +123,7 @@ func (b *benchmark) withCairnInstalled(
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, proc.Run(context.WithoutCancel(ctx), "mv", b.tempDir, env.Dir)) }()
+	defer func() { err = errors.Join(err, cluster.Run(context.WithoutCancel(ctx), "mv", b.tempDir, env.Dir)) }()
 	if err := errors.Join(os.Chmod(b.tempDir, 0o755), installCairn(ctx, b.tempDir)); err != nil {
 		return err
 	}

@@ -10,8 +10,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 )
 
@@ -40,7 +40,7 @@ func (b *benchmark) trial(ctx context.Context, db *database, fault string) error
 	session, endSession := context.WithCancel(ctx)
 	defer endSession()
 	sessionFailed, sessionErr := db.holdSession(session, primary)
-	cpuBefore, cpuErr := proc.MachineCPUSeconds()
+	cpuBefore, cpuErr := cluster.MachineCPUSeconds()
 	if err := errors.Join(sessionErr, cpuErr); err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func (b *benchmark) trial(ctx context.Context, db *database, fault string) error
 		return err
 	}
 	writeErr := db.writers.await(ctx, writesAfterFault)
-	cpuAfter, cpuErr := proc.MachineCPUSeconds()
+	cpuAfter, cpuErr := cluster.MachineCPUSeconds()
 	if err := errors.Join(writeErr, cpuErr); err != nil {
 		return err
 	}

@@ -10,8 +10,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/client"
@@ -36,13 +36,13 @@ func (m *cairnManager) start(ctx context.Context) (err error) {
 		return err
 	}
 	return await(ctx, "all nodes to join", func() bool {
-		list, err := proc.Output(ctx, m.binary, "node", "ls", "--host", m.db.ManagerAddresses[0])
+		list, err := cluster.Output(ctx, m.binary, "node", "ls", "--host", m.db.ManagerAddresses[0])
 		return err == nil && strings.Count(string(list), "active") >= m.db.InitialNodes
 	})
 }
 
 func (m *cairnManager) cli(ctx context.Context, args ...string) error {
-	return proc.Run(ctx, m.binary, append(args, "--host", m.db.ManagerAddresses[0])...)
+	return cluster.Run(ctx, m.binary, append(args, "--host", m.db.ManagerAddresses[0])...)
 }
 
 func (m *cairnManager) createShards(ctx context.Context) (client.Routes, error) {
@@ -74,7 +74,8 @@ func (m *cairnManager) uncordon(ctx context.Context, node int) error {
 func (m *cairnManager) logSyncs(ctx context.Context) (total float64, _ error) {
 	for node := range m.db.processes {
 		var metrics struct{ Syncs float64 }
-		output, err := proc.Output(ctx, m.binary, "debug", "metrics", "-ojson", "--host", m.db.ManagerAddresses[node])
+		output, err := cluster.Output(ctx, m.binary,
+			"debug", "metrics", "-ojson", "--host", m.db.ManagerAddresses[node])
 		if err := cmp.Or(err, json.Unmarshal(output, &metrics)); err != nil {
 			return 0, err
 		}

@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
@@ -165,7 +165,7 @@ func (db *database) idleCost(ctx context.Context) ([]float64, error) {
 		return nil, err
 	}
 	logSyncs := func() (float64, error) { return db.manager.logSyncs(ctx) }
-	return load.Rates(ctx, db.Length, db.cpuSeconds, proc.TCPSegments, logSyncs)
+	return load.Rates(ctx, db.Length, db.cpuSeconds, cluster.TCPSegments, logSyncs)
 }
 
 func (db *database) cpuSeconds() (total float64, err error) {

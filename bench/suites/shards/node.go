@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn"
-	"github.com/cairndb/cairn/bench/proc"
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/internal/freeport"
 )
@@ -87,7 +87,7 @@ func (t topology) runNode(ctx context.Context, node int) error {
 }
 
 func (db *database) startNodes() (err error) {
-	db.processes = map[int]*proc.Process{}
+	db.processes = map[int]*cluster.Process{}
 	db.timeline.reset()
 	for node := range db.InitialNodes {
 		err = errors.Join(err, db.startNode(node))
@@ -106,7 +106,7 @@ func (db *database) startNode(node int) error {
 	if err := errors.Join(err, os.MkdirAll(cmd.Dir, 0o755)); err != nil {
 		return err
 	}
-	process, err := proc.Start(cmd, cmd.Dir+".log")
+	process, err := cluster.StartProcess(cmd, cmd.Dir+".log")
 	if err != nil {
 		return err
 	}

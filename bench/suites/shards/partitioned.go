@@ -10,8 +10,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/freeport"
@@ -37,7 +37,7 @@ func startPartitioned(ctx context.Context, env *suite.Env, size int, policy ...s
 		dir := filepath.Join(env.Dir, fmt.Sprint("db", i+1))
 		cmd := exec.Command(database, "serve", "--name", filepath.Base(dir), "--dir", dir, "--group", shardGroup,
 			"--cairn", address, "--join", strings.Join(g.nodes, ","), "--listen", addresses[size+i])
-		p, err := proc.Start(cmd, dir+".log")
+		p, err := cluster.StartProcess(cmd, dir+".log")
 		if err != nil {
 			return g, err
 		}
@@ -48,7 +48,7 @@ func startPartitioned(ctx context.Context, env *suite.Env, size int, policy ...s
 		append([]string{"policy", "set", "--keyspace", shardGroup}, policy...),
 	} {
 		if err := load.Poll(ctx, time.Second, time.Minute, func(ctx context.Context) error {
-			return proc.Run(ctx, command, append(args, "--host", g.nodes[0])...)
+			return cluster.Run(ctx, command, append(args, "--host", g.nodes[0])...)
 		}); err != nil {
 			return g, err
 		}

@@ -13,8 +13,8 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/client"
@@ -57,8 +57,8 @@ type database struct {
 	topology
 	subject, dir string
 	manager      manager
-	etcdServers  *suite.Cluster        // nil with Cairn
-	processes    map[int]*proc.Process // of the running nodes
+	etcdServers  *suite.Cluster           // nil with Cairn
+	processes    map[int]*cluster.Process // of the running nodes
 	routes       client.Routes
 	client       *shardkv.Client
 	timeline     timeline

@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/examples/shardkv"
@@ -129,9 +129,9 @@ func (s *splits) measure(ctx context.Context, out *report.Block) error {
 	out.CountErrors("failed writes", s.failed)
 	var traffic float64
 	for range quietSplits {
-		before, errBefore := proc.LoopbackBytes()
+		before, errBefore := cluster.LoopbackBytes()
 		err := errors.Join(s.split(ctx), control(ctx)) // the last follower may take a little longer
-		after, errAfter := proc.LoopbackBytes()
+		after, errAfter := cluster.LoopbackBytes()
 		if err := errors.Join(errBefore, err, errAfter, s.merge(ctx)); err != nil {
 			return err
 		}

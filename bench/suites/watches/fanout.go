@@ -16,7 +16,6 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 )
@@ -98,7 +97,7 @@ func (a *audience) measure(ctx context.Context, env *suite.Env, out *report.Bloc
 	var puts errgroup.Group
 	puts.Go(func() error { return a.saturate(saturating) })
 	countEvents := func() (float64, error) { return float64(a.events.Load()), nil }
-	rates, latencies, err := a.observe(ctx, env, countEvents, a.target.CPUSeconds, proc.OwnCPUSeconds)
+	rates, latencies, err := a.observe(ctx, env, countEvents, a.target.CPUSeconds, cluster.OwnCPUSeconds)
 	stop()
 	if err := errors.Join(err, puts.Wait()); err != nil {
 		return err

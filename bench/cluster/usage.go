@@ -1,6 +1,4 @@
-// Package proc runs processes, and reads the kernel's counters for processes and for the machine. Unlike the servers'
-// own metrics, those counters have the same meaning for every system.
-package proc
+package cluster
 
 import (
 	"bytes"

@@ -1,4 +1,4 @@
-package proc
+package cluster
 
 import (
 	"os"
@@ -25,7 +25,7 @@ func TestUsageGrowsWithWork(t *testing.T) {
 }
 
 func TestKilledProcessHasNoUsage(t *testing.T) {
-	p, err := Start(exec.Command("sleep", "600"), filepath.Join(t.TempDir(), "sleep.log"))
+	p, err := StartProcess(exec.Command("sleep", "600"), filepath.Join(t.TempDir(), "sleep.log"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,4 @@
-package proc
+package cluster
 
 import (
 	"bytes"
@@ -17,8 +17,8 @@ type Process struct {
 	exited  chan struct{}
 }
 
-// Start starts a command, and appends its output to a log file. It keeps cmd.Stdout if the caller has set it.
-func Start(cmd *exec.Cmd, logFile string) (*Process, error) {
+// StartProcess starts a command, and appends its output to a log file. It keeps cmd.Stdout if the caller has set it.
+func StartProcess(cmd *exec.Cmd, logFile string) (*Process, error) {
 	output, err := os.OpenFile(logFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return nil, err
