@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
 	"github.com/cairndb/cairn/transport"
@@ -38,8 +39,9 @@ func (s *sentFrames) OpenStream(context.Context, base.NodeID, transport.StreamKi
 func (s *sentFrames) Peers() []transport.PeerStatus { return nil }
 func (s *sentFrames) Close()                        {}
 
-// supportStore returns the store of n1, which the test steps, with its clock. It shares a range with n2 and n3.
-func supportStore(t testing.TB) (s *Store, h *Stepped, sent *sentFrames, now *base.Instant) {
+// supportStore returns the store of n1, which the test steps, with its clock. It shares a range with n2 and n3, and
+// lends leases to the agents of the given shard groups.
+func supportStore(t testing.TB, groups ...string) (s *Store, h *Stepped, sent *sentFrames, now *base.Instant) {
 	t.Helper()
 	now = new(base.Instant(time.Hour))
 	s, err := New(Config{
@@ -51,6 +53,9 @@ func supportStore(t testing.TB) (s *Store, h *Stepped, sent *sentFrames, now *ba
 		Clock:       func() base.Instant { return *now },
 	})
 	must(t, err)
+	for _, group := range groups {
+		s.NewLender(group)
+	}
 	sent = &sentFrames{frames: map[base.NodeID][]*kvpb.SupportFrame{}}
 	h, err = s.StartStepped(sent)
 	must(t, err)
@@ -96,6 +101,28 @@ func TestSupportBetweenNodes(t *testing.T) {
 	h.Support()
 	if st := s.Supports(); st[0].Left > 0 || st[1].Promised || s.SupportsLost() != 1 {
 		t.Errorf("after a second: got %+v, %d lost; want no support and no promise, 1 lost", st, s.SupportsLost())
+	}
+}
+
+// A request for support ends the promises to the node's previous process, whose agent may still serve under them.
+func TestRestartedNodeWaitsForItsOldLoans(t *testing.T) {
+	s, h, sent, now := supportStore(t, "db")
+	loansEnd := now.Add(leadership.MaxLoan)
+	if got := s.LentUntil(9); got != loansEnd {
+		t.Errorf("got a lease that is lent for %s after the restart, want %s", got.Sub(*now), leadership.MaxLoan)
+	}
+	for ; *now < loansEnd; *now = now.Add(leadership.MaxLoan / 10) {
+		h.Support()
+		if len(sent.frames) > 0 {
+			t.Fatalf("got requests %v while old loans last for %s, want none", sent.frames, loansEnd.Sub(*now))
+		}
+		for _, y := range h.TakeSyncs() {
+			must(t, h.CompleteSync(y))
+		}
+	}
+	h.Support()
+	if len(sent.frames[2]) != 1 || len(sent.frames[3]) != 1 {
+		t.Errorf("got requests %v after the old loans have ended, want one to n2 and one to n3", sent.frames)
 	}
 }
 
