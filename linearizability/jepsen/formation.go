@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"time"
 
@@ -111,6 +112,11 @@ func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Clien
 	}
 	sleep(ctx, time.Millisecond<<r.Int63n(12))
 	err = c.retryCommand(ctx, r, "shard-group drop %[1]s --yes-delete-all-of %[1]s --force", groupName)
+	for _, n := range c.Nodes { // the next group repeats the IDs and the epochs of these shards
+		log, errLog := os.ReadFile(n.database().Log)
+		n.probeStart = int64(len(log))
+		err = errors.Join(err, errLog)
+	}
 	for _, id := range cordoned {
 		err = errors.Join(err, c.retryCommand(ctx, r, "node uncordon n%d", id))
 	}

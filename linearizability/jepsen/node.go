@@ -30,10 +30,11 @@ type Node struct {
 	store         string   // directory of Cairn's store, which may be below Dir
 	commandPrefix []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
-	pprof    string   // address of the profiles; empty except in an endurance run
-	endpoint string   // address of the node's database; empty without a database
-	agent    *Node    // the database's process; nil unless shardkv runs as a separate process
-	machine  *machine // nil without PostgreSQL
+	pprof      string   // address of the profiles; empty except in an endurance run
+	endpoint   string   // address of the node's database; empty without a database
+	probeStart int64    // offset in the log of the database; earlier output of its probe is about a dropped group
+	agent      *Node    // the database's process; nil unless shardkv runs as a separate process
+	machine    *machine // nil without PostgreSQL
 
 	diskFull atomic.Bool // the disk is full, so a newly started process may exit too
 

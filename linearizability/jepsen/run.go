@@ -216,6 +216,8 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	}
 	if r.cluster.cutter != nil {
 		r.checkCuts(ctx, ran == stages)
+	}
+	if r.cluster.config.hasProbes() {
 		defer r.checkLeaders()
 	}
 	if ran == stages {

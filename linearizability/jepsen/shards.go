@@ -57,13 +57,16 @@ type shardGroup struct {
 	workloads []string // names of the workloads that can run on the group
 }
 
+// hasProbes reports whether shardkv runs inside a probe, which prints when its process may serve a shard.
+func (c Config) hasProbes() bool { return c.Splits.enabled() || c.World != nil && c.Database != "" }
+
 // addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if cfg.Database == Postgres {
 		return c.addPostgres(ctx, cfg)
 	}
 	program := "shardkv"
-	if cfg.Splits.enabled() {
+	if cfg.hasProbes() {
 		program = "splitprobe"
 	}
 	binary, err := c.build(ctx, program)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -212,9 +213,16 @@ func (r *run) checkCuts(ctx context.Context, recovered bool) {
 
 // checkLeaders reports the violations in the output of the probes.
 func (r *run) checkLeaders() {
-	r.cluster.cutter.withJournal(func(j *splitprobe.Journal) {
-		for _, v := range j.Check() {
-			r.report.fail(wholeRun, v.Checker, "%s", v.What)
+	j := splitprobe.NewJournal()
+	j.FixedShards = !r.cluster.config.Splits.enabled()
+	for _, n := range r.cluster.databaseNodes() {
+		lines, err := readLines(n.database().Log, n.probeStart)
+		if err != nil && !errors.Is(err, os.ErrNotExist) { // the spare node may never have run
+			r.report.fail(wholeRun, "harness", "%v", err)
 		}
-	})
+		j.Read(n.Name, string(lines))
+	}
+	for _, v := range j.Check() {
+		r.report.fail(wholeRun, v.Checker, "%s", v.What)
+	}
 }

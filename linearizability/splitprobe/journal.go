@@ -14,6 +14,9 @@ import (
 
 // Journal collects the records of all probes of one shard group. It is not safe for concurrent use.
 type Journal struct {
+	// FixedShards is set if the group is not partitioned. Its shards then have no spans, and no key in common.
+	FixedShards bool
+
 	terms     map[termName]*term
 	byEpoch   []*term           // all terms; nil after a new term was added
 	copies    map[string]string // by node: the text of its latest record of the kind Copies
@@ -102,6 +105,9 @@ func (j *Journal) Check() (found []linearizability.Violation) {
 	all := j.sorted()
 	for i, a := range all {
 		for _, b := range all[i+1:] {
+			if j.FixedShards && a.shard != b.shard {
+				continue
+			}
 			property := violatedBy(a, b)
 			if property != "" && !slices.ContainsFunc(found, func(v linearizability.Violation) bool {
 				return v.Checker == property

@@ -43,6 +43,23 @@ func TestCheckComparesLeadersOfCommonKeys(t *testing.T) {
 	}
 }
 
+func TestCheckComparesLeadersOfEachFixedShard(t *testing.T) {
+	for name, c := range map[string]struct{ second, want string }{
+		"a successor":                  {led(0, whole, 6, 21, 30), ""},
+		"another shard":                {led(1, whole, 5, 10, 20), ""},
+		"a successor leads too early":  {led(0, whole, 6, 19, 30), OneLeader},
+		"a successor repeats an epoch": {led(0, whole, 5, 21, 30), EpochsGrow},
+	} {
+		j := NewJournal()
+		j.FixedShards = true
+		j.Read("a", led(0, whole, 5, 10, 20))
+		j.Read("b", c.second)
+		if violated(j) != c.want {
+			t.Errorf("%s: got %v, want %q", name, j.Check(), c.want)
+		}
+	}
+}
+
 func TestOnlyFailoversDiscardWrites(t *testing.T) {
 	attempt := func(id shard.ID, e, startEpoch shard.Epoch, offset uint64) string {
 		start := shard.Position{Epoch: startEpoch, Offset: offset}

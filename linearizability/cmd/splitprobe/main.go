@@ -38,6 +38,7 @@ type probedDB struct {
 	*splitprobe.Probe
 	shard.Throttler
 	shard.Configurable
+	shard.Replacer
 }
 
 var errRestart = errors.New("restart requested")
@@ -93,7 +94,7 @@ func (o *options) run(ctx context.Context) error {
 	o.node.Logger, o.node.Shards = log, []cairn.ShardGroup{{Name: o.group, Endpoint: o.listen, Storage: db}}
 	if o.owners == "" {
 		probe = splitprobe.New(db, os.Stdout, o.faultFile)
-		o.node.Shards[0].Storage = probedDB{probe, db, db}
+		o.node.Shards[0].Storage = probedDB{probe, db, db, db}
 	} else {
 		probe = splitprobe.New(shard.Owner(o.own).(splitprobe.Storage), os.Stdout, o.faultFile)
 		o.node.Shards = append(o.node.Shards, cairn.ShardGroup{Name: o.owners, Endpoint: o.listen, Storage: probe})
