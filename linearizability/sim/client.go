@@ -14,13 +14,12 @@ import (
 
 // client executes the requests of a workload one at a time. It uses one node, and may switch to another after an error.
 type client struct {
-	world          *world
-	rangeInfo      *rangeInfo
-	number         int // identifies the client in the history
-	rand           *base.Rand
-	nodeIndex      int // the node that receives the client's requests
-	shardNodeIndex int // for a client of a shard, the node to try next
-	ended          bool
+	world     *world
+	rangeInfo *rangeInfo
+	number    int // identifies the client in the history
+	rand      *base.Rand
+	nodeIndex int // the node that receives the client's requests
+	ended     bool
 }
 
 // clientTimeout is the timeout of a request, at the client and at the node.
@@ -109,10 +108,6 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 		}
 	}
 	w.queue.put(w.now+clientTimeout, func() { answer(nil, &base.Ambiguous{Cause: errDeadline}) })
-	if c.rangeInfo.shard != nil {
-		c.sendToShard(op, w.now+clientTimeout*3/4, answer)
-		return
-	}
 	c.send(op, answer)
 }
 

@@ -10,7 +10,6 @@ import (
 // Filter restricts the plans that Draw returns.
 type Filter struct {
 	Classes []string // fault classes to draw from, such as F01; empty means all
-	Shards  bool     // every plan has shards
 	Txns    bool     // every plan has transactions over several ranges
 }
 
@@ -61,7 +60,7 @@ func Draw(seed uint64, only Filter) *Plan {
 	quarters := 1 + r.Int63n(4)
 	// The kinds at the end of the table have their own draw functions, which are called below.
 	specialKinds := len(splitKinds) + len(mergeKinds) + len(placementKinds) + len(targetedKinds) +
-		len(staleStoreKinds) + len(shardKinds) + len(txnKinds) + len(damageKinds)
+		len(staleStoreKinds) + len(txnKinds) + len(damageKinds)
 	for i := range kinds[:len(kinds)-specialKinds] {
 		if only.allows(kinds[i].Class) && r.Int63n(4) < quarters {
 			pool = append(pool, &kinds[i])
@@ -93,7 +92,6 @@ func Draw(seed uint64, only Filter) *Plan {
 	drawLocks(r, p, only)
 	drawTargeted(r, p, only)
 	drawStaleStores(r, p, only)
-	drawShards(r, p, only)
 	drawTxns(p, only)
 	drawDamage(p, only)
 	drawSegmentsAndUpgrade(p)

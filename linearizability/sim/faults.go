@@ -65,7 +65,6 @@ func crash(lose bool, n int) func(in *injector, f *Fault) (func(), bool) {
 		for _, v := range victims {
 			if lose {
 				v.crash(f.Amount)
-				v.killDatabase()
 			} else {
 				v.kill()
 			}
@@ -498,7 +497,7 @@ var kinds = append([]kind{
 		}, true
 	}},
 }, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placementKinds,
-	targetedKinds, staleStoreKinds, shardKinds, txnKinds, damageKinds)...)
+	targetedKinds, staleStoreKinds, txnKinds, damageKinds)...)
 
 // moveToRandomNodes moves a range to three random nodes.
 func (in *injector) moveToRandomNodes(r *rangeInfo) {

@@ -251,8 +251,6 @@ func (s *Summary) Merge(o *Summary) {
 // simulator no longer exercises that code.
 var requiredSituations = [...]string{
 	"leases granted", "leases attached to another range", "leases expired", "leases expired in several ranges",
-	"shard requests served", "shard hand-overs", "shard copies built", "shard copies failed halfway",
-	"shard copies rewound", "shard copies deleted", "agents detached",
 	"entries with several commands", "log segments recycled",
 	"transactions over ranges", "transactions interrupted by a crash", "intents recovered",
 	"records recovered", "reads that waited for a lock", "commits behind another intent",

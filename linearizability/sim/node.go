@@ -29,8 +29,6 @@ type node struct {
 	deferredEvents []func()   // events received while paused, in order
 	slow           slowness
 	diedAt         time.Duration // when the last process ended
-
-	storage
 }
 
 // slowness is the effect of active faults on a node's disk and appliers.
@@ -88,8 +86,6 @@ type process struct {
 	ranges   *rangeController
 
 	leaseServer *leaseServer
-	shards      []*shardServer
-	agent       *agentLink // only in runs with agents
 
 	membership *membership // membership and placement are used only in runs with schedulers
 	placement  *placement
@@ -164,14 +160,13 @@ func (n *node) start() {
 	if err == nil {
 		p.store.SetFailoverAfter(map[base.KeyspaceID]time.Duration{0: w.plan.FailoverAfter})
 		p.leaseServer = newLeaseServer(p)
-		p.addShards()
 		p.gateway = newGateway(p)
 		p.ranges = newRangeController(p)
 		p.membership = newMembership(p)
 		p.placement = newPlacement(p)
 		p.store.Observe(store.Observers{
 			Replicas:  []store.ReplicaObserver{p},
-			Applies:   []store.ApplyObserver{p.leaseServer.lessor, p},
+			Applies:   []store.ApplyObserver{p.leaseServer.lessor},
 			Transfers: p.leaseServer.lessor,
 		})
 		p.driver, err = p.store.StartStepped(processTransport{p})
@@ -184,7 +179,6 @@ func (n *node) start() {
 	w.count("process starts")
 	w.hashEvent(noteStart, uint64(n.id), uint64(n.incarnation))
 	w.tracef("%s starts, incarnation %d", n.id, n.incarnation)
-	p.startShards()
 	p.sendKeepalives()
 	p.stepSupport()
 	p.ranges.tick()
@@ -257,7 +251,6 @@ func (p *process) afterEvent() {
 	}
 	p.leaseServer.schedule()
 	p.gateway.scheduleRecovery()
-	p.agent.lendIfDue()
 	n.world.rules.checkLeases(p)
 	for _, m := range p.driver.TakeSnapshotSends() {
 		// Delay the packing, so that a snapshot may contain later state than Raft asked for.
@@ -459,9 +452,6 @@ func (n *node) die(why string) {
 	n.process, n.deferredEvents, n.diedAt = nil, nil, w.now
 	w.hashEvent(noteEnd, uint64(n.id))
 	w.tracef("%s ends: %s", n.id, why)
-	if !w.plan.Agents {
-		n.killDatabase()
-	}
 	p.driver.Stop()
 	w.rules.checkCrashImage(n)
 	p.leaseServer.lessor.Stop()
@@ -524,9 +514,6 @@ func (p *process) OnReplicaChanged(c raftgroup.StateChange) {
 	w.rules.onStateChange(p, &c)
 	p.leaseServer.lessor.OnReplicaChanged(c)
 	p.callbacks = append(p.callbacks, func() { p.gateway.onStateChange(&c) })
-	if s := p.shardOf(c.Range); s != nil {
-		p.callbacks = append(p.callbacks, func() { s.onReplicaChanged(&c) })
-	}
 }
 
 func roleName(c raftgroup.StateChange) string {

@@ -38,11 +38,6 @@ type Plan struct {
 	Allocator bool `json:",omitempty"`
 	Spare     int  `json:",omitempty"`
 
-	// Shards has the workload of each shard of a database. With Agents, the database runs in other processes than the
-	// nodes.
-	Shards []string `json:",omitempty"`
-	Agents bool     `json:",omitempty"`
-
 	LogKeep int // entries kept in a log; a small number makes snapshots frequent
 
 	// SegmentBytes is the size of a log segment; small segments are recycled often. The default is 8192.

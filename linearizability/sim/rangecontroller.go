@@ -148,8 +148,6 @@ func (m *rangeController) step(r *rangeInfo, st *raftgroup.Status) {
 	}
 	switch {
 	case done:
-	case step.Transfer != 0 && r.shard != nil:
-		m.process.shardOf(r.id).handOver(step.Transfer)
 	case step.Transfer != 0:
 		m.process.node.world.count("leadership transfers")
 		m.process.store.Transfer(st.Range, step.Transfer)
@@ -193,11 +191,7 @@ func (m *rangeController) propose(r *rangeInfo, st *raftgroup.Status, step chang
 }
 
 func (m *rangeController) observe(st *raftgroup.Status) change.Observed {
-	seen := change.Observe(st, m.downNodes())
-	if s := m.process.shardOf(st.Range); s != nil {
-		seen = s.observe(st, seen)
-	}
-	return seen
+	return change.Observe(st, m.downNodes())
 }
 
 func (m *rangeController) downNodes() (down []base.NodeID) {

@@ -34,7 +34,7 @@ const (
 // allHaveLeaders reports whether every range has a leader.
 func (w *world) allHaveLeaders() bool {
 	for _, r := range w.ranges {
-		if l := w.leader(r); l == nil || r.shard != nil && r.shard.servingEpoch(l) == 0 {
+		if w.leader(r) == nil {
 			return false
 		}
 	}
@@ -260,9 +260,6 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 	if !w.isPublished(st.Descriptor) {
 		return "the index has an old descriptor, want " + desc.Format(st.Descriptor)
 	}
-	if r.shard != nil {
-		return r.shard.whyNotConverged(l)
-	}
 	return ""
 }
 
@@ -325,9 +322,6 @@ func (w *world) setLogPositions(r *rangeInfo) {
 		case op.Outcome == linearizability.Unknown:
 			op.Position = -1
 		}
-	}
-	if r.shard != nil {
-		r.shard.setLogPositions()
 	}
 }
 

@@ -42,9 +42,6 @@ func (t *tiling) checkNode(p *process) {
 			if old != nil {
 				t.world.rules.checkReplicaChange(old, v.Descriptor)
 			}
-			if s := p.shardOf(id); s != nil {
-				s.shard.checkQuorums()
-			}
 			spansChanged = spansChanged || old == nil || !desc.SameSpan(old, v.Descriptor)
 		}
 	}

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/engine/enginetest"
@@ -28,7 +27,7 @@ type world struct {
 	queue          queue
 	nodes          []*node
 	net            *network
-	ranges         []*rangeInfo // first the clients' ranges and shards, then the index, then ranges created by splits
+	ranges         []*rangeInfo // first the clients' ranges, then the index, then ranges created by splits
 	subsumed       []*rangeInfo
 	merged         map[base.RangeID]bool
 	onSubsumed     []func(left *rangeInfo, at []byte) bool // called when the next range is subsumed
@@ -45,7 +44,6 @@ type world struct {
 	clientsStopped   bool                           // clients send no new requests
 	opsLeft          int
 	snapshotCuts     int    // number of active faults that break snapshot streams
-	copyFailures     int    // number of active faults that break new copies of shards
 	stepRepeats      int    // number of active faults that repeat replica changes
 	publishRepeats   int    // number of active faults that publish old descriptors again
 	extraClients     int    // number of clients created by faults
@@ -56,7 +54,6 @@ type world struct {
 	system     *systemTable // nil in runs without schedulers
 	mergeGoals map[base.RangeID]mergeGoal
 	placements placementHistory
-	shards     []*shardInfo
 }
 
 // rangeInfo describes a range and the workload on it.
@@ -69,7 +66,6 @@ type rangeInfo struct {
 	workload     linearizability.Workload
 	history      *linearizability.History
 	clients      []*client
-	shard        *shardInfo // nil unless the range stands for a shard
 
 	usesLeases    bool // whether the workload uses client leases
 	crossesRanges bool
@@ -107,9 +103,6 @@ func newWorld(p *Plan, trace io.Writer) *world {
 	w.net = newNetwork(w, p.Network, p.Nodes+1)
 	for i := range p.Ranges {
 		w.addRange(base.RangeDefault+base.RangeID(i), base.KeyspaceDefault+base.KeyspaceID(i), p.Workload[i])
-	}
-	for _, workload := range p.Shards {
-		w.addShard(workload)
 	}
 	w.indexRange = w.addRange(base.RangeMeta, base.KeyspaceMeta, "" /* workload */)
 	w.rules.tiling = newTiling(w)
@@ -195,11 +188,6 @@ func (w *world) addNode(i int) {
 		id:    base.NodeID(i + 1),
 		rand:  w.randomStream(fmt.Sprintf("node %d", i)),
 		clock: newClock(ClockPlan{}),
-	}
-	n.storage = storage{
-		disks:  make([]shardDisk, len(w.shards)),
-		claims: make([]shardClaim, len(w.shards)),
-		rights: make(agentwire.Rights, 1+len(w.shards)),
 	}
 	n.wall = n.clock
 	if i < len(w.plan.Clock) {

@@ -63,7 +63,6 @@ func newMutants() *cobra.Command {
 	c.Flags().Uint64Var(&h.seeds, "seeds", 400, "maximum number of seeds per hunt")
 	c.Flags().IntVar(&h.hunts, "hunts", 3, "number of hunts per bug; a hunt runs seeds until one fails")
 	c.Flags().Uint64Var(&h.first, "first", 1, "the first seed")
-	c.Flags().BoolVar(&h.shards, "shards", false, "add shards to every seed")
 	c.Flags().BoolVar(&h.txns, "txns", false, "add cross-range transactions to every seed")
 	return c
 }
@@ -73,7 +72,6 @@ func newMutants() *cobra.Command {
 type hunt struct {
 	first, seeds uint64
 	hunts        int
-	shards       bool
 	txns         bool
 }
 
@@ -122,7 +120,7 @@ func (h *hunt) runUntilFailure(ctx context.Context, worker string, first uint64)
 	m := &sim.Batch{
 		First: first, Seeds: h.seeds, Workers: runtime.NumCPU(), Limit: 5 * time.Minute,
 		Command: func() *exec.Cmd {
-			return exec.Command(worker, "worker", fmt.Sprint("--shards=", h.shards), fmt.Sprint("--txns=", h.txns))
+			return exec.Command(worker, "worker", fmt.Sprint("--txns=", h.txns))
 		},
 		Progress: func(s *sim.Summary) {
 			if len(s.Failures) > 0 {

@@ -45,7 +45,6 @@ func newRun() *cobra.Command {
 	c.Flags().StringVar(&trace, "trace", "", "file for the trace, or - for standard output")
 	c.Flags().BoolVar(&twice, "twice", false, "run twice and compare the hashes")
 	c.Flags().BoolVar(&plan, "plan", false, "print the cluster, workloads and faults as JSON, without running them")
-	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
 	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to the seed")
 	return c
 }

@@ -29,7 +29,6 @@ func newShrink() *cobra.Command {
 	c.Flags().Uint64Var(&seed, "seed", 1, "the seed")
 	c.Flags().IntVar(&budget, "runs", 500, "maximum number of runs")
 	c.Flags().StringVar(&dir, "to", "out/sim", "directory for the file")
-	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
 	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to the seed")
 	return c
 }

@@ -22,8 +22,7 @@
 // are in sync instead (insync.go), and that list replaces the comparison of positions (takeover.go).
 //
 // A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role,
-// so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps, and so does the
-// simulator.
+// so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps.
 //
 // # Lending
 //

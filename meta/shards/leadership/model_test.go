@@ -22,7 +22,7 @@ var (
 
 // TestModel runs the copies of one shard with a simple database, in random order: elections, crashes, lost answers,
 // moves, and hand-overs. It checks that each leader has every write that was acknowledged before it served. Leases are
-// left to the simulator.
+// left to virtual clusters.
 func TestModel(t *testing.T) {
 	seen := map[string]int{}
 	for seed := *firstRun; seed < *firstRun+uint64(*runs); seed++ {
