@@ -15,7 +15,7 @@ STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
 WEB         := node/console/web
 
 # The harnesses that inject faults use or simulate the Linux kernel. All other packages also compile for macOS.
-LINUX_ONLY := node/e2e|linearizability/cmd/jepsen|linearizability/jepsen|linearizability/virtual
+LINUX_ONLY := node/e2e|linearizability/(cmd/jepsen|cmd/mutants|jepsen(/.*)?|virtual)
 NOT_TESTED  = $(if $(filter linux,$(shell go env GOOS)),node/e2e,$(LINUX_ONLY))
 
 # A target with variants runs $(suite), which is the variable TARGET.SUITE, such as e2e.rollouts.
@@ -181,9 +181,8 @@ fuzz: ## run each fuzz target for FUZZTIME (10s)
 	tools/fuzz.sh $(FUZZTIME)
 
 .PHONY: mutants
-mutants: ## plant known bugs for the simulator to find, or with MUTANT_FLAGS=--tests for the unit tests
-	go build -o bin/sim ./linearizability/cmd/sim
-	bin/sim mutants $(MUTANT_FLAGS)
+mutants: ## replay the planted bugs, which the tests must find; MUTANT_FLAGS="--name REGEXP" selects some
+	go run ./linearizability/cmd/mutants $(MUTANT_FLAGS)
 
 .PHONY: soak
 soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h), CHECKS first (root)

@@ -24,7 +24,7 @@ checks="test test
 e2e-real e2e E2E_FLAGS=-real
 e2e-virtual e2e E2E_FLAGS=-seed=$seed
 invariants test SUITE=invariants
-mutants mutants MUTANT_FLAGS=--tests
+mutants mutants MUTANT_FLAGS=--finder=test
 race test SUITE=race
 fuzz fuzz FUZZTIME=5s
 sim sim N=3000 FIRST=$seed

@@ -10,8 +10,13 @@
 //
 // followed by a unified diff. Test is optional and may be repeated. A mutant without a Test line must be found by the
 // simulator. The exception is a mutant with the line "Search: virtual", which changes code that the simulator does not
-// run. "jepsen search --plant" must find such a mutant, in the saved scenario that a line "Scenario: FILE" names, if
-// there is one.
+// run. Virtual clusters must find such a mutant, in the saved scenario that a line "Scenario: FILE" names, if there is
+// one. Two more lines are optional:
+//
+//	Seeds: the seeds that a search tries first, starting with the one that last found the bug
+//	Missed: the reason why the search is not expected to find the bug
+//
+// The command linearizability/cmd/mutants replays the mutants.
 package mutants
 
 import (
@@ -22,11 +27,18 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
 // Dir is the directory of the patches, relative to the root of the module.
 const Dir = "linearizability/mutants"
+
+// OverlayFile is the name of the file in which WriteOverlay lists the replaced files.
+const OverlayFile = "overlay.json"
+
+// maxSeeds limits Mutant.Seeds. A change of the code can change what a seed does, so one seed is not enough.
+const maxSeeds = 8
 
 // Mutant is a planted bug.
 type Mutant struct {
@@ -36,6 +48,8 @@ type Mutant struct {
 	Tests      [][]string // arguments of go test that find it
 	Virtual    bool       // the patch has the line "Search: virtual"
 	Scenario   string     // a file in linearizability/jepsen/testdata/scenarios
+	Seeds      []uint64   // a search tries these first
+	Missed     string     // why the search does not find the bug; empty if it must
 	Files      []Patch
 }
 
@@ -74,31 +88,17 @@ func Load(root string) ([]*Mutant, error) {
 	return all, nil
 }
 
-// Plant applies the mutant to sources, which contains the text of changed files by absolute path.
-func (m *Mutant) Plant(root string, sources map[string]string) error {
-	for _, file := range m.Files {
-		path := filepath.Join(root, file.Path)
-		old, err := os.ReadFile(path)
-		if err != nil {
-			return err
-		}
-		changed, err := file.Apply(cmp.Or(sources[path], string(old)))
-		if err != nil {
-			return fmt.Errorf("%s: %w", m.Name, err)
-		}
-		sources[path] = changed.New()
+// RecordSeed makes a seed the first of the mutant's Seeds, and writes them into its patch.
+func (m *Mutant) RecordSeed(root string, seed uint64) error {
+	others := slices.DeleteFunc(m.Seeds, func(s uint64) bool { return s == seed })
+	m.Seeds = append([]uint64{seed}, others[:min(len(others), maxSeeds-1)]...)
+	path := filepath.Join(root, Dir, m.Name+".patch")
+	raw, err := os.ReadFile(path)
+	if err != nil {
+		return err
 	}
-	return nil
-}
-
-// Overlay writes the mutant's files into dir, and returns the argument of the Go command's flag -overlay that builds
-// them.
-func (m *Mutant) Overlay(root, dir string) (string, error) {
-	sources := make(map[string]string)
-	if err := m.Plant(root, sources); err != nil {
-		return "", err
-	}
-	return WriteOverlay(dir, sources)
+	_, diff, _ := strings.Cut(string(raw), fileStart)
+	return os.WriteFile(path, []byte(m.description()+fileStart+diff), 0o644)
 }
 
 // WriteOverlay writes the texts of files, given by absolute path, into dir. It returns the argument of the Go command's
@@ -119,31 +119,24 @@ func WriteOverlay(dir string, sources map[string]string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	path := filepath.Join(dir, "overlay.json")
+	path := filepath.Join(dir, OverlayFile)
 	return path, os.WriteFile(path, raw, 0o644)
 }
 
-// Test runs go test with the planted bug. It reports whether a test failed, that is, found the bug.
-func (m *Mutant) Test(root string, args []string) (found bool, output string, err error) {
-	dir, err := os.MkdirTemp("", "cairn-mutant-")
-	if err != nil {
-		return false, "", err
+// plant returns the text of the files that the mutant changes, by absolute path.
+func (m *Mutant) plant(root string) (map[string]string, error) {
+	sources := make(map[string]string)
+	for _, file := range m.Files {
+		path := filepath.Join(root, file.Path)
+		old, err := os.ReadFile(path)
+		if err != nil {
+			return nil, err
+		}
+		changed, err := file.Apply(cmp.Or(sources[path], string(old)))
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", m.Name, err)
+		}
+		sources[path] = changed.New()
 	}
-	defer os.RemoveAll(dir)
-	overlay, err := m.Overlay(root, dir)
-	if err != nil {
-		return false, "", err
-	}
-	cmd := exec.Command("go", append([]string{"test", "-overlay", overlay, "-vet=off"}, args...)...)
-	cmd.Dir = root
-	out, err := cmd.CombinedOutput()
-	output = string(out)
-	var failed *exec.ExitError
-	switch {
-	case err == nil:
-		return false, output, nil
-	case errors.As(err, &failed) && (strings.Contains(output, "--- FAIL: ") || strings.Contains(output, "panic: ")):
-		return true, output, nil
-	}
-	return false, output, fmt.Errorf("%s: go test %s: %w\n%s", m.Name, strings.Join(args, " "), err, output)
+	return sources, nil
 }

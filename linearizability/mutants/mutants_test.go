@@ -33,17 +33,7 @@ func TestPatchesApply(t *testing.T) {
 	root, all := load(t)
 	check := newChecker(t, root, all)
 	for _, m := range all {
-		var head, body strings.Builder
-		fmt.Fprintf(&head, "%s\n\nReproduces: %s\n", m.Effect, m.Reproduces)
-		for _, args := range m.Tests {
-			fmt.Fprintf(&head, "Test: %s\n", strings.Join(args, " "))
-		}
-		if m.Virtual {
-			fmt.Fprintln(&head, virtualLine)
-		}
-		if m.Scenario != "" {
-			fmt.Fprintln(&head, "Scenario:", m.Scenario)
-		}
+		var body strings.Builder
 		changed := make(map[string]string)
 		for i := range m.Files {
 			p := &m.Files[i]
@@ -67,7 +57,7 @@ func TestPatchesApply(t *testing.T) {
 			continue
 		}
 		if *rewrite {
-			rewritePatch(t, filepath.Join(root, Dir, m.Name+".patch"), head.String()+"\n"+body.String())
+			rewritePatch(t, filepath.Join(root, Dir, m.Name+".patch"), m.description()+"\n"+body.String())
 		}
 		err := check.compile(changed)
 		if err != nil && len(m.Files) > 1 {
@@ -148,6 +138,26 @@ func TestApply(t *testing.T) {
 		if got != c.want {
 			t.Errorf("hunk %q: got %q, want %q", c.hunk, got, c.want)
 		}
+	}
+}
+
+func TestRecordSeedChangesOnlyTheSeeds(t *testing.T) {
+	const patch = "It fails.\n\nReproduces: a bug\nSearch: virtual\nSeeds: %s\nMissed: It is rare.\n" +
+		"\n--- a/f.go\n+++ b/f.go\n@@ -1 +1 @@\n-a\n"
+	root := t.TempDir()
+	file := filepath.Join(root, Dir, "bug.patch")
+	err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755),
+		os.WriteFile(file, fmt.Appendf(nil, patch, "1 2 3"), 0o644))
+	all, errLoad := Load(root)
+	if err := errors.Join(err, errLoad); err != nil {
+		t.Fatal(err)
+	}
+	if err := all[0].RecordSeed(root, 2); err != nil {
+		t.Fatal(err)
+	}
+	got, err := os.ReadFile(file)
+	if want := fmt.Sprintf(patch, "2 1 3"); err != nil || string(got) != want {
+		t.Errorf("got %q and the error %v, want %q", got, err, want)
 	}
 }
 
@@ -235,7 +245,11 @@ func (d Diff) format(file string) string {
 
 // build compiles the packages of the changed files.
 func (m *Mutant) build(root, dir string) error {
-	overlay, err := m.Overlay(root, dir)
+	sources, err := m.plant(root)
+	if err != nil {
+		return err
+	}
+	overlay, err := WriteOverlay(dir, sources)
 	if err != nil {
 		return err
 	}

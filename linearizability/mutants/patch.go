@@ -3,6 +3,7 @@ package mutants
 import (
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 )
 
@@ -15,12 +16,15 @@ type Patch struct {
 // contextLines is the number of unchanged lines around each change in a formatted patch.
 const contextLines = 3
 
-const virtualLine = "Search: virtual"
+const (
+	virtualLine = "Search: virtual"
+	fileStart   = "\n--- a/" // precedes the path of each changed file
+)
 
 // parse reads a patch with its description.
 func parse(text string) (*Mutant, error) {
 	m := &Mutant{}
-	head, diff, ok := strings.Cut(text, "\n--- a/")
+	head, diff, ok := strings.Cut(text, fileStart)
 	if !ok {
 		return nil, errors.New("no line starts with --- a/")
 	}
@@ -32,6 +36,16 @@ func parse(text string) (*Mutant, error) {
 			m.Tests = append(m.Tests, strings.Fields(v))
 		} else if v, ok := strings.CutPrefix(line, "Scenario: "); ok {
 			m.Scenario = v
+		} else if v, ok := strings.CutPrefix(line, "Missed: "); ok {
+			m.Missed = v
+		} else if v, ok := strings.CutPrefix(line, "Seeds: "); ok {
+			for word := range strings.FieldsSeq(v) {
+				seed, err := strconv.ParseUint(word, 10, 64)
+				if err != nil {
+					return nil, fmt.Errorf("invalid seed %q", word)
+				}
+				m.Seeds = append(m.Seeds, seed)
+			}
 		} else if line == virtualLine {
 			m.Virtual = true
 		} else if line != "" {
@@ -42,7 +56,7 @@ func parse(text string) (*Mutant, error) {
 		return nil, errors.New(
 			"the description needs a sentence about the effect, and a line that starts with Reproduces:")
 	}
-	for _, file := range strings.Split(diff, "\n--- a/") {
+	for _, file := range strings.Split(diff, fileStart) {
 		path, rest, _ := strings.Cut(file, "\n")
 		p := Patch{Path: path}
 		for i, line := range strings.Split(strings.TrimSuffix(rest, "\n"), "\n") {
@@ -60,6 +74,28 @@ func parse(text string) (*Mutant, error) {
 		m.Files = append(m.Files, p)
 	}
 	return m, nil
+}
+
+// description returns the part of the patch that precedes the diff.
+func (m *Mutant) description() string {
+	var head strings.Builder
+	fmt.Fprintf(&head, "%s\n\nReproduces: %s\n", m.Effect, m.Reproduces)
+	for _, args := range m.Tests {
+		fmt.Fprintf(&head, "Test: %s\n", strings.Join(args, " "))
+	}
+	if m.Virtual {
+		fmt.Fprintln(&head, virtualLine)
+	}
+	if m.Scenario != "" {
+		fmt.Fprintln(&head, "Scenario:", m.Scenario)
+	}
+	if len(m.Seeds) > 0 {
+		fmt.Fprintln(&head, "Seeds:", strings.Trim(fmt.Sprint(m.Seeds), "[]"))
+	}
+	if m.Missed != "" {
+		fmt.Fprintln(&head, "Missed:", m.Missed)
+	}
+	return head.String()
 }
 
 // A Diff contains all lines of a file, marked ' ' if unchanged, '-' if removed and '+' if added.

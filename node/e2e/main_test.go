@@ -11,14 +11,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cairndb/cairn/linearizability/mutants"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
 var (
 	allReal = flag.Bool("real", false, "run all tests with real processes, instead of most in virtual time")
 	seed    = flag.Uint64("seed", 1, "the seed of the tests in virtual time")
-	plant   = flag.String("plant", "", "the name of a bug from linearizability/mutants to plant in virtual time")
 )
 
 // needReal lists the tests that cannot run in virtual time, with what they need.
@@ -124,7 +122,7 @@ func TestInVirtualTime(t *testing.T) {
 	dir := t.TempDir()
 	tests := filepath.Join(dir, "e2e.test")
 	mustDo(t,
-		virtual.Build(t.Context(), root, dir, planted(t, root), "test", "-c", "-vet=off", "-o", tests, "./node/e2e"))
+		virtual.Build(t.Context(), root, dir, nil /* planted */, "test", "-c", "-vet=off", "-o", tests, "./node/e2e"))
 	names, err := exec.Command(os.Args[0], "-test.list", "^Test").Output()
 	mustDo(t, err)
 	mustDo(t, os.MkdirAll(filepath.Join(root, "out", "e2e"), 0o755))
@@ -149,19 +147,4 @@ func TestInVirtualTime(t *testing.T) {
 			mustDo(t, os.Remove(log.Name()))
 		})
 	}
-}
-
-// planted returns the source files that -plant changes.
-func planted(t *testing.T, root string) map[string]string {
-	sources := map[string]string{}
-	if *plant != "" {
-		all, err := mutants.Load(root)
-		mustDo(t, err)
-		i := slices.IndexFunc(all, func(m *mutants.Mutant) bool { return m.Name == *plant })
-		if i < 0 {
-			t.Skipf("unknown mutant %q", *plant) // a failure would count as finding the bug
-		}
-		mustDo(t, all[i].Plant(root, sources))
-	}
-	return sources
 }

@@ -23,14 +23,14 @@ import (
 // buildFlags control how the binary that runs scenarios is built.
 type buildFlags struct {
 	dir   string
-	plant []string // names of the bugs from linearizability/mutants to build into the nodes
+	plant string // name of a bug from linearizability/mutants to build into the nodes
 	cover bool
 }
 
 func (f *buildFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.dir, "report", filepath.Join("out", "virtual"), "`DIR` for the reports, and for the binary")
-	c.Flags().StringSliceVar(&f.plant, "plant", nil,
-		"build the nodes with planted bugs; `NAMES` are patches in "+mutants.Dir)
+	c.Flags().StringVar(&f.plant, "plant", "",
+		"build the nodes with a planted bug; `NAME` is a patch in "+mutants.Dir)
 	c.Flags().BoolVar(&f.cover, "cover", false,
 		"write coverage of node/... to DIR/cover, where DIR is --report; a search also lists unreached log messages")
 }
@@ -39,8 +39,8 @@ func (f *buildFlags) register(c *cobra.Command) {
 // also change what a seed does.
 func (f *buildFlags) replayCommand(report string) string {
 	command := "jepsen replay " + filepath.Join(report, "scenario.json")
-	if len(f.plant) > 0 {
-		command += " --plant " + strings.Join(f.plant, ",")
+	if f.plant != "" {
+		command += " --plant " + f.plant
 	}
 	if f.cover {
 		command += " --cover"
@@ -53,26 +53,43 @@ func (f *buildFlags) build(ctx context.Context) (*jepsen.Player, error) {
 	if err != nil {
 		return nil, err
 	}
-	all, err := mutants.Load(root)
+	planted, env, err := f.plantedBug(root)
 	if err != nil {
 		return nil, err
 	}
-	planted := make(map[string]string)
-	for _, name := range f.plant {
-		i := slices.IndexFunc(all, func(m *mutants.Mutant) bool { return m.Name == name })
-		if i < 0 {
-			return nil, usagef("unknown --plant %s: there is no %s/%[1]s.patch", name, mutants.Dir)
-		}
-		if err := all[i].Plant(root, planted); err != nil {
-			return nil, err
-		}
-	}
 	player, err := jepsen.Build(ctx, root, f.dir, planted, f.cover)
-	if err == nil && f.cover {
+	if err != nil {
+		return nil, err
+	}
+	player.Env = env
+	if f.cover {
 		dir := filepath.Join(filepath.Dir(player.Binary), "cover")
-		player.Env, err = []string{"GOCOVERDIR=" + dir}, os.MkdirAll(dir, 0o755)
+		player.Env = append(player.Env, "GOCOVERDIR="+dir)
+		err = os.MkdirAll(dir, 0o755)
 	}
 	return player, err
+}
+
+// plantedBug returns the changed files and the environment for --plant. They are those of the command mutants, so that
+// a seed does the same in both commands.
+func (f *buildFlags) plantedBug(root string) (sources map[string]string, env []string, err error) {
+	if f.plant == "" {
+		return nil, nil, nil
+	}
+	all, err := mutants.Load(root)
+	if err != nil {
+		return nil, nil, err
+	}
+	i := slices.IndexFunc(all, func(m *mutants.Mutant) bool { return m.Name == f.plant })
+	if i < 0 {
+		return nil, nil, usagef("unknown --plant %s: there is no %s/%[1]s.patch", f.plant, mutants.Dir)
+	}
+	schemata, err := mutants.NewSchemata(root, all)
+	if err != nil {
+		return nil, nil, err
+	}
+	sources, err = schemata.SourcesWith(all[i])
+	return sources, []string{all[i].Env()}, err
 }
 
 // searchFlags are the flags of search.

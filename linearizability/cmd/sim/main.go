@@ -1,5 +1,5 @@
-// Command sim runs the cluster simulator: one seed with a trace, many seeds in parallel, shrinking of a failing seed,
-// and planted bugs.
+// Command sim runs the cluster simulator: one seed with a trace, many seeds in parallel, and shrinking of a failing
+// seed.
 package main
 
 import (
@@ -14,7 +14,7 @@ import (
 
 // Exit codes.
 const (
-	exitFailed = 1 // a seed failed, or a planted bug survived
+	exitFailed = 1 // a seed failed
 	exitUsage  = 2 // usage error
 )
 
@@ -30,7 +30,7 @@ func main() {
 	}
 	parsed := false
 	root.PersistentPreRun = func(*cobra.Command, []string) { parsed = true }
-	root.AddCommand(newRun(), newMany(), newShrink(), newList(), newMerge(), newWorker(), newMutants())
+	root.AddCommand(newRun(), newMany(), newShrink(), newList(), newMerge(), newWorker())
 	err := root.ExecuteContext(ctx)
 	switch {
 	case err == nil:
