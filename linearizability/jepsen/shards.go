@@ -67,7 +67,7 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	}
 	program := "shardkv"
 	if cfg.hasProbes() {
-		program = "splitprobe"
+		program = "probe"
 	}
 	binary, err := c.build(ctx, program)
 	if err != nil {

@@ -104,7 +104,7 @@ type cutter struct {
 	counts   CutCounts
 }
 
-// addProbeFlags completes the command lines of a node whose database is linearizability/cmd/splitprobe.
+// addProbeFlags completes the command lines of a node whose database is linearizability/cmd/probe.
 func (c *Cluster) addProbeFlags(n *Node) {
 	db := n.database()
 	db.args = append(db.args, "--fault", n.faultFile())

@@ -151,9 +151,7 @@ var substitutions = []substitution{
 
 // programDirs are the commands that run as simulated processes. The overlay turns each into a package with a function
 // Main.
-var programDirs = []string{
-	"cmd/cairn", "examples/shardkv/cmd/shardkv", "linearizability/cmd/ownerprobe", "linearizability/cmd/splitprobe",
-}
+var programDirs = []string{"cmd/cairn", "examples/shardkv/cmd/shardkv", "linearizability/cmd/probe"}
 
 // sources contains the text of changed files, by absolute path.
 type sources map[string]string

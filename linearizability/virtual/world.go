@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// BinDir is the directory that contains the programs cairn, shardkv, ownerprobe and splitprobe.
+// BinDir is the directory that contains the programs cairn, shardkv and probe.
 const BinDir = "/usr/bin"
 
 // epoch is the time at which a simulation starts. It is later than any real time that a library may have recorded

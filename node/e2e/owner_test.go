@@ -39,7 +39,7 @@ func buildProgram(t *testing.T, dir string) string {
 	return path
 }
 
-// newService returns processes of linearizability/cmd/ownerprobe without starting them. The first ones create the
+// newService returns processes of linearizability/cmd/probe without starting them. The first ones create the
 // cluster.
 func newService(t *testing.T, processes, founders, shards int, flags string) *service {
 	s := &service{&cluster{t: t}, shards, machines{}, newOwnerHistory()}
@@ -51,9 +51,9 @@ func newService(t *testing.T, processes, founders, shards int, flags string) *se
 			m.CPUs, s.machines[p], p.env, p.addr = 2, m, []string{m.Env()}, m.IP.String()+":7400"
 		}
 	}
-	exe := buildProgram(t, "linearizability/cmd/ownerprobe")
+	exe := buildProgram(t, "linearizability/cmd/probe")
 	for _, p := range s.procs {
-		p.exe, p.args = exe, strings.Fields(fmt.Sprintf("--name %s --store %s --listen %s --join %s --shards %d %s",
+		p.exe, p.args = exe, strings.Fields(fmt.Sprintf("own --name %s --store %s --listen %s --join %s --shards %d %s",
 			p.name, p.store, p.addr, strings.Join(s.endpoints()[:founders], ","), shards, flags))
 	}
 	t.Cleanup(func() { mustDo(t, checkOwners(s.since(time.Unix(0, 0)), false /* planned */)) })
@@ -351,7 +351,7 @@ func TestOwnerThatIgnoresItsContextKeepsItsShard(t *testing.T) {
 		t.Error("shard 0 has a new owner while the function of the former one runs")
 	}
 	stuck.term()
-	mustDo(t, stuck.printed(0, "ownerprobe: cannot stop jobs/0: the owner's function has not returned"))
+	mustDo(t, stuck.printed(0, "probe: cannot stop jobs/0: the owner's function has not returned"))
 	if !slices.ContainsFunc(s.since(began), bySuccessor) {
 		t.Error("shard 0 has no new owner after the node of the former one has stopped")
 	}

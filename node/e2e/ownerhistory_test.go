@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// ownerRecord is a line that linearizability/cmd/ownerprobe has printed.
+// ownerRecord is a line that linearizability/cmd/probe has printed.
 type ownerRecord struct {
 	by    string
 	what  string // acts, cancelled or returns

@@ -1,5 +1,3 @@
-// Command splitprobe is "shardkv serve" with a probe around its storage (see linearizability/splitprobe). The command
-// jepsen runs it to test splits and merges. With --owners, it probes an additional group without data instead.
 package main
 
 import (
@@ -10,23 +8,20 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"os/signal"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/examples/shardkv"
-	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/linearizability/splitprobe"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/agent"
 )
 
-// options are the flags. Those without a description are the same as for shardkv.
+// options are the flags of "probe serve". Those without a description are the same as for shardkv.
 type options struct {
 	node                        cairn.Config
 	dir, listen, socket, group  string
@@ -43,22 +38,8 @@ type probedDB struct {
 
 var errRestart = errors.New("restart requested")
 
-func main() {
-	daemon.RouteGRPCLog()
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
-	defer stop()
-	err := parseFlags(os.Args[min(2, len(os.Args)):]).run(ctx) // the first argument is "serve"
-	if errors.Is(err, errRestart) {
-		err = syscall.Exec(os.Args[0], os.Args, os.Environ())
-	}
-	if err != nil {
-		daemon.PrintError(os.Stderr, "splitprobe", err)
-		os.Exit(1)
-	}
-}
-
 func parseFlags(args []string) *options {
-	o, f := &options{}, flag.NewFlagSet("splitprobe serve", flag.ExitOnError)
+	o, f := &options{}, flag.NewFlagSet("probe serve", flag.ExitOnError)
 	f.StringVar(&o.dir, "dir", "", "")
 	f.StringVar(&o.listen, "listen", "", "")
 	f.StringVar(&o.socket, "socket", "", "")
@@ -78,9 +59,9 @@ func parseFlags(args []string) *options {
 	return o
 }
 
-func (o *options) run(ctx context.Context) error {
-	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
-	defer stopLog()
+// runServe is the command "probe serve".
+func runServe(ctx context.Context, log *slog.Logger, args []string) error {
+	o := parseFlags(args)
 	db, err := shardkv.Open(filepath.Join(o.dir, "data"))
 	if err != nil {
 		return err

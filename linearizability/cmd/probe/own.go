@@ -1,5 +1,3 @@
-// Command ownerprobe is a service without data for the tests of node/e2e. It prints when it owns which shard, and can
-// misbehave.
 package main
 
 import (
@@ -9,37 +7,26 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/cairndb/cairn"
-	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/shard"
 )
 
-// probe is the behavior of the owner's function.
-type probe struct {
+// owner is the behavior of the owner's function.
+type owner struct {
 	every, linger time.Duration
 	flaw, hot     string
 	keys          string
 }
 
-func main() {
-	if err := run(); err != nil {
-		daemon.PrintError(os.Stderr, "ownerprobe", err)
-		os.Exit(1)
-	}
-}
-
-func run() error {
-	var p probe
-	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
-	defer stopLog()
+// runOwn is the command "probe own".
+func runOwn(ctx context.Context, log *slog.Logger, args []string) error {
+	var p owner
 	cfg := cairn.Config{Logger: log, Token: os.Getenv("CAIRN_TOKEN")}
-	f := flag.NewFlagSet("ownerprobe", flag.ExitOnError)
+	f := flag.NewFlagSet("probe own", flag.ExitOnError)
 	f.StringVar(&cfg.Store, "store", "", "directory of the node")
 	f.StringVar(&cfg.Name, "name", "", "name of the node")
 	f.StringVar(&cfg.Listen, "listen", "", "address of the node")
@@ -50,7 +37,7 @@ func run() error {
 	f.StringVar(&p.flaw, "flaw", "", "what the function does for shard 0: panic, return or ignore")
 	f.StringVar(&p.hot, "hot", "", "file that lists the shards with a high load")
 	f.StringVar(&p.keys, "keys", "", "file with a key for each unit of load; the group is then partitioned by hash")
-	if err := f.Parse(os.Args[1:]); err != nil {
+	if err := f.Parse(args); err != nil {
 		return err
 	}
 	cfg.Join, cfg.Insecure = strings.Split(*join, ","), cfg.Token == ""
@@ -58,8 +45,6 @@ func run() error {
 	if p.keys != "" {
 		cfg.Shards[0].Partition = shard.ByHash
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
-	defer stop()
 	node, err := cairn.Start(ctx, cfg)
 	if err != nil {
 		return err
@@ -73,7 +58,7 @@ func run() error {
 	}
 }
 
-func (p *probe) own(ctx context.Context, o shard.Ownership) error {
+func (p *owner) own(ctx context.Context, o shard.Ownership) error {
 	record := func(what string, at time.Time) { fmt.Println("owner", what, o.ID, o.Epoch, at.UnixNano()) }
 	act := func() {
 		// The lease was valid before the call, and is valid after the clock is read. So no pause can falsify a record.
@@ -105,7 +90,7 @@ func (p *probe) own(ctx context.Context, o shard.Ownership) error {
 	}
 }
 
-func (p *probe) load(o shard.Ownership) uint64 {
+func (p *owner) load(o shard.Ownership) uint64 {
 	if p.keys != "" {
 		list, _ := os.ReadFile(p.keys) // a missing file means no load
 		isForeign := func(key []byte) bool { return !o.Span.Contains(shard.ByHash.RoutingKey(key)) }
