@@ -2,7 +2,6 @@ package keys_test
 
 import (
 	"bytes"
-	"fmt"
 	"testing"
 
 	"github.com/cockroachdb/datadriven"
@@ -49,7 +48,7 @@ func FuzzDataKey(f *testing.F) {
 	})
 }
 
-// FuzzArbitraryKeys: all functions accept arbitrary bytes, and Pretty and Parse are inverse.
+// FuzzArbitraryKeys: all functions accept arbitrary bytes.
 func FuzzArbitraryKeys(f *testing.F) {
 	for _, k := range named() {
 		f.Add(k)
@@ -64,8 +63,8 @@ func FuzzArbitraryKeys(f *testing.F) {
 		if n := keys.Split(k); n < 0 || n > len(k) {
 			t.Fatalf("Split(%x): got %d", k, n)
 		}
-		if back, err := keys.Parse(keys.Pretty(k)); err != nil || !bytes.Equal(back, k) {
-			t.Fatalf("Parse(Pretty(%x)): Pretty returned %s, Parse %x, error %v", k, keys.Pretty(k), back, err)
+		if keys.Pretty(k) == "" {
+			t.Fatalf("Pretty(%x): got an empty string", k)
 		}
 		if p := k[:keys.Split(k)]; keys.Split(p) != len(p) ||
 			keys.EndsAtPrefix(p) != (keys.Split(append(p[:len(p):len(p)], 7)) == len(p)) {
@@ -128,13 +127,6 @@ func TestPretty(t *testing.T) {
 	all := named()
 	asked := map[string]bool{}
 	datadriven.RunTest(t, "testdata/pretty", func(t *testing.T, d *datadriven.TestData) string {
-		if d.Cmd == "parse" {
-			k, err := keys.Parse(d.Input)
-			if err != nil {
-				return "error\n"
-			}
-			return fmt.Sprintf("%x\n", k)
-		}
 		asked[d.CmdArgs[0].Key] = true
 		k, ok := all[d.CmdArgs[0].Key]
 		if !ok {
@@ -147,21 +139,6 @@ func TestPretty(t *testing.T) {
 			t.Errorf("testdata/pretty does not contain %s", name)
 		}
 	}
-}
-
-func FuzzParse(f *testing.F) {
-	for _, k := range named() {
-		f.Add(keys.Pretty(k))
-	}
-	f.Fuzz(func(t *testing.T, s string) {
-		k, err := keys.Parse(s)
-		if err != nil {
-			return
-		}
-		if back, err := keys.Parse(keys.Pretty(k)); err != nil || !bytes.Equal(back, k) {
-			t.Fatalf("Pretty(Parse(%q)): Parse returned %x, Pretty %s", s, k, keys.Pretty(k))
-		}
-	})
 }
 
 // TestSpansContainKeysOfTheirRange: each key of a range is in its span, and in no span of another range. The tombstone

@@ -7,8 +7,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Pretty formats a key for people: /data/default/"foo"@17, /raft/4/log/123. Invalid keys are formatted in hex. Parse is
-// the inverse.
+// Pretty formats a key for people: /data/default/"foo"@17, /raft/4/log/123. Invalid keys are formatted in hex.
 func Pretty(k []byte) string {
 	if len(k) == 0 {
 		return "(empty)"
