@@ -76,26 +76,7 @@ func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroup
 		req.ShardGroup.Election = metapb.ShardElection_SHARD_ELECTION_DATABASE
 	}
 	req.ShardGroup.Partition = metapb.ShardPartition(o.Partition)
-	if o.Witnesses > 0 || o.MinCopies > 0 || o.Observers > 0 || o.Partition != shard.Modulo {
-		if err := c.requireVersion(ctx, base.VersionRoles); err != nil {
-			return KeyspaceInfo{}, err
-		}
-	}
 	return c.create(ctx, req)
-}
-
-// requireVersion returns an error unless the cluster has reached a version. A node of an older release would not refuse
-// the fields that it does not know.
-func (c *Client) requireVersion(ctx context.Context, gate base.Version) error {
-	var resp *clusterpb.GetClusterVersionResponse
-	invoke := func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{}, opts...)
-		return err
-	}
-	if err := c.callAnyNode(ctx, reads, invoke); err != nil {
-		return err
-	}
-	return base.ClusterVersion(resp.Version).Require(gate)
 }
 
 func (c *Client) create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (KeyspaceInfo, error) {

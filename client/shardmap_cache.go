@@ -25,7 +25,7 @@ type shardCache struct {
 	Epochs      []uint64 // by shard
 	Generations []uint64 // by shard
 	Indexes     []uint32 // by shard; an index into Layouts
-	// A partitioned group has Shards instead of the three lists above, so a client of release 0.2 ignores its file.
+	// A partitioned group has Shards instead of the three lists above.
 	Partition shard.Partition
 	Shards    []cachedShard
 }

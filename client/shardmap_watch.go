@@ -85,8 +85,7 @@ func (m *ShardMap) load(ctx context.Context) error {
 	return nil
 }
 
-// indexSpan returns the span of a group's index entries. Clients of release 0.2 use route.IndexSpan, by which the nodes
-// recognize them.
+// indexSpan returns the span of a group's index entries.
 func indexSpan(id groupID) Span { return Prefix(string(route.IndexPrefix(id.Keyspace))) }
 
 func (m *ShardMap) replace(t *shardTable) {

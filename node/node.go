@@ -139,7 +139,7 @@ func (n *Node) open() (err error) {
 	if err := os.MkdirAll(n.cfg.StoreDir, 0o755); err != nil {
 		return fmt.Errorf("cannot create the store directory: %w", err)
 	}
-	if err := maintenance.CheckStoreVersion(n.cfg.StoreDir); err != nil {
+	if err := maintenance.CheckStoreFormat(n.cfg.StoreDir); err != nil {
 		return fmt.Errorf("cannot open the store in %s: %w", n.cfg.StoreDir, err)
 	}
 	n.reserve = engine.NewReserve(n.cfg.StoreDir)
@@ -162,6 +162,9 @@ func (n *Node) open() (err error) {
 	n.engine, n.lockedAt = eng, n.faults.clock()
 	disk, _ := platform.DiskOf(n.cfg.StoreDir) // a size of 0 means unknown
 	n.diskBytes = disk.Total
+	if err := maintenance.CheckStoreVersion(eng); err != nil {
+		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
+	}
 	n.disk, err = store.OpenDisk(eng)
 	if err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
@@ -240,7 +243,7 @@ func (n *Node) run() error {
 	if err := n.joiner.CheckAlone(n.ctx, former); err != nil {
 		return err
 	}
-	// Release 0.2 would append to the wrong part of the Raft logs if it found log segments but no cluster version.
+	// The replicas write the formats of this version without a gate, so older releases must refuse the store.
 	if err := n.disk.SetClusterVersion(base.VersionOldest); err != nil {
 		return err
 	}

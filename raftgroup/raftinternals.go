@@ -139,7 +139,7 @@ func (g *group) untagHeartbeatResponse(m *raftpb.Message) {
 	}
 }
 
-// addCommitIndex makes a heartbeat response report the follower's commit index. Version 0.2 leaves it at 0.
+// addCommitIndex makes a heartbeat response report the follower's commit index.
 //
 // Assumption: Raft ignores the commit index of a heartbeat response.
 func (g *group) addCommitIndex(m *raftpb.Message) {

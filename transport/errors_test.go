@@ -123,6 +123,6 @@ func TestAmbiguousErrorKeepsOversizedResponseAsCause(t *testing.T) {
 	}
 	const want = "rpc error: code = InvalidArgument desc = etcdserver: request is too large"
 	if got := EncodeError(sent).Message; got != want {
-		t.Errorf("got the message %q, want %q, which version 0.2 sends and expects", got, want)
+		t.Errorf("got the message %q, want %q, which earlier releases send and expect", got, want)
 	}
 }

@@ -138,11 +138,6 @@ the current nodes cannot satisfy is rejected. If they can satisfy it only in par
 		if err != nil {
 			return err
 		}
-		if gate, ok := policy.VersionGate(req.Policy.Placement, nil /* group */); ok {
-			if err := requireVersion(ctx, cl, gate); err != nil {
-				return err
-			}
-		}
 		req.DryRun = *dry
 		resp, err := cl.SetPolicy(ctx, req)
 		if err != nil {

@@ -63,11 +63,6 @@ func newShardGroupCreate(e env) *cobra.Command {
 		if err := joinUsageErrors(append(placementProblems, groupProblems...)...); err != nil {
 			return err
 		}
-		if gate, ok := policy.VersionGate(placement, group); ok {
-			if err := requireVersion(ctx, cl, gate); err != nil {
-				return err
-			}
-		}
 		if group.Shards > manyShards && !*dry {
 			fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
 			ctx = context.WithValue(ctx, noNotice{}, true) // a notice would report the new shards as leaderless

@@ -6,7 +6,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/internal/base"
 )
 
 func newShardPromote(e env) *cobra.Command {
@@ -35,9 +34,6 @@ lost. Otherwise the promotion needs --accept-data-loss.`,
 		}
 		req.Group, req.Shard, err = parseShard(args[0])
 		if err != nil {
-			return err
-		}
-		if err := requireVersion(ctx, cl, base.VersionRoles); err != nil {
 			return err
 		}
 		resp, err := cl.ChangeShard(ctx, req)

@@ -14,7 +14,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
@@ -118,9 +117,6 @@ func reshardCommand(c *cobra.Command, e env, start startReshard) *cobra.Command 
 			return err
 		}
 		r, err := start(startCtx, cl, group, id, *flags.dryRun)
-		if status.Code(err) == codes.Unimplemented {
-			err = cmp.Or(requireVersion(startCtx, cl, base.VersionRoles), err)
-		}
 		if err == nil && *flags.wait && !*flags.dryRun {
 			r, err = newShardWait(e, cl, out).awaitReshard(ctx, r, *flags.limit)
 		}

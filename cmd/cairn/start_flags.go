@@ -45,9 +45,6 @@ type startFlags struct {
 	supervised               bool
 }
 
-// obsoleteFlag has no effect. Command lines written for release 0.2 may have it.
-const obsoleteFlag = "grpc-go"
-
 // register defines the flags. They are the only list of settings: the variables, the keys of the settings file and
 // docs/reference/settings.md are derived from them.
 func (f *startFlags) register(fs *pflag.FlagSet) {
@@ -62,12 +59,11 @@ func (f *startFlags) register(fs *pflag.FlagSet) {
 	addFlags(fs, "Restart", f.restartFlags)
 	addFlags(fs, "Keyspace", f.keyspaceFlags)
 	addFlags(fs, "Diagnostic", f.diagnosticFlags)
-	fs.Bool(obsoleteFlag, false, "has no effect")
-	for _, name := range []string{tokenFlag, "pprof", obsoleteFlag} {
+	for _, name := range []string{tokenFlag, "pprof"} {
 		fs.Lookup(name).Hidden = true
 	}
 	fs.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-		if name == "config-file" { // the name in release 0.2, which users of etcd mistook for --settings
+		if name == "config-file" { // the former name, which users of etcd mistook for --settings
 			return "document-file"
 		}
 		return pflag.NormalizedName(name)

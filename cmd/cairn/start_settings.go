@@ -196,7 +196,7 @@ func (s *settingSources) logIgnored(log *slog.Logger, flags *pflag.FlagSet, envi
 	}
 }
 
-func isSetting(f *pflag.Flag) bool { return f.Name != "help" && f.Name != obsoleteFlag }
+func isSetting(f *pflag.Flag) bool { return f.Name != "help" }
 
 func variableName(f *pflag.Flag) string {
 	return variablePrefix + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))

@@ -12,7 +12,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/base"
 )
 
 // newUpgrade returns the commands for upgrades.
@@ -182,14 +181,4 @@ finalize_after does the same automatically.`,
 	}
 	runWithClient(c, e, changeTimeout, action)
 	return c
-}
-
-// requireVersion returns an error unless the cluster has reached a version. A command calls it before it sends a field
-// that a node of an older release would store or ignore, instead of refusing it.
-func requireVersion(ctx context.Context, cl clusterpb.ClusterClient, gate base.Version) error {
-	resp, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
-	if err != nil {
-		return err
-	}
-	return base.ClusterVersion(resp.Version).Require(gate)
 }

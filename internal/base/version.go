@@ -16,29 +16,11 @@ type Version struct{ Major, Minor uint32 }
 
 // VersionOldest is the oldest cluster version in which this release runs. Every node understands the formats of this
 // version, so they need no version gate (see below).
-var VersionOldest = Version{0, 2}
+var VersionOldest = Version{0, 3}
 
 // Version gates. Code that writes something that older binaries would misread first checks that the cluster version has
 // reached its gate (docs/rfc/0012-rollouts.md).
 var (
-	// VersionPurges lets nodes stop polling for the tombstones of dropped keyspaces. An older leader of `sys` would not
-	// notify them of a new tombstone.
-	VersionPurges = Version{0, 3}
-	// VersionLeadDelays lets a shard prefer the copy that can serve first. An older node would pass the leadership back
-	// to the copy that has the longest log.
-	VersionLeadDelays = Version{0, 3}
-	// VersionFailoverAfter enables the policy failover_after, with which followers wait longer for an unresponsive
-	// leader. An older leader would step down while its followers wait.
-	VersionFailoverAfter = Version{0, 3}
-	// VersionCopysets places the initial copies of a group's shards on a limited number of node combinations
-	// (copysets). An older node would derive different descriptors from the same keyspace record.
-	VersionCopysets = Version{0, 3}
-	// VersionSharedIntents lets a range prepare several transactions at a time. An older replica would refuse all but
-	// the first, and diverge.
-	VersionSharedIntents = Version{0, 3}
-	// VersionRoles enables witnesses, observers, groups without data, and groups that follow a foreign primary. An
-	// older node would treat each of their replicas as an ordinary copy, and could let a stale copy lead.
-	VersionRoles = Version{0, 3}
 	// VersionForks lets cairn shard recover count as a recovery of the shard. An older replica would keep the previous
 	// count, and diverge.
 	VersionForks = Version{0, 4}

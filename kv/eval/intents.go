@@ -85,7 +85,8 @@ func NewClaim(c *kvpb.TxnPrepare, nowMicros int64) (*Claim, error) {
 	return claim, nil
 }
 
-// Shares reports whether a transaction follows the rules for sharing a range, which version 0.2 lacks.
+// Shares reports whether a transaction follows the rules for sharing a range. Otherwise its intent must be the
+// only one in the range.
 func Shares(c *kvpb.TxnPrepare) bool { return c.GetMode() != kvpb.PrepareMode_PREPARE_MODE_UNSPECIFIED }
 
 // CommitRevision returns the revision of a transaction, given any of its parts and the highest of its ceilings.

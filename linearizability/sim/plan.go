@@ -27,7 +27,7 @@ type Plan struct {
 	// HibernateAfter is the idle time after which a replica hibernates; 0 means the product's default.
 	HibernateAfter time.Duration `json:"ColdAfter"`
 
-	// FailoverAfter is how long ranges wait for a silent leader, once the cluster version is finalized.
+	// FailoverAfter is how long ranges wait for a silent leader.
 	FailoverAfter time.Duration `json:",omitempty"`
 
 	// SingleReplica starts the clients' ranges with one replica, as in a new cluster. A range grows to three replicas
@@ -42,7 +42,7 @@ type Plan struct {
 
 	// SegmentBytes is the size of a log segment; small segments are recycled often. The default is 8192.
 	SegmentBytes int `json:",omitempty"`
-	// FinalizeAt is when an upgrade is finalized, which enables FailoverAfter. The nodes learn of it one by one.
+	// FinalizeAt is when an upgrade is finalized. The nodes learn of it one by one.
 	FinalizeAt time.Duration `json:",omitempty"`
 
 	Network NetworkPlan

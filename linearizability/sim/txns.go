@@ -33,9 +33,6 @@ func (x txnExecutor) NewID() *kvpb.TxnID {
 	}
 }
 
-// MayShare implements txn.Executor.
-func (x txnExecutor) MayShare() bool { return x.gateway.process.store.AllowsSharedIntents() }
-
 // Locate implements txn.Executor.
 func (x txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 	for {

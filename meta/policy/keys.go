@@ -287,7 +287,7 @@ func failoverAfterKey() Key {
 		About: fmt.Sprintf("how long to wait for a silent leader (default: %s, and %s for PostgreSQL)",
 			defaultFailoverAfter, serverFailoverAfter),
 		Details: "A leader that returns within this time continues without a failover. Cairn does not wait for a " +
-			"process that is known to have ended. This key needs cluster version 0.3.",
+			"process that is known to have ended.",
 		Takes:        "a time such as 0, 500ms or 10s",
 		PerKeyspace:  true,
 		low:          "0",

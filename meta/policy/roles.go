@@ -27,19 +27,6 @@ func firstSetKey(p *metapb.PlacementPolicy, keys ...[]Key) string {
 	return ""
 }
 
-// VersionGate returns the cluster version that a placement and the settings of a group need, or false if any version
-// will do. Both may be nil. The sender of a request must check the gate too, because a node of an older release stores
-// or ignores the fields that it does not know.
-func VersionGate(p *metapb.PlacementPolicy, group *metapb.ShardGroup) (base.Version, bool) {
-	switch inSync := group.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC; {
-	case groupKey(p) != "", inSync, group.GetUpstream() != "", group.GetDataless(), desc.PartitionedGroup(group):
-		return base.VersionRoles, true
-	case p.GetFailoverAfterMillis() > 0:
-		return base.VersionFailoverAfter, true
-	}
-	return base.Version{}, false
-}
-
 // NeverLeads reports whether the key never_lead keeps the copies on a node from leading.
 func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
 	return n != nil && slices.ContainsFunc(p.GetNeverLead(), func(c *metapb.Constraint) bool {

@@ -21,8 +21,5 @@ func TestSplitKeysNeedPartitionedGroup(t *testing.T) {
 		if _, err := WithShard(p, &metapb.ShardPolicy{Placement: p.Placement}); err == nil {
 			t.Errorf("%s for one shard: got no error, want a refusal", key)
 		}
-		if _, gated := VersionGate(p.Placement, nil /* group */); !gated {
-			t.Errorf("%s: got no version gate, want one", key)
-		}
 	}
 }

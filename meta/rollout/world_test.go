@@ -61,7 +61,7 @@ func versionName(document string, version uint64) string { return fmt.Sprint(doc
 func newWorld(seed uint64, nodes int) *world {
 	w := &world{
 		rand:     rand.New(rand.NewPCG(seed, 1)),
-		sys:      &rollout.State{Version: base.VersionOldest},
+		sys:      &rollout.State{Version: base.Version{Minor: 2}},
 		flaws:    map[string]string{},
 		binaries: []string{firstBinary},
 		load:     1,

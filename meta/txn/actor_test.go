@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/txn"
 )
 
@@ -25,6 +26,10 @@ type actor struct {
 	refusal  error         // the reference's refusal at the time when the last range was prepared
 	executed uint64        // the last attempt that the reference has executed, plus 1
 	wrote    bool
+
+	attempt   *kvpb.TxnID  // of the last prepare
+	exclusive bool         // that attempt shares no range
+	prepared  []txn.Result // its results so far, if it is exclusive
 }
 
 func (m *model) start(command *kvpb.Command, run func(*actor)) {
@@ -60,9 +65,6 @@ func (a *actor) NewID() *kvpb.TxnID {
 	return &kvpb.TxnID{Node: 1, Seq: uint64(len(a.model.owners) - 1)}
 }
 
-// MayShare implements txn.Executor. Some runs mix both kinds of transactions, as the end of an upgrade does.
-func (a *actor) MayShare() bool { return a.model.seed%5 > 0 || a.model.oneIn(2) }
-
 // Locate implements txn.Executor.
 func (a *actor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 	return a.known[slices.IndexFunc(a.known, func(d *metapb.RangeDescriptor) bool {
@@ -70,8 +72,34 @@ func (a *actor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 	})], nil
 }
 
-// ProposeAll implements txn.Executor.
+// ProposeAll implements txn.Executor. Some runs mix shared intents with exclusive ones, which a log can contain. The
+// coordinator asks for those only with more ranges than the model has, so ProposeAll rewrites the prepares.
 func (a *actor) ProposeAll(all []txn.Proposal) []txn.Result {
+	if len(all) == 0 || !eval.Shares(all[0].Command.GetTxnPrepare()) {
+		return a.exchange(all)
+	}
+	first := all[0].Command.GetTxnPrepare()
+	if first.Id != a.attempt {
+		a.attempt, a.prepared = first.Id, nil
+		a.exclusive = a.model.seed%5 == 0 && !a.model.oneIn(2)
+	}
+	switch {
+	case !a.exclusive:
+		return a.exchange(all)
+	case first.Mode == kvpb.PrepareMode_PREPARE_MODE_CEILING_ONLY:
+		return a.prepared // an exclusive intent gets its ceiling together with its locks
+	}
+	for _, p := range all {
+		c := p.Command.GetTxnPrepare()
+		c.Mode, c.InOrder, c.MinCeiling = kvpb.PrepareMode_PREPARE_MODE_UNSPECIFIED, len(all) == 1, 0
+	}
+	results := a.exchange(all)
+	a.prepared = append(a.prepared, results...)
+	return results
+}
+
+// exchange sends proposals, and suspends the actor until all of them have a result.
+func (a *actor) exchange(all []txn.Proposal) []txn.Result {
 	results, open := make([]txn.Result, len(all)), len(all)
 	for i, p := range all {
 		results[i].Err = errDead

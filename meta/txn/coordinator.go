@@ -21,8 +21,6 @@ import (
 type Executor interface {
 	// NewID returns an ID that is unique in the cluster.
 	NewID() *kvpb.TxnID
-	// MayShare reports whether the cluster's version allows several intents in a range.
-	MayShare() bool
 	// Locate returns the descriptor of the range that holds key. The result may be stale until a range refuses a
 	// command because of it.
 	Locate(key []byte) (*metapb.RangeDescriptor, error)
@@ -132,8 +130,6 @@ func (c *coordinator) attempt() (revision int64, err error) {
 	switch {
 	case len(c.parts) > MaxRanges:
 		prepared, err = c.prepareWide()
-	case !c.MayShare():
-		prepared, err = c.prepare(kvpb.PrepareMode_PREPARE_MODE_UNSPECIFIED)
 	case c.inOrder:
 		prepared, err = c.prepareLocksFirst()
 	default:

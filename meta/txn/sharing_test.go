@@ -65,8 +65,8 @@ func TestWhichIntentsShareARange(t *testing.T) {
 		{"large", put, sharedPut(1, 2, "c", 128<<10), 0, false},
 		{"end of a lease", put, detach, 0, false},
 		{"after the end of a lease", detach, put, 0, false},
-		{"version 0.2", put, exclusive(sharedPut(1, 2, "c", 0)), 0, false},
-		{"after version 0.2", exclusive(sharedPut(1, 2, "c", 0)), put, 0, false},
+		{"exclusive", put, exclusive(sharedPut(1, 2, "c", 0)), 0, false},
+		{"after an exclusive one", exclusive(sharedPut(1, 2, "c", 0)), put, 0, false},
 	} {
 		k := newKeyspace(t)
 		if first, second := k.admits(test.first, 0), k.admits(test.second, test.laterMicros); !first ||

@@ -181,5 +181,4 @@ func describe(cmd *kvpb.Command, r txn.Result) string {
 
 func (s *story) Post(p txn.Proposal)       { s.ProposeAll([]txn.Proposal{p}) }
 func (s *story) Pause(time.Duration) error { return nil }
-func (s *story) MayShare() bool            { return true }
 func (s *story) BeginCommit() error        { return nil }

@@ -18,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -128,6 +129,39 @@ func TestTooOldStoreIsRefusedUntouched(t *testing.T) {
 	}
 }
 
+// testdata/store-0.2.1.tar.gz is the same store before release 0.3.0 opened it.
+func TestRefusedStoreKeepsItsData(t *testing.T) {
+	addr := freeAddrs(t, 1)[0]
+	p := newProc(t, addr, addr)
+	unpack(t, "testdata/store-0.2.1.tar.gz", p.store)
+	pairs := readStore(t, p.store)
+	p.start()
+	const advice = "run release 0.3 on all nodes, then cairn upgrade finalize"
+	if code := p.wait(time.Minute); code != 10 || !strings.Contains(p.log.String(), advice) {
+		t.Errorf("got exit code %d and the log\n%s\nwant 10 and %q", code, p.log.String(), advice)
+	}
+	if after := readStore(t, p.store); len(after) == 0 || !maps.Equal(after, pairs) {
+		t.Errorf("the store has changed: got %q, want %q", after, pairs)
+	}
+}
+
+// readStore returns all keys and values in the engine of a stopped node.
+func readStore(t *testing.T, dir string) map[string]string {
+	eng, _, err := maintenance.OpenStopped(dir, true /* readOnly */, nil /* log */)
+	mustDo(t, err)
+	defer eng.Close()
+	pairs := map[string]string{}
+	it, err := eng.NewIter(engine.IterOptions{Lower: []byte{0}, Upper: []byte{0xff}})
+	mustDo(t, err)
+	for ok := it.First(); ok; ok = it.Next() {
+		value, err := it.Value()
+		mustDo(t, err)
+		pairs[string(it.Key())] = string(value)
+	}
+	mustDo(t, errors.Join(it.Error(), it.Close()))
+	return pairs
+}
+
 // hashTree returns the hashes of the files below dir. A directory has the hash of an empty file.
 func hashTree(t *testing.T, dir string) map[string][sha256.Size]byte {
 	hashes := map[string][sha256.Size]byte{}
@@ -142,7 +176,7 @@ func hashTree(t *testing.T, dir string) map[string][sha256.Size]byte {
 	return hashes
 }
 
-// Release 0.2 must never find log segments in a store without a cluster version. A node therefore records a version
+// An old release must never find newer formats in a store without a cluster version. So a node records a version
 // before it starts its replicas, even if no leader is there to tell it one.
 func TestStoreRecordsVersionWithoutLeader(t *testing.T) {
 	c := startCluster(t, 3)

@@ -33,7 +33,7 @@ type RecoveryApplied struct {
 // the store rejects the lost nodes. Each step is atomic and durable, so ApplyRecovery can be repeated after a crash. A
 // dry run checks the steps and writes nothing.
 func ApplyRecovery(dir string, plan *clusterpb.Plan, dryRun bool, log *slog.Logger) (*RecoveryApplied, error) {
-	if err := CheckStoreVersion(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped reports all other errors
+	if err := CheckStoreFormat(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped reports all other errors
 		return nil, err
 	}
 	eng, id, err := OpenStopped(dir, dryRun, log)
@@ -41,6 +41,9 @@ func ApplyRecovery(dir string, plan *clusterpb.Plan, dryRun bool, log *slog.Logg
 		return nil, err
 	}
 	defer eng.Close()
+	if err := CheckStoreVersion(eng); err != nil {
+		return nil, err
+	}
 	if id.ClusterId != plan.ClusterId {
 		return nil, fmt.Errorf("%s belongs to cluster %x, but the plan is for cluster %x",
 			dir, id.ClusterId, plan.ClusterId)

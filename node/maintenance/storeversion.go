@@ -3,6 +3,7 @@ package maintenance
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -13,12 +14,11 @@ import (
 )
 
 // ErrStoreTooOld reports a store that has not reached the cluster version base.VersionOldest.
-var ErrStoreTooOld = errors.New("the store has not reached cluster version 0.2, and was left unchanged: " +
-	"run release 0.2 on all nodes, then cairn upgrade finalize, and then start this release again")
+var ErrStoreTooOld = errors.New("the store has not reached cluster version " + base.VersionOldest.String())
 
-// CheckStoreVersion returns ErrStoreTooOld if this release must not write to the store in dir, which need not exist.
+// CheckStoreFormat returns ErrStoreTooOld if this release must not even open the store in dir, which need not exist.
 // It changes nothing, whereas opening a store for writing replaces some of its files.
-func CheckStoreVersion(dir string) error {
+func CheckStoreFormat(dir string) error {
 	if !engine.LacksSegments(dir) { // log segments came with version 0.2
 		return nil
 	}
@@ -30,12 +30,44 @@ func CheckStoreVersion(dir string) error {
 	if old, err := isTooOld(eng); err != nil || !old {
 		return err
 	}
-	return ErrStoreTooOld
+	return tooOldError(base.ClusterVersion(""))
+}
+
+// CheckStoreVersion returns ErrStoreTooOld if an open store has recorded a cluster version that this release does not
+// support. The caller must not write to the store before this check, so that an earlier release can still run on it.
+func CheckStoreVersion(eng engine.Engine) error {
+	id, err := store.ReadIdentity(eng)
+	recorded := base.ClusterVersion(id.GetClusterVersion())
+	if err != nil || id.GetClusterVersion() == "" || !recorded.Less(base.VersionOldest) {
+		return err
+	}
+	// A node records the version that it learns from its heartbeats, so a replica of `sys` may know a later version.
+	tails, err := store.ReadTails(eng)
+	if err != nil {
+		return err
+	}
+	defer tails.Close()
+	local, err := NewLocalReader(eng, tails, id.ClusterCreatedUnixMicros)
+	if err != nil {
+		return err
+	}
+	if len(local.Replicas(base.KeyspaceSys)) > 0 {
+		if old, err := hasOldRecords(local); err != nil || !old {
+			return err
+		}
+	}
+	return tooOldError(recorded)
+}
+
+func tooOldError(v base.Version) error {
+	next := base.Version{Major: v.Major, Minor: v.Minor + 1}
+	return fmt.Errorf("%w, and its data was left unchanged: run release %s on all nodes, then cairn upgrade finalize, "+
+		"and continue one minor version at a time", ErrStoreTooOld, next)
 }
 
 // isTooOld reports whether a store without log segments is too old. Version 0.1 recorded no cluster version in the
-// identity. But a store also lacks the version after a restore, and in release 0.2 for about a second after its node
-// has founded or joined a cluster.
+// identity. But a store also lacks the version after a restore, and for a moment after its node has founded
+// or joined a cluster.
 func isTooOld(r engine.Reader) (bool, error) {
 	id, err := store.ReadIdentity(r)
 	if err != nil || id.GetClusterId() == 0 || id.ClusterVersion != "" {

@@ -1,6 +1,7 @@
 package maintenance
 
 import (
+	"cmp"
 	"errors"
 	"testing"
 
@@ -23,13 +24,27 @@ func TestCheckStoreVersion(t *testing.T) {
 		records       map[string]string
 		want          error
 	}{
-		"finalized":                  {storedVersion: "0.2", replicaOf: sharded},
+		"finalized":                  {storedVersion: "0.3", replicaOf: sharded},
 		"just founded or restored":   {replicaOf: sys},
-		"just joined":                {peerRelease: "0.2.1"},
-		"version only in sys":        {replicaOf: sys, records: map[string]string{node: "", version: "0.2"}},
+		"just joined":                {peerRelease: "0.3.0"},
+		"version only in sys":        {replicaOf: sys, records: map[string]string{node: "", version: "0.3"}},
 		"not finalized":              {replicaOf: sys, records: map[string]string{node: ""}, want: ErrStoreTooOld},
 		"not finalized, without sys": {replicaOf: sharded, want: ErrStoreTooOld},
 		"empty, among nodes of 0.1":  {peerRelease: "0.1.0", want: ErrStoreTooOld},
+
+		"at 0.2, without sys":      {storedVersion: "0.2", replicaOf: sharded, want: ErrStoreTooOld},
+		"at 0.2, without replicas": {storedVersion: "0.2", peerRelease: "0.3.0", want: ErrStoreTooOld},
+		"at 0.2": {
+			storedVersion: "0.2",
+			replicaOf:     sys,
+			records:       map[string]string{node: "", version: "0.2"},
+			want:          ErrStoreTooOld,
+		},
+		"at 0.2, but sys is finalized": {
+			storedVersion: "0.2",
+			replicaOf:     sys,
+			records:       map[string]string{node: "", version: "0.3"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
@@ -51,8 +66,9 @@ func TestCheckStoreVersion(t *testing.T) {
 			id := &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, ClusterVersion: test.storedVersion}
 			peer := &metapb.NodeRecord{NodeId: 2, Version: test.peerRelease, State: metapb.NodeState_NODE_STATE_ACTIVE}
 			must(t, store.BootstrapRanges(eng, id, []*metapb.NodeRecord{peer}, ranges))
+			versionErr := CheckStoreVersion(eng)
 			must(t, eng.Close())
-			if err := CheckStoreVersion(dir); !errors.Is(err, test.want) {
+			if err := cmp.Or(CheckStoreFormat(dir), versionErr); !errors.Is(err, test.want) {
 				t.Errorf("got %v, want %v", err, test.want)
 			}
 		})

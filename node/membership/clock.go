@@ -9,9 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/internal/periodic"
@@ -138,19 +135,16 @@ func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
 		if untilKnown && clock.clusterTime.Load().Known() {
 			return
 		}
-		switch a := <-answers; {
-		case a.arrival.Sub(began) > clockTimeout, a.err != nil && status.Code(a.err) != codes.Unimplemented:
+		a := <-answers
+		if a.err != nil || a.arrival.Sub(began) > clockTimeout {
 			continue
-		case a.err == nil:
-			// Assume that the clock was read when the answer arrived. A delay then makes the peer's clock seem
-			// behind, never ahead.
-			round.Others = append(round.Others, liveness.OffsetOf(a.resp.UnixMicros, a.arrival))
-			if a.resp.AgreedUnixMicros != 0 {
-				round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.arrival))
-			}
 		}
-		// A node of release 0.2 answers Unimplemented. It counts neither as silent nor as a clock, so it does not
-		// affect the majority.
+		// Assume that the clock was read when the answer arrived. A delay then makes the peer's clock seem behind,
+		// never ahead.
+		round.Others = append(round.Others, liveness.OffsetOf(a.resp.UnixMicros, a.arrival))
+		if a.resp.AgreedUnixMicros != 0 {
+			round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.arrival))
+		}
 		round.Silent--
 		clock.observe(round)
 	}

@@ -27,7 +27,7 @@ func (e *Refused) Describe(name base.SettingNamer) string {
 	return base.DescribeError(e.message, name)
 }
 
-// templateKey is the key of a refusal's base.ErrorTemplate in the details of its status. Version 0.2 sends none.
+// templateKey is the key of a refusal's base.ErrorTemplate in the details of its status.
 const templateKey = "template"
 
 // Status returns the refusal as another node receives it. fromWire converts it back.

@@ -35,13 +35,7 @@ func (m *Monitor) Heartbeat(h *metapb.HeartbeatRequest) (*metapb.HeartbeatRespon
 		return nil, err
 	}
 	l.table.Heartbeat(m.cfg.Now(), h)
-	answer := &metapb.HeartbeatResponse{Own: l.table.Record(h.NodeId), Alarms: l.alarms}
-	// Nodes of version 0.2 never ask for a brief answer. In a large cluster, they get the health of all nodes only in
-	// some of the answers, as they expect.
-	version, err := base.ParseRelease(h.Version)
-	if every := uint64(len(l.health)/64 + 1); err != nil || !version.Less(base.VersionCopysets) || h.Seq%every == 0 {
-		answer.Nodes = l.health
-	}
+	answer := &metapb.HeartbeatResponse{Own: l.table.Record(h.NodeId), Alarms: l.alarms, Nodes: l.health}
 	if h.Brief && len(l.health) > smallCluster && base.NodeID(h.NodeId) != m.cfg.Node {
 		answer.Nodes, answer.Brief = nil, true
 		for _, n := range l.health {

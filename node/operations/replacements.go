@@ -27,9 +27,6 @@ import (
 func (m *Manager) BeginReplacement(
 	ctx context.Context, req *clusterpb.ReplaceShardDataRequest,
 ) (op *metapb.Operation, steps []string, err error) {
-	if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionRoles); err != nil {
-		return nil, nil, err
-	}
 	d, err := m.shardByName(ctx, req.Group, req.Shard)
 	if err != nil {
 		return nil, nil, err

@@ -61,11 +61,7 @@ func (m *Keyspaces) strides(ctx context.Context, l layout) (uint32, error) {
 	if err != nil || nodes <= int(width)+1 {
 		return 0, err
 	}
-	err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionCopysets)
-	if _, tooOld := errors.AsType[*base.Refused](err); tooOld {
-		return 0, nil
-	}
-	return min(width/2-2, uint32(bits.Len(uint(nodes/3)))), err
+	return min(width/2-2, uint32(bits.Len(uint(nodes/3)))), nil
 }
 
 // initialRanges returns up to createBatch initial descriptors of a keyspace, beginning at the shard whose number is

@@ -31,18 +31,18 @@ import (
 type purgeReports map[base.KeyspaceID]map[base.NodeID]bool
 
 // watchTombstones runs collectTombstones periodically while this node leads `sys`. On other nodes it purges the local
-// store once after the start, without waiting for the leader's request. It repeats that purge for as long as the leader
-// may run an older release, which sends no such requests.
+// store once after the start, without waiting for the leader's request.
 func (c *Controller) watchTombstones() {
 	tick := time.NewTicker(OrphanAfter)
 	defer tick.Stop()
-	clean, leaderAsks := purgeReports{}, false
+	clean, purgedSelf := purgeReports{}, false
 	for {
 		var err error
 		if st, _ := c.store.State(base.RangeSys); st.Role == raftgroup.Leader {
 			err = c.collectTombstones(clean)
-		} else if !leaderAsks {
-			leaderAsks, err = c.purgeSelf(clean)
+		} else if !purgedSelf {
+			err = c.purgeSelf(clean)
+			purgedSelf = err == nil
 		}
 		if err != nil && c.ctx.Err() == nil {
 			c.cfg.Logger.Debug("cannot purge dropped keyspaces; trying again", "error", err)
@@ -55,19 +55,14 @@ func (c *Controller) watchTombstones() {
 	}
 }
 
-// purgeSelf purges the local store. The result leaderAsks is true if the cluster version is so new that the leader of
-// `sys` requests purges itself.
-func (c *Controller) purgeSelf(clean purgeReports) (leaderAsks bool, err error) {
+// purgeSelf purges the local store.
+func (c *Controller) purgeSelf(clean purgeReports) error {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	if err := c.readTombstones(ctx, clean); err != nil {
-		return false, err
+		return err
 	}
-	if err := c.purge(clean, []base.NodeID{c.cfg.Node}); err != nil {
-		return false, err
-	}
-	version, err := sysrecords.ClusterVersion(ctx, c.router)
-	return err == nil && !version.Less(base.VersionPurges), err
+	return c.purge(clean, []base.NodeID{c.cfg.Node})
 }
 
 // collectTombstones purges all members and the index, and deletes the tombstones that are no longer needed.

@@ -121,9 +121,6 @@ func (x *txnExecutor) NewID() *kvpb.TxnID {
 	return &kvpb.TxnID{Node: uint64(x.router.cfg.Node), Seq: x.seq}
 }
 
-// MayShare implements txn.Executor.
-func (x *txnExecutor) MayShare() bool { return x.router.store.AllowsSharedIntents() }
-
 // Locate implements txn.Executor.
 func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 	to, err := x.router.next(x.clientCtx, newRequest(x.keyspace, key))

@@ -30,9 +30,6 @@ func (s *kvService) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeR
 	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return nil, err
 	}
-	if err := s.services.refuseOldShardMap(ctx, ks, req); err != nil {
-		return nil, err
-	}
 	resp, err := s.services.node().Router.Range(ctx, ks, req)
 	if err != nil {
 		return nil, err

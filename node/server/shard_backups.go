@@ -4,17 +4,12 @@ import (
 	"context"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // BackUpShard asks the leader of a shard for a backup.
 func (s *clusterService) BackUpShard(
 	ctx context.Context, req *clusterpb.BackUpShardRequest,
 ) (*clusterpb.BackUpShardResponse, error) {
-	if err := sysrecords.RequireVersion(ctx, s.services.node().Router, base.VersionRoles); err != nil {
-		return nil, err
-	}
 	listed, err := s.ListShards(ctx, &clusterpb.ListShardsRequest{Group: req.Group, First: req.Shard, Limit: 1})
 	if err != nil {
 		return nil, err

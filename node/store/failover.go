@@ -20,11 +20,10 @@ func (s *Store) SetFailoverAfter(limits map[base.KeyspaceID]time.Duration) {
 	s.failoverAfter.Store(&limits)
 }
 
-// FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. It is 0 before SetFailoverAfter,
-// and until the cluster version has reached base.VersionFailoverAfter.
+// FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. It is 0 before SetFailoverAfter.
 func (s *Store) FailoverAfter(ks base.KeyspaceID) time.Duration {
 	limits := s.failoverAfter.Load()
-	if limits == nil || !s.allowsFailoverAfter.Load() {
+	if limits == nil {
 		return 0
 	}
 	if limit, ok := (*limits)[ks]; ok {

@@ -144,15 +144,12 @@ type Store struct {
 	failovers     failoverLog
 	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
 
-	allowsLeadDelays    atomic.Bool   // the cluster version has reached base.VersionLeadDelays
-	allowsSharedIntents atomic.Bool   // the cluster version has reached base.VersionSharedIntents
-	allowsFailoverAfter atomic.Bool   // the cluster version has reached base.VersionFailoverAfter
-	allowsCheckpoints   atomic.Bool   // the cluster version has reached base.VersionLeaseCheckpoints
-	allowsChecksums     atomic.Bool   // the cluster version has reached base.VersionEntryChecksums
-	segmentsEmptied     atomic.Int64  // how often a worker has emptied an expired segment
-	inUse               atomic.Bool   // see SetInUse
-	hibernated          atomic.Int64  // replicas hibernated since memory was last released
-	nextID              atomic.Uint64 // source of request IDs; see FirstID
+	allowsCheckpoints atomic.Bool   // the cluster version has reached base.VersionLeaseCheckpoints
+	allowsChecksums   atomic.Bool   // the cluster version has reached base.VersionEntryChecksums
+	segmentsEmptied   atomic.Int64  // how often a worker has emptied an expired segment
+	inUse             atomic.Bool   // see SetInUse
+	hibernated        atomic.Int64  // replicas hibernated since memory was last released
+	nextID            atomic.Uint64 // source of request IDs; see FirstID
 
 	// lifecycleMu is held while a replica is created or destroyed: from reading its replica ID and tombstone until the
 	// change is visible. Appliers hold it for splits and merges, workers for other changes. It is locked before mu.
@@ -220,15 +217,6 @@ func New(cfg Config) (*Store, error) {
 // SetClusterVersion enables the features of a finalized version. The caller must first store the version durably, and
 // pass it in the Config at all later starts.
 func (s *Store) SetClusterVersion(v base.Version) {
-	if !v.Less(base.VersionLeadDelays) {
-		s.allowsLeadDelays.Store(true)
-	}
-	if !v.Less(base.VersionFailoverAfter) {
-		s.allowsFailoverAfter.Store(true)
-	}
-	if !v.Less(base.VersionSharedIntents) {
-		s.allowsSharedIntents.Store(true)
-	}
 	if !v.Less(base.VersionLeaseCheckpoints) {
 		s.allowsCheckpoints.Store(true)
 	}
@@ -236,13 +224,6 @@ func (s *Store) SetClusterVersion(v base.Version) {
 		s.allowsChecksums.Store(true)
 	}
 }
-
-// AllowsSharedIntents reports whether the cluster version has reached base.VersionSharedIntents.
-func (s *Store) AllowsSharedIntents() bool { return s.allowsSharedIntents.Load() }
-
-// AllowsLeadDelays reports whether the cluster version has reached base.VersionLeadDelays. From that version on, a
-// shard may prefer as its leader the copy that can start serving first.
-func (s *Store) AllowsLeadDelays() bool { return s.allowsLeadDelays.Load() }
 
 // SyncLatency returns the latency from the commit of a batch until it is durable.
 func (s *Store) SyncLatency() *histogram.Histogram { return &s.syncs }

@@ -50,14 +50,3 @@ func TestWaitingResolveEndsWithItsReplica(t *testing.T) {
 		})
 	}
 }
-
-// A replica of version 0.2 would refuse a second intent, and diverge.
-func TestIntentsAreSharedOnlyAfterFinalization(t *testing.T) {
-	s := newSplitNode(t, func(engine.Writer) {}).store
-	s.SetClusterVersion(base.Version{Minor: 2})
-	before := s.AllowsSharedIntents()
-	s.SetClusterVersion(base.Version{Minor: 3})
-	if after := s.AllowsSharedIntents(); before || !after {
-		t.Errorf("got %t at version 0.2 and %t at 0.3, want false and true", before, after)
-	}
-}
