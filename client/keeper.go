@@ -95,7 +95,7 @@ func (k *keeper) run() {
 			}
 			lastAddr = addr
 			pause(ctx, wait)
-			wait = min(2*wait, base.ReconnectMax)
+			wait = base.ReconnectBackoff.Next(wait)
 		}
 		cancel()
 		if sessionsUnchanged.Err() != nil {

@@ -119,7 +119,7 @@ func leaseAnchor(id int64) []byte { return binary.BigEndian.AppendUint64(nil, ui
 func (c *Client) retryAmbiguous(ctx context.Context, f func(context.Context) error) error {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
-	for wait := base.ReconnectMin; ; wait = min(2*wait, base.ReconnectMax) {
+	for wait := base.ReconnectMin; ; wait = base.ReconnectBackoff.Next(wait) {
 		err := f(ctx)
 		var ambiguous *Ambiguous
 		if !errors.As(err, &ambiguous) {

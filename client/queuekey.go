@@ -94,7 +94,7 @@ func (s *Session) startSweeper(prefix string) {
 
 // sweep deletes the session's key whenever it exists without a contender, until ctx ends.
 func (c *contender) sweep(ctx context.Context) {
-	for wait := base.ReconnectMin; ctx.Err() == nil; wait = min(2*wait, base.ReconnectMax) {
+	for wait := base.ReconnectMin; ctx.Err() == nil; wait = base.ReconnectBackoff.Next(wait) {
 		// A watch starts with an empty update, so the loop also deletes a key that existed before the watch.
 		for _, err := range c.session.kv.Watch(ctx, WatchOptions{Span: Key(c.key()), NoDelete: true}) {
 			if err != nil || c.leave(ctx) != nil {

@@ -21,7 +21,7 @@ import (
 // keepWatching runs a watch, and restarts it whenever it fails, until ctx ends. Restarts are rare, because KV.Watch
 // survives failures of nodes. Meanwhile the map serves the routes that it has.
 func keepWatching(ctx context.Context, watch func(context.Context)) {
-	for wait := base.ReconnectMin; ctx.Err() == nil; wait = min(2*wait, base.ReconnectMax) {
+	for wait := base.ReconnectMin; ctx.Err() == nil; wait = base.ReconnectBackoff.Next(wait) {
 		watch(ctx)
 		pause(ctx, wait)
 	}

@@ -106,7 +106,7 @@ func (w *watcher) run(ctx context.Context, yield func(Update, error) bool) error
 			wait = base.ReconnectMin
 		}
 		pause(ctx, wait)
-		wait = min(2*wait, base.ReconnectMax)
+		wait = base.ReconnectBackoff.Next(wait)
 	}
 }
 

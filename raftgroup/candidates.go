@@ -85,5 +85,7 @@ func (l *Loop) campaignBackoff(g *group, failures int) time.Duration {
 	if l.cfg.Supports == nil || l.cfg.SupportDuration == 0 {
 		return l.cfg.electionTimeout()
 	}
-	return min(l.cfg.SupportDuration/2<<min(failures-1, 8), 2*l.cfg.electionTimeout()) + 3*l.roundTrip(g)
+	limit := 2 * l.cfg.electionTimeout()
+	backoff := base.Backoff{Min: min(l.cfg.SupportDuration/2, limit), Max: limit}
+	return backoff.After(min(failures, 9)) + 3*l.roundTrip(g)
 }

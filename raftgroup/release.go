@@ -81,7 +81,8 @@ func (l *Loop) sendReleases() {
 				StaleReplica: o.staleReplica,
 				Fortify:      &FortifyMessage{Kind: FortifyRelease, Term: o.term},
 			})
-			o.nextSend, o.backoff = l.now.Add(o.backoff), min(2*o.backoff, maxReleaseRetry)
+			o.nextSend = l.now.Add(o.backoff)
+			o.backoff = base.Backoff{Min: minReleaseRetry, Max: maxReleaseRetry}.Next(o.backoff)
 		}
 		l.nextReleaseAt = min(l.nextReleaseAt, o.nextSend)
 	}

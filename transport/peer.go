@@ -113,7 +113,7 @@ func (p *peer) backOff(q *queue, pause time.Duration) time.Duration {
 		case <-retry:
 			pause, retry = base.ReconnectMin, nil
 		case <-time.After(pause/2 + rand.N(pause/2+1)):
-			return min(2*pause, base.ReconnectMax)
+			return base.ReconnectBackoff.Next(pause)
 		case <-p.transport.ctx.Done():
 			return pause
 		}

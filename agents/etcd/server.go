@@ -17,6 +17,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
@@ -63,16 +64,17 @@ func (s *server) start() {
 		if s.hasData() {
 			s.run(ctx, nil /* flags */)
 		}
-		var backoff time.Duration
+		backoff := base.Backoff{Min: retryInterval, Max: retryInterval + maxBackoff}
+		failures := 0
 		for lastReason := ""; ctx.Err() == nil; pause(ctx, retryInterval) {
 			if flags, err := s.prepare(ctx); err == nil {
 				started := time.Now()
 				s.run(ctx, flags)
 				if time.Since(started) > stableAfter {
-					backoff = 0
+					failures = 0
 				}
-				s.backOff(ctx, backoff)
-				backoff = min(2*backoff+retryInterval, maxBackoff)
+				failures++
+				s.backOff(ctx, backoff.After(failures)-retryInterval) // the loop itself waits for retryInterval
 			} else if err.Error() != lastReason && ctx.Err() == nil {
 				lastReason = err.Error()
 				s.log.Info("waiting to join", "reason", err)

@@ -142,7 +142,7 @@ func (s *Sender) recordEndLocked(err error) {
 	case err == nil:
 		s.pause = 0
 	default:
-		s.pause = min(max(2*s.pause, minPause), maxPause)
+		s.pause = base.Backoff{Min: minPause, Max: maxPause}.Next(s.pause)
 		s.pausedUntil = time.Now().Add(s.pause)
 	}
 }

@@ -33,7 +33,11 @@ var layers = []struct {
 	{layer: 3, packages: []string{"node/recorder"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
 	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard", "internal/platform"}},
-	{layer: 4, packages: []string{"agents/etcd"}, sees: []string{"api", "client", "shard", "internal/platform"}},
+	{
+		layer:    4,
+		packages: []string{"agents/etcd"},
+		sees:     []string{"api", "client", "shard", "internal/base", "internal/platform"},
+	},
 	{layer: 4, packages: []string{"internal/periodic"}, sees: []string{"internal/base"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/sysrecords"}},

@@ -20,6 +20,7 @@ var rules = []struct {
 	{"clock", textOnly(ruleClock)},
 	{"one effect", textOnly(ruleOneEffect)},
 	{"sleep", textOnly(ruleSleep)},
+	{"backoff", textOnly(ruleBackoff)},
 	{"dial", textOnly(ruleDial)},
 	{"error text", textOnly(ruleErrorText)},
 	{"init", textOnly(ruleInit)},

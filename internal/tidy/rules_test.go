@@ -66,6 +66,9 @@ func TestRules(t *testing.T) {
 		{"clock", src("transport/a.go", "transport", "import \"math/rand/v2\"\nvar r = rand.New(nil)"), ""},
 		{"clock", src("node/a.go", "node", "import \"time\"\nvar t = time.Now()"), ""},
 
+		{"backoff", src("node/a.go", "node", "func f() { s.pause = min(max(2*s.pause, 1), 9) }"), "base.Backoff"},
+		{"backoff", src("node/a.go", "node", "func f() { size = min(2*size, 9) }"), ""},
+
 		{"dial", src("node/a.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), "HTTPS_PROXY"},
 		{"dial", src("node/a_test.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), ""},
 

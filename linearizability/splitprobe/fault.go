@@ -7,6 +7,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -61,7 +62,8 @@ func (p *Probe) pass(ctx context.Context, step Step, id shard.ID) error {
 	if !f.Hang {
 		return fmt.Errorf("injected failure at %s", step)
 	}
-	for pause := time.Millisecond; ctx.Err() == nil && p.fault() == f; pause = min(2*pause, hangInterval) {
+	backoff := base.Backoff{Min: time.Millisecond, Max: hangInterval}
+	for pause := backoff.Min; ctx.Err() == nil && p.fault() == f; pause = backoff.Next(pause) {
 		sleep(ctx, pause)
 	}
 	return ctx.Err()

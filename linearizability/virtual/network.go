@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Link is one direction of the network between two machines. Its fields may be changed at any time. The zero value is
@@ -162,7 +164,7 @@ func (s *socket) deliver() {
 func (s *socket) retransmit(seg segment) {
 	switch {
 	case s.backoff > 0:
-		s.backoff = min(2*s.backoff, maxRetransmission)
+		s.backoff = base.Backoff{Min: minRetransmission, Max: maxRetransmission}.Next(s.backoff)
 	case seg.kind == syn:
 		s.backoff, s.blockedSince = synRetransmission, time.Now()
 	default:

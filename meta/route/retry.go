@@ -147,6 +147,6 @@ func (r Retry) retryNow(hint base.NodeID) (Retry, Try) {
 // backOff doubles the previous pause, and waits for at least the given time.
 func (r Retry) backOff(minWait time.Duration) (Retry, Try) {
 	r.immediateRetries = 0
-	r.pause = max(base.RetryMin, min(2*r.pause, base.RetryMax))
+	r.pause = base.RetryBackoff.Next(r.pause)
 	return r, Try{Wait: max(r.pause, minWait)}
 }

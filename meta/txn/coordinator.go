@@ -99,10 +99,7 @@ type coordinator struct {
 func run(x Executor, w work, maxRanges int) (revision int64, err error) {
 	c := &coordinator{Executor: x, work: w, maxRanges: maxRanges, intentTimeout: IntentTimeout}
 	for try := range maxAttempts {
-		pause := time.Duration(0)
-		if try > 1 {
-			pause = min(base.RetryMin<<(try-2), base.RetryMax)
-		}
+		pause := base.RetryBackoff.After(try - 1) // the first retry is immediate
 		if err := x.Pause(pause); err != nil {
 			return 0, err
 		}
@@ -286,7 +283,7 @@ func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 
 // retryWithLongerTimeout ends an attempt that a range has aborted for taking too long.
 func (c *coordinator) retryWithLongerTimeout() error {
-	c.intentTimeout = min(2*c.intentTimeout, maxIntentTimeout)
+	c.intentTimeout = base.Backoff{Min: IntentTimeout, Max: maxIntentTimeout}.Next(c.intentTimeout)
 	return errRetry
 }
 

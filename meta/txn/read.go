@@ -373,7 +373,7 @@ func (r *Read) retry() []ReadRequest {
 		return requests
 	}
 	r.phase = pausing
-	return append(requests, ReadRequest{Kind: Pause, For: min(base.RetryMin<<min(r.tries-1, 8), base.RetryMax)})
+	return append(requests, ReadRequest{Kind: Pause, For: base.RetryBackoff.After(r.tries)})
 }
 
 func (r *Read) end(resp *pb.RangeResponse, err error) { r.phase, r.resp, r.err = ended, resp, err }

@@ -149,11 +149,13 @@ func (h *Hub) closeIdleSources() {
 // revisions separately, in the same way as they receive events.
 func (h *Hub) onClosed(sources []*source) {
 	interval := watchCloseInterval + time.Duration(len(sources))*watchClosePerRange
+	backoff := base.Backoff{Min: min(interval, watchCloseMax), Max: watchCloseMax}
 	h.timers.later(0 /* in the next step */, func() {
 		for _, s := range sources {
 			s.closing, s.nextCloseIfAdvanced = false, h.now.Add(interval)
-			s.nextCloseIfStuck = h.now.Add(min(interval<<s.futileCloses, watchCloseMax))
-			if interval<<s.futileCloses < watchCloseMax {
+			pause := backoff.After(int(s.futileCloses) + 1)
+			s.nextCloseIfStuck = h.now.Add(pause)
+			if pause < backoff.Max {
 				s.futileCloses++
 			}
 			if s.inBlockingSources {

@@ -70,10 +70,7 @@ func (h *timerHeap) Pop() any {
 
 // backoff returns the time to wait after n earlier failures in a row, with jitter.
 func (h *Hub) backoff(n uint8) time.Duration {
-	d := time.Duration(watchRetryMax)
-	if n < 16 {
-		d = min(d, watchRetry<<n)
-	}
+	d := base.Backoff{Min: watchRetry, Max: watchRetryMax}.After(int(n) + 1)
 	return d - jitter(h.cfg.Rand, d/2)
 }
 

@@ -66,7 +66,7 @@ func (l *Leases) repair(ks base.KeyspaceID) {
 		log.Info("cannot check the leases of a recovered keyspace; trying again", "error", err)
 		select {
 		case <-time.After(pause):
-			pause = min(2*pause, maxRepairPause)
+			pause = base.Backoff{Min: repairPause, Max: maxRepairPause}.Next(pause)
 		case <-l.ctx.Done():
 			return
 		}

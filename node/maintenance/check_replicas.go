@@ -381,7 +381,7 @@ func (r *comparison) ask(
 		if !sleep(ctx, pause) {
 			return nil, ctx.Err()
 		}
-		pause = min(2*pause, base.RetryMax)
+		pause = base.RetryBackoff.Next(pause)
 	}
 	return nil, err
 }

@@ -68,7 +68,8 @@ func (m *Members) ReadClock(context.Context, *nodepb.ReadClockRequest) (*nodepb.
 // watchClocks compares the clocks periodically, and more often while no majority of the clocks agrees.
 func (m *Members) watchClocks() {
 	wrong := false
-	for retry := clockRetry; ; retry = min(2*retry, clockInterval) {
+	backoff := base.Backoff{Min: clockRetry, Max: clockInterval}
+	for retry := clockRetry; ; retry = backoff.Next(retry) {
 		m.compareClocks(m.ctx, false /* untilKnown */)
 		if offset := m.cfg.Clock.Offset(); wrong != (offset != 0) {
 			wrong = !wrong

@@ -38,7 +38,7 @@ func (c cluster) RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.
 func (c cluster) AwaitGeneration(
 	ctx context.Context, node base.NodeID, id base.RangeID, generation base.Generation,
 ) error {
-	for pause := base.RetryMin; ; pause = min(2*pause, base.RetryMax) {
+	for pause := base.RetryMin; ; pause = base.RetryBackoff.Next(pause) {
 		_, err := nodepb.NewRangesClient(c.Conn(node)).AwaitGeneration(ctx, &nodepb.AwaitGenerationRequest{
 			RangeId:    uint64(id),
 			Generation: uint64(generation),

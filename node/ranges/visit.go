@@ -59,7 +59,7 @@ func (c *Controller) nextVisitDelay(id base.RangeID, s *state, done bool, err er
 	if err != nil && c.ctx.Err() == nil {
 		s.failures++
 		c.cfg.Logger.Info("cannot reconcile range; trying again", "range", id, "failures", s.failures, "error", err)
-		return min(maxPause, base.ReconcileInterval<<min(s.failures-1, 10))
+		return base.Backoff{Min: base.ReconcileInterval, Max: maxPause}.After(s.failures)
 	}
 	s.failures = 0
 	switch {

@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -112,7 +113,7 @@ func (s *connMux) accept() {
 				}
 			})
 		case errors.As(err, &temporary) && temporary.Temporary():
-			pause = min(max(2*pause, acceptPauseMin), acceptPauseMax)
+			pause = base.Backoff{Min: acceptPauseMin, Max: acceptPauseMax}.Next(pause)
 			again := time.NewTimer(pause)
 			select {
 			case <-again.C:

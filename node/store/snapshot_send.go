@@ -104,7 +104,7 @@ func (sn *snapshots) backOff(ctx context.Context, key sendKey) error {
 func (sn *snapshots) recordOutcome(key sendKey, err error) {
 	sn.mu.Lock()
 	defer sn.mu.Unlock()
-	pause := min(max(2*sn.failed[key].pause, snapshotRetryMin), snapshotRetryMax)
+	pause := base.Backoff{Min: snapshotRetryMin, Max: snapshotRetryMax}.Next(sn.failed[key].pause)
 	maps.DeleteFunc(sn.failed, func(k sendKey, f sendFailure) bool {
 		return k == key || sn.sending[k] == nil && time.Since(f.failedAt) > 2*snapshotRetryMax
 	})
@@ -157,7 +157,7 @@ func (sn *snapshots) sendAs(
 		size += f.Size
 	}
 	p.size.Store(size)
-	backoff := snapshotRetryMin
+	backoff := base.Backoff{Min: snapshotRetryMin, Max: snapshotRetryMax}
 	for attempt := 1; ; attempt++ {
 		err := sn.stream(ctx, m.ToNode, offer, files, p)
 		var refused *refusedError
@@ -170,11 +170,10 @@ func (sn *snapshots) sendAs(
 		}
 		sn.store.cfg.Logger.Info("snapshot stream broke; resuming", "range", m.Range, "to", m.ToNode, "error", err)
 		select {
-		case <-time.After(backoff):
+		case <-time.After(backoff.After(attempt)):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		backoff *= 2
 	}
 }
 

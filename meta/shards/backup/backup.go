@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Job is the need for a backup that starts at or after a time. A full backup also satisfies an incremental job.
@@ -158,7 +159,7 @@ func (p *Planner) OnFinished(now time.Time, cause string) (*metapb.ShardBackup, 
 	if p.find(now, job) == nil {
 		cause = cmp.Or(cause, "the storage has reported success, but the repository does not list the backup")
 		p.failure = &failure{job, "the " + KindName(job.Incremental) + " backup has failed: " + cause}
-		p.pause = min(max(2*p.pause, minRetry), maxRetry)
+		p.pause = base.Backoff{Min: minRetry, Max: maxRetry}.Next(p.pause)
 		p.retryAt = now.Add(max(p.pause, now.Sub(job.Since)))
 	}
 	p.closeRequests(now)

@@ -149,7 +149,7 @@ func (s *Triggers) End(now base.Instant, o TriggerResult, obstacle string) {
 	case o == TriggerBlocked:
 		pause = blockedRetry
 	case o == TriggerFailed:
-		pause = failureRetry << min(s.failures, maxDoublings)
+		pause = base.Backoff{Min: failureRetry, Max: failureRetry << maxDoublings}.After(s.failures + 1)
 		s.failures++
 	case o == TriggerNoKey && a == SplitByLoad:
 		s.hotReason = obstacle
@@ -264,7 +264,8 @@ func (s *Triggers) judgeSplit() {
 		s.hotReason = fmt.Sprintf(
 			"the last %d splits have not spread it: the requests go to one key, or to the newest keys",
 			s.futileSplits)
-		s.triggers[SplitByLoad].retryAt = s.facts.Now.Add(futilePause << min(extra, maxDoublings))
+		backoff := base.Backoff{Min: futilePause, Max: futilePause << maxDoublings}
+		s.triggers[SplitByLoad].retryAt = s.facts.Now.Add(backoff.After(extra + 1))
 	}
 }
 

@@ -34,16 +34,17 @@ func (a *Authority) OnApplied(applied store.Applied) {
 // run syncs when the local replica of `sys` changes, and periodically. A node of an insecure cluster does nothing until
 // Sync is called.
 func (a *Authority) run() {
-	retry := syncRetry
+	backoff := base.Backoff{Min: syncRetry, Max: syncInterval}
+	failures := 0
 	for {
 		pause := min(syncInterval, a.creds.cfg.Lifetime/10)
 		if a.creds.view.Load().key != nil {
 			if err := a.syncAndMaintain(); err == nil {
-				retry = syncRetry
+				failures = 0
 			} else {
-				pause, retry = retry, min(2*retry, syncInterval)
-				if pause == syncInterval &&
-					a.creds.logLimiter.shouldLog("sync", a.now()) {
+				failures++
+				pause = backoff.After(failures)
+				if pause == backoff.Max && a.creds.logLimiter.shouldLog("sync", a.now()) {
 					a.creds.cfg.Logger.Warn("cannot update certificates and tokens; trying again", "error", err)
 				}
 			}
