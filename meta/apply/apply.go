@@ -219,7 +219,7 @@ func (p *pass) applyProposal(e *raftpb.Entry, id raftgroup.ProposalID, body []by
 	}
 	p.proposal = id
 	proposedHere := id.Node == p.self
-	res, err := p.applyCommand(cmd, change, proposedHere)
+	res, err := p.applyCommand(input{Command: cmd, change: change, proposedHere: proposedHere})
 	if err != nil {
 		return fmt.Errorf("%s: entry %d of term %d: %w", p.id, e.GetIndex(), e.GetTerm(), err)
 	}
@@ -254,91 +254,32 @@ type cmdResult struct {
 // not undo what the command has already written.
 func refused(why error) (cmdResult, error) { return cmdResult{refusal: why}, nil }
 
-// applyCommand executes a command. proposedHere is set if this node proposed the command, and so needs the response. An
-// error stops the store.
-func (p *pass) applyCommand(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposedHere bool) (cmdResult, error) {
-	if _, ok := cmd.Body.(*kvpb.Command_ChangeReplicas); ok != (change != nil) && cmd.Body != nil {
+// applyCommand executes a command, if the range accepts its kind. An error stops the store.
+func (p *pass) applyCommand(c input) (cmdResult, error) {
+	kind := kindOf(c.Command)
+	if kind != unknownKind && kind.confChange != (c.change != nil) {
 		return refused(errConfChange)
 	}
-	if c := cmd.GetTxnPrepare(); c != nil {
-		return p.prepare(c, cmd, proposedHere)
-	}
-	if _, unfreezes := cmd.Body.(*kvpb.Command_Unfreeze); desc.IsFrozen(p.desc) && !unfreezes {
+	if desc.IsFrozen(p.desc) && !kind.whileFrozen {
 		return refused(desc.FrozenError(p.desc))
 	}
 	if base.KeyspaceID(p.desc.KeyspaceId).Managed() {
-		switch cmd.Body.(type) {
-		case *kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_ChangeCopies,
-			*kvpb.Command_ChangeReplicas, nil:
-		case *kvpb.Command_Split, *kvpb.Command_Freeze, *kvpb.Command_Merge:
-			if err := p.checkCut(); err != nil {
-				return refused(err)
-			}
-		case *kvpb.Command_AbortMerge, *kvpb.Command_Unfreeze, *kvpb.Command_Subsumed:
-			if !desc.Partitioned(p.desc) {
-				return refused(errManaged)
-			}
-		default:
-			return refused(errManaged)
+		if err := p.checkShardRule(kind.onShard); err != nil {
+			return refused(err)
 		}
 	}
-	return p.dispatch(cmd, change, proposedHere)
+	return kind.apply(p, c)
 }
 
-func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposedHere bool) (cmdResult, error) {
-	switch body := cmd.Body.(type) {
-	case *kvpb.Command_Put, *kvpb.Command_DeleteRange, *kvpb.Command_Txn, *kvpb.Command_Compaction:
-		return p.evaluate(cmd, proposedHere)
-	case *kvpb.Command_ContinueDelete:
-		return p.continueDelete(cmd, body.ContinueDelete)
-	case *kvpb.Command_ChangeReplicas:
-		return p.changeReplicas(body.ChangeReplicas, change)
-	case *kvpb.Command_Split:
-		return p.split(body.Split)
-	case *kvpb.Command_BumpRevision:
-		return p.bumpRevision(body.BumpRevision, cmd.NowMicros)
-	case *kvpb.Command_Freeze:
-		return p.freeze(body.Freeze)
-	case *kvpb.Command_Merge:
-		return p.merge(body.Merge)
-	case *kvpb.Command_AbortMerge:
-		return p.abortMerge(body.AbortMerge)
-	case *kvpb.Command_Unfreeze:
-		return p.unfreeze(body.Unfreeze)
-	case *kvpb.Command_Subsumed:
-		return p.finishMerge(body.Subsumed)
-	case *kvpb.Command_LeaseGrant:
-		return p.leaseGrant(body.LeaseGrant)
-	case *kvpb.Command_LeaseRevoke:
-		return p.leaseRevoke(body.LeaseRevoke, cmd)
-	case *kvpb.Command_LeaseAddSpan:
-		return p.leaseAddSpan(body.LeaseAddSpan)
-	case *kvpb.Command_LeaseAttach:
-		return p.leaseAttach(body.LeaseAttach)
-	case *kvpb.Command_LeaseDetach:
-		return p.leaseDetach(body.LeaseDetach, cmd)
-	case *kvpb.Command_LeaseCheckpoint:
-		return p.leaseCheckpoint(body.LeaseCheckpoint)
-	case *kvpb.Command_PublishDescriptor:
-		return p.publish(body.PublishDescriptor, cmd)
-	case *kvpb.Command_PublishDescriptors:
-		return p.publishAll(body.PublishDescriptors, cmd)
-	case *kvpb.Command_UnpublishDescriptor:
-		return p.unpublish(body.UnpublishDescriptor, cmd)
-	case *kvpb.Command_Convert:
-		return p.convert(body.Convert)
-	case *kvpb.Command_TxnResolve:
-		return p.resolve(body.TxnResolve, cmd)
-	case *kvpb.Command_TxnForget:
-		return p.forget(body.TxnForget)
-	case *kvpb.Command_SetShardLeader:
-		return p.setShardLeader(body.SetShardLeader)
-	case *kvpb.Command_ChangeShard:
-		return p.changeShard(body.ChangeShard)
-	case *kvpb.Command_ChangeCopies:
-		return p.changeCopies(body.ChangeCopies)
+// checkShardRule returns an error unless the range, which stands for a shard, accepts a command with this rule.
+func (p *pass) checkShardRule(rule shardRule) error {
+	switch {
+	case rule == allowed, rule == allowedIfPartitioned && desc.Partitioned(p.desc):
+		return nil
+	case rule == allowedInCut:
+		return p.checkCut()
 	}
-	return cmdResult{}, errUnknown
+	return errManaged
 }
 
 var (

@@ -57,17 +57,3 @@ func requestOf(cmd *kvpb.Command) *pb.TxnRequest {
 	}
 	return nil
 }
-
-// CheckPart returns an error unless the part of a TxnPrepare from another node can be evaluated.
-func CheckPart(c *kvpb.TxnPrepare) error {
-	part := &pb.TxnRequest{}
-	if err := proto.Unmarshal(c.Part, part); err != nil {
-		return err
-	}
-	for _, op := range part.Success {
-		if _, nested := op.Request.(*pb.RequestOp_RequestTxn); nested {
-			return errors.New("the part of a transaction contains another one")
-		}
-	}
-	return nil
-}

@@ -208,7 +208,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 				return nil, err
 			}
 			resp, err = r.store.Propose(ctx, raftgroup.Proposal{Range: to.id, Data: data})
-		} else if resp, err = newResponse(cmd); err == nil {
+		} else if resp, err = apply.NewResponse(cmd); err == nil {
 			err = r.stream(to.node).call(ctx, to.id, kvpb.RequestKind_REQUEST_KIND_PROPOSE, data, resp)
 		}
 		if err == nil {

@@ -7,15 +7,15 @@ import (
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -198,8 +198,8 @@ func (s *servedStream) serve(q *kvpb.Request) {
 	}
 	switch q.Kind {
 	case kvpb.RequestKind_REQUEST_KIND_PROPOSE:
-		if err := checkCommand(q.Body); err != nil {
-			done(nil, err)
+		if err := apply.CheckCommand(q.Body); err != nil {
+			done(nil, refusedCommand(err))
 			return
 		}
 		if err := r.shortages.admit(id, q.Body); err != nil {
@@ -304,4 +304,8 @@ func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *kvpb.Requ
 
 func decodeError(err error) error {
 	return status.Error(codes.InvalidArgument, "cannot decode the request: "+err.Error())
+}
+
+func refusedCommand(cause error) error {
+	return status.Error(codes.InvalidArgument, "command not proposed: "+cause.Error())
 }
