@@ -261,11 +261,11 @@ func (a moveRating) before(b moveRating) bool {
 // restarts the timers for both. That delay costs more than the imbalance from one small range.
 func (p *pass) movable(at row, v *view) bool {
 	e := &p.snap.entries[at]
-	return e.keyspace != base.KeyspaceSys && !e.partitioned && !p.snap.recentlyBalanced(e) && p.isAtRest(at, v)
+	return e.keyspace != base.KeyspaceSys && !e.partitioned && !p.snap.recentlyBalanced(e) && p.viewIfAtRest(at, v)
 }
 
-// isAtRest reports whether the range is healthy, and no other goal wants to change it. If so, v is filled with it.
-func (p *pass) isAtRest(at row, v *view) bool {
+// viewIfAtRest reports whether the range is healthy, and no other goal wants to change it. If so, v is filled with it.
+func (p *pass) viewIfAtRest(at row, v *view) bool {
 	e := &p.snap.entries[at]
 	if e.flags&(isInFlight|hasExtra|isDirty) != 0 ||
 		e.bucket != 0 && e.bucket < bucketOf(GoalLeader, true /* urgent */) {

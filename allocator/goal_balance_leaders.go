@@ -68,7 +68,7 @@ func (p *pass) balanceLoad() {
 	dests, visits := p.newDestinations(true /* withLeader */), 0
 	for _, from := range overloaded {
 		if len(p.decisions) >= p.limit || visits >= balanceVisits || p.movesLeft(normalPace) < 1 ||
-			p.isExhausted(levelLoad, from) {
+			p.updateExhausted(levelLoad, from) {
 			continue
 		}
 		var v view

@@ -142,7 +142,8 @@ func (b *spanBalancer) bestStep(from slot) (best spanStep) {
 		b.work++
 		at := a.held[(start+uint64(i))%uint64(len(a.held))]
 		e := &b.snap.entries[at]
-		if !e.partitioned || b.measure == spanLoad && e.leader != from || !b.isAtRest(at, &v) || !v.voters.has(from) {
+		if !e.partitioned || b.measure == spanLoad && e.leader != from || !b.viewIfAtRest(at, &v) ||
+			!v.voters.has(from) {
 			continue
 		}
 		size := e.spanSize(b.measure, v.voters.kindOf(from))

@@ -69,7 +69,7 @@ func (p *pass) measureImbalance(level int) *imbalance {
 	}
 	p.updateLowest(level)
 	for _, at := range p.targetLoad.pool {
-		if p.isExhausted(level, at) {
+		if p.updateExhausted(level, at) {
 			t.exclude(at)
 		}
 	}
@@ -184,9 +184,10 @@ func (p *pass) updateLowest(level int) {
 	}
 }
 
-// isExhausted reports whether it is useless to look for a move away from the node: its load is too close to that of the
-// least loaded node, or an earlier attempt failed and little has changed since.
-func (p *pass) isExhausted(level int, at slot) bool {
+// updateExhausted clears the node's mark of a failed attempt if its load has changed enough. It reports whether it is
+// useless to look for a move away from the node: its load is too close to that of the least loaded node, or an earlier
+// attempt failed and little has changed since.
+func (p *pass) updateExhausted(level int, at slot) bool {
 	l, n := &p.snap.levels[level], &p.snap.nodes[at]
 	gap := math.Inf(-1)
 	for d := range l.Lowest {

@@ -182,7 +182,7 @@ func (k *keeper) stream(ctx context.Context, lastAddr string) (addr string, err 
 	}
 	k.mu.Unlock()
 	for {
-		ids, next, stuck := k.due()
+		ids, next, stuck := k.takeDue()
 		switch {
 		case stuck:
 			err := &Unavailable{Cause: fmt.Errorf("no response to a lease keep-alive from the node at %s", n.addr)}
@@ -208,9 +208,9 @@ func (k *keeper) stream(ctx context.Context, lastAddr string) (addr string, err 
 	}
 }
 
-// due returns the leases to renew now, and the time until the next deadline, or 0 if no sessions are left. stuck is set
-// if a keep-alive was not answered in time.
-func (k *keeper) due() (ids []int64, next time.Duration, stuck bool) {
+// takeDue marks the leases to renew now as pending. It returns them, and the time until the next deadline, or 0 if no
+// sessions are left. stuck is set if a keep-alive was not answered in time.
+func (k *keeper) takeDue() (ids []int64, next time.Duration, stuck bool) {
 	if _, hasSessions := k.expire(); !hasSessions {
 		return nil, 0, false
 	}

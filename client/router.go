@@ -115,7 +115,8 @@ func (r *Router) Do(ctx context.Context, req Request, send func(context.Context,
 		case !ok:
 			continue
 		}
-		if err := r.attempt(ctx, req, to, send); !search.mayRetry(to, err) {
+		err = r.attempt(ctx, req, to, send)
+		if retry := search.recordAttempt(to, err); !retry {
 			return err
 		}
 	}
@@ -302,8 +303,8 @@ func (s *leaderSearch) next(route ShardRoute) (Target, bool) {
 	return to, to.Endpoint != ""
 }
 
-// mayRetry records the result of an attempt, and reports whether another attempt should follow.
-func (s *leaderSearch) mayRetry(to Target, err error) bool {
+// recordAttempt records the result of an attempt, and reports whether another attempt should follow.
+func (s *leaderSearch) recordAttempt(to Target, err error) (retry bool) {
 	refusal, refused := errors.AsType[*NotLeader](err)
 	_, unsent := errors.AsType[*Unavailable](err)
 	_, ambiguous := errors.AsType[*Ambiguous](err)

@@ -95,12 +95,12 @@ func (l *Loop) replaceLostLeaders() {
 	l.nextLapseCheck = base.Never
 	lost := make(map[base.RangeID]Failover)
 	for id, r := range l.hibernated {
-		if why, ok := l.shouldFailOver(&r.fortification, r.keyspace); ok {
+		if why, ok := l.reviewLapse(&r.fortification, r.keyspace); ok {
 			lost[id] = why
 		}
 	}
 	for id, g := range l.groups {
-		if why, ok := l.shouldFailOver(&g.fortification, g.keyspace()); ok {
+		if why, ok := l.reviewLapse(&g.fortification, g.keyspace()); ok {
 			lost[id] = why
 		}
 	}
@@ -119,9 +119,9 @@ func (l *Loop) replaceLostLeaders() {
 	}
 }
 
-// shouldFailOver reports whether a follower stops waiting for its leader now. If it still waits, shouldFailOver
+// reviewLapse reports whether a follower stops waiting for its leader now. If it still waits, reviewLapse
 // schedules the next check, which is soon enough to notice a change of failover_after.
-func (l *Loop) shouldFailOver(f *fortification, ks base.KeyspaceID) (Failover, bool) {
+func (l *Loop) reviewLapse(f *fortification, ks base.KeyspaceID) (Failover, bool) {
 	if !f.live || !f.lapse.active {
 		return Failover{}, false
 	}

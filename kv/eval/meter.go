@@ -57,17 +57,17 @@ func (v *view) charge(bytes int) error {
 	return v.meter.Charge(bytes)
 }
 
-// fitsResponse charges a previous version to the response, and reports whether the response is still wanted.
-func (w *write) fitsResponse(key, value []byte) bool {
+// chargeResponse charges a previous version to the response, and reports whether the response is still wanted.
+func (w *write) chargeResponse(key, value []byte) bool {
 	if w.charge(len(key)+len(value)+pairOverhead) != nil {
 		w.env.ResponseTooLarge = true
 	}
 	return !w.env.ResponseTooLarge
 }
 
-// fitsEvents counts the previous value of an event, and reports whether the event may be kept. An event takes about
+// chargeEvent counts the previous value of an event, and reports whether the event may be kept. An event takes about
 // eventCopies times its size while it is encoded.
-func (m *batchMeter) fitsEvents(value []byte) bool {
+func (m *batchMeter) chargeEvent(value []byte) bool {
 	const eventCopies = 2
 	m.eventBytes += eventCopies * len(value)
 	return m.limit == 0 || m.eventBytes <= m.limit

@@ -87,7 +87,7 @@ func (w *write) emitEvent(key []byte, rec, prev *Record, existed bool) {
 	}
 	ev := Event{Key: key, Record: *rec}
 	if existed && w.env.WantPrev {
-		if w.meter != nil && !w.applier.meter.fitsEvents(prev.Value) {
+		if w.meter != nil && !w.applier.meter.chargeEvent(prev.Value) {
 			w.env.EventsOmitted = true
 			return
 		}
@@ -149,7 +149,7 @@ func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 		prev.Value = bytes.Clone(prev.Value)
 	}
 	var prevKV *mvccpb.KeyValue
-	if respond && req.GetPrevKv() && existed && w.fitsResponse(req.GetKey(), prev.Value) {
+	if respond && req.GetPrevKv() && existed && w.chargeResponse(req.GetKey(), prev.Value) {
 		prevKV = prev.KeyValue(req.GetKey())
 	}
 	n := len(w.finder.key) - keys.RevisionLen // findPrevious has left the engine key in the finder
@@ -246,7 +246,7 @@ func (w *write) deletePoint(key []byte, wantPrevKV bool, resp *pb.DeleteRangeRes
 	if wantPrevKV || w.wantsPrev() {
 		prev.Value = bytes.Clone(prev.Value)
 	}
-	if wantPrevKV && w.fitsResponse(key, prev.Value) {
+	if wantPrevKV && w.chargeResponse(key, prev.Value) {
 		resp.PrevKvs = []*mvccpb.KeyValue{prev.KeyValue(key)}
 	}
 	resp.Deleted = 1
@@ -283,7 +283,7 @@ func (w *write) deleteSpan(req *pb.DeleteRangeRequest, wantPrevKV bool, resp *pb
 			}
 			deferred = true
 		}
-		wantPrevKV = wantPrevKV && w.fitsResponse(s.key, s.value)
+		wantPrevKV = wantPrevKV && w.chargeResponse(s.key, s.value)
 		switch {
 		case !deferred || s.mod == w.revision: // a bulk deletion spares keys that this command has put
 			w.deletedBytes += deleteCost(s.key, s.value)

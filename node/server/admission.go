@@ -153,7 +153,7 @@ func (s *Server) interceptUnary(
 ) (any, error) {
 	c := s.counts.start(info.FullMethod)
 	answer := (*Server).answer
-	if s.isTraced(ctx, info.FullMethod) {
+	if s.sample(ctx, info.FullMethod) {
 		answer = (*Server).answerTraced
 	}
 	resp, err := answer(s, ctx, req, info, handler)

@@ -13,10 +13,10 @@ import (
 	"github.com/cairndb/cairn/node/tracing"
 )
 
-// isTraced reports whether a unary call gets a span. Few clients send a trace header, so each second, one call of each
+// sample decides whether a unary call gets a span. Few clients send a trace header, so each second, one call of each
 // method is traced even if it has no header. Health checks and calls between nodes are not sampled that way, because
 // they run all the time, and their traces would outnumber the rest.
-func (s *Server) isTraced(ctx context.Context, method string) bool {
+func (s *Server) sample(ctx context.Context, method string) bool {
 	if s.services.Tracer == nil {
 		return false
 	}

@@ -154,7 +154,7 @@ func (c *Credentials) logRefusal(raw net.Conn, err error) {
 		reason = fmt.Sprintf("the certificate of %.64q is valid only from %s to %s",
 			invalid.Cert.Subject.CommonName, invalid.Cert.NotBefore, invalid.Cert.NotAfter)
 	}
-	if host, reason := hostOf(raw), fmt.Sprintf("%.300s", reason); c.logLimiter.shouldLog(host+reason, c.cfg.Now()) {
+	if host, reason := hostOf(raw), fmt.Sprintf("%.300s", reason); c.logLimiter.admit(host+reason, c.cfg.Now()) {
 		c.cfg.Logger.Warn("refused a connection", "host", host, "reason", reason)
 	}
 }

@@ -114,7 +114,7 @@ func (c *Credentials) closeInvalid() {
 			if err == nil || c.inDepartureGrace(raw, id) {
 				continue
 			}
-			if raw.Close() == nil && c.logLimiter.shouldLog(err.Error(), c.cfg.Now()) {
+			if raw.Close() == nil && c.logLimiter.admit(err.Error(), c.cfg.Now()) {
 				c.cfg.Logger.Info("closed a connection", "host", hostOf(raw), "reason", err)
 			}
 		}

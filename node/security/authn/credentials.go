@@ -164,7 +164,7 @@ func (c *Credentials) RestoreFile() {
 	}
 	if err := c.writeState(state); err == nil {
 		c.cfg.Logger.Warn("restored the node's credentials, which were deleted", "file", c.statePath())
-	} else if c.logLimiter.shouldLog("restore", c.cfg.Now()) {
+	} else if c.logLimiter.admit("restore", c.cfg.Now()) {
 		c.cfg.Logger.Error("cannot restore the node's credentials, which were deleted: do not restart the node",
 			"file", c.statePath(), "error", err)
 	}

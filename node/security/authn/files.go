@@ -120,7 +120,7 @@ func (c *Credentials) reloadFiles() {
 		err = c.updateView(func(v *view) error { v.files = f; return nil })
 	}
 	if err != nil {
-		if c.logLimiter.shouldLog(err.Error(), c.cfg.Now()) {
+		if c.logLimiter.admit(err.Error(), c.cfg.Now()) {
 			c.cfg.Logger.Warn("cannot reload certificates; keeping the previous ones", "error", err)
 		}
 		return

@@ -44,7 +44,7 @@ func (a *Authority) run() {
 			} else {
 				failures++
 				pause = backoff.After(failures)
-				if pause == backoff.Max && a.creds.logLimiter.shouldLog("sync", a.now()) {
+				if pause == backoff.Max && a.creds.logLimiter.admit("sync", a.now()) {
 					a.creds.cfg.Logger.Warn("cannot update certificates and tokens; trying again", "error", err)
 				}
 			}

@@ -80,8 +80,9 @@ type logLimiter struct {
 	seen  map[string]bool
 }
 
-// shouldLog reports whether a message is new in the current logRepeatInterval, and within maxDistinctLogs.
-func (c *logLimiter) shouldLog(message string, now time.Time) bool {
+// admit reports whether a message is new in the current logRepeatInterval, and within maxDistinctLogs. If so, it
+// remembers the message.
+func (c *logLimiter) admit(message string, now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if now.Sub(c.since).Abs() > logRepeatInterval {

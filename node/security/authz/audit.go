@@ -108,7 +108,7 @@ func isAudited(p *Pass) bool {
 // The next record for the same origin states how many refusals were omitted.
 func (a *audit) recordRefusal(p *Pass, req any, err error) {
 	reason := refusalReason(err)
-	omitted, ok := a.shouldRecord(refusal{
+	omitted, ok := a.admit(refusal{
 		origin{p.callerName(), caller.Network(p.Caller.Address)},
 		p.Method.Name,
 		describe(req),
@@ -148,9 +148,9 @@ func refusalReason(err error) string {
 	return status.Convert(err).Message()
 }
 
-// shouldRecord reports whether a refusal should be recorded, and how many refusals of the same origin were omitted
-// before it.
-func (a *audit) shouldRecord(r refusal) (omitted int, ok bool) {
+// admit counts a refusal against the limits. It reports whether the refusal should be recorded, and how many refusals
+// of the same origin were omitted before it.
+func (a *audit) admit(r refusal) (omitted int, ok bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.recorded) >= rememberedRefusals {
