@@ -16,6 +16,7 @@ type Explanation struct {
 	// reason.
 	Decision Decision
 	Why      string
+	Obstacle string        // if Why says that the range waits, the cause alone
 	Withheld []BlockedGoal // goals that are blocked
 	// Candidates rates all nodes as targets for a replica, with the eligible nodes first and ordered by score. The
 	// ratings are those of the first goal that searches for a target, or else those of balancing.
@@ -44,7 +45,8 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	var v view
 	s.fillView(at, &v)
 	if v.extra.busy != "" {
-		x.Why = "waiting because the range is busy: " + v.extra.busy
+		x.Obstacle = "the range is busy: " + v.extra.busy
+		x.Why = waitingBecause + x.Obstacle
 		return x
 	}
 	p.explain(&v, &x)
@@ -72,7 +74,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 
 // explain asks the goals in order, and fills x with the first decision or with the reasons why there is none.
 func (p *pass) explain(v *view, x *Explanation) {
-	waiting := false
+	waiting, firstObstacle := false, ""
 	for i := range p.goals {
 		g := &p.goals[i]
 		if !g.applies(p.snap, v, waiting) {
@@ -94,6 +96,9 @@ func (p *pass) explain(v *view, x *Explanation) {
 		}
 		x.Stuck = x.Stuck || why.isPermanent() && g.goal != GoalDiversity &&
 			(g.goal < GoalLeader || g.goal == GoalObserver)
+		if len(x.Withheld) == 0 {
+			firstObstacle = p.obstacle(g.goal, why)
+		}
 		x.Withheld = append(x.Withheld, BlockedGoal{
 			Range:  v.entry.id,
 			Goal:   g.goal,
@@ -103,7 +108,7 @@ func (p *pass) explain(v *view, x *Explanation) {
 		x.Advice = append(x.Advice, p.advice(v, why)...)
 	}
 	if x.Why == "" && len(x.Withheld) > 0 {
-		x.Why = x.Withheld[0].Reason
+		x.Why, x.Obstacle = x.Withheld[0].Reason, firstObstacle
 	}
 	if x.Why == "" {
 		x.Why = p.whyNotBalanced(v)

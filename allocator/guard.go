@@ -145,19 +145,22 @@ func (s *Snapshot) failureZoneOfClass(classID int32) (tier int, prefix int32, ok
 func (n *node) mayReturn() bool { return !n.hasRecord || n.State != Left }
 
 // reasonText returns the reason with the numbers that explain it.
-func (p *pass) reasonText(g Goal, why reason) string {
+func (p *pass) reasonText(g Goal, why reason) string { return why.prefix() + p.obstacle(g, why) }
+
+// obstacle is reasonText without the introductory words.
+func (p *pass) obstacle(g Goal, why reason) string {
 	limited := why == reasonMoveLimit || why == reasonTargetsBusy || why == reasonSourceBusy
 	switch {
 	case why == reasonManyFailures && g == GoalObserver:
-		return why.String() + ": " + p.guard.forObservers.text
+		return why.clause() + ": " + p.guard.forObservers.text
 	case why == reasonManyFailures:
-		return why.String() + ": " + p.guard.text
+		return why.clause() + ": " + p.guard.text
 	case why == reasonZoneFailure:
-		return why.String() + ": " + p.guard.zonesText()
+		return why.clause() + ": " + p.guard.zonesText()
 	case limited && g == GoalReplace && p.guard.slow:
-		return why.String() + "; " + p.guard.text
+		return why.clause() + "; " + p.guard.text
 	}
-	return why.String()
+	return why.clause()
 }
 
 // zonesText names the failing zones.

@@ -46,33 +46,46 @@ const (
 	numReasons
 )
 
+const waitingBecause = "waiting because "
+
 // isMoveLimit reports whether the change waits only for one of the limits on concurrent moves.
 func (r reason) isMoveLimit() bool {
 	return r == reasonMoveLimit || r == reasonTargetsBusy || r == reasonSourceBusy
 }
 
-func (r reason) String() string {
+// prefix returns the words that introduce the reason in a message. A reason that concerns one node follows the node's
+// name instead.
+func (r reason) prefix() string {
+	if r == reasonNone || reasonHolds <= r && r <= reasonSharesZone {
+		return ""
+	}
+	return waitingBecause
+}
+
+func (r reason) String() string { return r.prefix() + r.clause() }
+
+func (r reason) clause() string {
 	return [numReasons]string{
-		reasonMoveLimit:            "waiting because the policy's limit of concurrent moves is reached",
-		reasonTargetsBusy:          "waiting because all suitable nodes receive as many replicas at once as the policy allows",
-		reasonSourceBusy:           "waiting because the node sends as many replicas at once as the policy allows",
-		reasonOverloaded:           "waiting because all suitable nodes are overloaded",
-		reasonNoNode:               "waiting because no node can take a replica",
-		reasonConstraints:          "waiting because constraints exclude every node that could take a replica",
-		reasonQuorumLost:           "waiting because the range has no quorum of live, up-to-date voters; nothing can change until some return",
-		reasonUnsafe:               "waiting because a step of the change would leave the range without a quorum of up-to-date voters",
-		reasonSuspect:              "waiting because a node is suspect, but not yet for as long as the policy requires",
-		reasonBehind:               "waiting because a voter has not caught up",
-		reasonManyFailures:         "waiting because too many nodes fail at once, which suggests a network fault",
-		reasonZoneFailure:          "waiting because a whole zone fails, and the other zones cannot take its replicas without sharing a zone",
-		reasonNoLeader:             "waiting because no other voter can lead",
-		reasonManySlow:             "waiting because too many nodes are slow at once",
-		reasonRequestedUnavailable: "waiting because a requested node accepts no replicas",
-		reasonRequestedConstraints: "waiting because the requested nodes would violate more constraints",
-		reasonUnmet:                "waiting because no available node meets the constraint better",
-		reasonNoSpace:              "waiting because a disk is almost full, and the nodes with free space are too close to the other voters",
-		reasonUncertain:            "waiting because an abandoned decision may still take effect",
-		reasonHot:                  "waiting because the range serves more than balancing can even out, and should be split",
+		reasonMoveLimit:            "the policy's limit of concurrent moves is reached",
+		reasonTargetsBusy:          "all suitable nodes receive as many replicas at once as the policy allows",
+		reasonSourceBusy:           "the node sends as many replicas at once as the policy allows",
+		reasonOverloaded:           "all suitable nodes are overloaded",
+		reasonNoNode:               "no node can take a replica",
+		reasonConstraints:          "constraints exclude every node that could take a replica",
+		reasonQuorumLost:           "the range has no quorum of live, up-to-date voters; nothing can change until some return",
+		reasonUnsafe:               "a step of the change would leave the range without a quorum of up-to-date voters",
+		reasonSuspect:              "a node is suspect, but not yet for as long as the policy requires",
+		reasonBehind:               "a voter has not caught up",
+		reasonManyFailures:         "too many nodes fail at once, which suggests a network fault",
+		reasonZoneFailure:          "a whole zone fails, and the other zones cannot take its replicas without sharing a zone",
+		reasonNoLeader:             "no other voter can lead",
+		reasonManySlow:             "too many nodes are slow at once",
+		reasonRequestedUnavailable: "a requested node accepts no replicas",
+		reasonRequestedConstraints: "the requested nodes would violate more constraints",
+		reasonUnmet:                "no available node meets the constraint better",
+		reasonNoSpace:              "a disk is almost full, and the nodes with free space are too close to the other voters",
+		reasonUncertain:            "an abandoned decision may still take effect",
+		reasonHot:                  "the range serves more than balancing can even out, and should be split",
 		reasonHolds:                "already holds a replica",
 		reasonUnknown:              "has no record",
 		reasonInactive:             "is not active",
@@ -86,9 +99,9 @@ func (r reason) String() string {
 		reasonInFailingZone:        "is in a failing zone",
 		reasonNoBetter:             "would violate more constraints, or be closer to the other voters",
 		reasonSharesZone:           "shares a zone with another replica, while a zone fails",
-		reasonNotInSync:            "waiting because the copies that would remain are not all in sync",
-		reasonObserverBehind:       "waiting because the observer that would remain has not caught up",
-		reasonNoCopyInSync: "waiting because every copy that is in sync is down; " +
+		reasonNotInSync:            "the copies that would remain are not all in sync",
+		reasonObserverBehind:       "the observer that would remain has not caught up",
+		reasonNoCopyInSync: "every copy that is in sync is down; " +
 			"the others may lack acknowledged writes",
 	}[r]
 }

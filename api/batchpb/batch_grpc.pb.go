@@ -33,7 +33,7 @@ type BatchClient interface {
 	// are answered in any order. The node answers the first message at once. A client sends no call before that answer,
 	// so that a refusal of the stream leaves no call in doubt.
 	//
-	// The stream belongs to a keyspace, so node/auth declares its permission together with those of etcd's API.
+	// The stream belongs to a keyspace, so node/security/authz declares its permission together with those of etcd's API.
 	Calls(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[CallsRequest, CallsResponse], error)
 }
 
@@ -66,7 +66,7 @@ type BatchServer interface {
 	// are answered in any order. The node answers the first message at once. A client sends no call before that answer,
 	// so that a refusal of the stream leaves no call in doubt.
 	//
-	// The stream belongs to a keyspace, so node/auth declares its permission together with those of etcd's API.
+	// The stream belongs to a keyspace, so node/security/authz declares its permission together with those of etcd's API.
 	Calls(grpc.BidiStreamingServer[CallsRequest, CallsResponse]) error
 	mustEmbedUnimplementedBatchServer()
 }

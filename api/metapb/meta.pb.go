@@ -1264,7 +1264,7 @@ type ShardCopy struct {
 	Lineage     uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // to which the storage has switched
 	Replacement *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`               // for which the storage may have built data that it has neither switched to nor discarded
 	Recovery    uint64                 `protobuf:"varint,12,opt,name=recovery,proto3" json:"recovery,omitempty"`                   // latest RangeDescriptor.recovery under which the copy has led or followed
-	// Only for a shard of a partitioned group (see meta/claims):
+	// Only for a shard of a partitioned group (see meta/shards/reshard):
 	KeyspaceId    uint64 `protobuf:"varint,7,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	Start         []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
 	End           []byte `protobuf:"bytes,9,opt,name=end,proto3" json:"end,omitempty"`
@@ -1998,7 +1998,7 @@ func (x *Start) GetDeclaredLost() bool {
 	return false
 }
 
-// Lineage lists the latest starts of a store (meta/lineage).
+// Lineage lists the latest starts of a store (meta/liveness).
 type Lineage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`     // of the latest start
@@ -3457,6 +3457,7 @@ type Explanation struct {
 	FromNode      uint64                 `protobuf:"varint,8,opt,name=from_node,json=fromNode,proto3" json:"from_node,omitempty"` // the sieve seeks a place for the replica on this node; 0: for an additional replica
 	Sieve         []*SieveRule           `protobuf:"bytes,9,rep,name=sieve,proto3" json:"sieve,omitempty"`                        // in order. Nodes that no rule excludes can take the replica; the rule that leaves none is why it stays
 	Stuck         bool                   `protobuf:"varint,10,opt,name=stuck,proto3" json:"stuck,omitempty"`                      // the range needs a change that waiting will not make possible
+	Obstacle      string                 `protobuf:"bytes,11,opt,name=obstacle,proto3" json:"obstacle,omitempty"`                 // what keeps the range from a change that it needs, as a clause that can follow "because"; empty: nothing
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3559,6 +3560,13 @@ func (x *Explanation) GetStuck() bool {
 		return x.Stuck
 	}
 	return false
+}
+
+func (x *Explanation) GetObstacle() string {
+	if x != nil {
+		return x.Obstacle
+	}
+	return ""
 }
 
 // SieveRule is a rule that a node must pass to take a replica.
@@ -4617,7 +4625,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\rwere_cordoned\x18\x13 \x03(\x04R\fwereCordoned\x12#\n" +
 	"\rwere_draining\x18\x14 \x03(\x04R\fwereDraining\x120\n" +
 	"\arollout\x18\x15 \x01(\v2\x16.cairn.meta.v1.RolloutR\arollout\x12<\n" +
-	"\vreplacement\x18\x17 \x01(\v2\x1a.cairn.meta.v1.ReplacementR\vreplacement\"\xdd\x02\n" +
+	"\vreplacement\x18\x17 \x01(\v2\x1a.cairn.meta.v1.ReplacementR\vreplacement\"\xf9\x02\n" +
 	"\vExplanation\x124\n" +
 	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
 	"\bdecision\x18\x02 \x01(\tR\bdecision\x12\x16\n" +
@@ -4631,7 +4639,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\tfrom_node\x18\b \x01(\x04R\bfromNode\x12.\n" +
 	"\x05sieve\x18\t \x03(\v2\x18.cairn.meta.v1.SieveRuleR\x05sieve\x12\x14\n" +
 	"\x05stuck\x18\n" +
-	" \x01(\bR\x05stuck\"o\n" +
+	" \x01(\bR\x05stuck\x12\x1a\n" +
+	"\bobstacle\x18\v \x01(\tR\bobstacle\"o\n" +
 	"\tSieveRule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1a\n" +

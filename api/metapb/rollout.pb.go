@@ -225,7 +225,7 @@ func (x *Document) GetFeatures() []string {
 type DocumentVersion struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Version           uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	Text              string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`     // YAML or JSON, with overlays (meta/config)
+	Text              string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`     // YAML or JSON, with overlays (meta/rollout)
 	Schema            string                 `protobuf:"bytes,3,opt,name=schema,proto3" json:"schema,omitempty"` // JSON Schema, as YAML or JSON; empty: none
 	Author            string                 `protobuf:"bytes,4,opt,name=author,proto3" json:"author,omitempty"`
 	Comment           string                 `protobuf:"bytes,5,opt,name=comment,proto3" json:"comment,omitempty"`

@@ -3,7 +3,6 @@ package operation
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -75,7 +74,7 @@ type remainingWork struct {
 	remaining     uint64 // the number of replicas or leaders that still have to move
 	bytes         uint64
 	examples      []uint64 // a few of the ranges that still have to move
-	unit          string   // "replicas" or "leaders"
+	unit          string   // "replica" or "leader"
 	unknownReason string   // why the progress is unknown or not final
 	// settling is set if nothing is left to move, but an earlier decision of a scheduler could still add a replica.
 	settling bool
@@ -84,7 +83,7 @@ type remainingWork struct {
 // nextDrain ends when the nodes report that they lead nothing. A failed node leads nothing, because a majority no
 // longer supports it.
 func nextDrain(op *metapb.Operation, cluster *ClusterState, pace *Pace) Change {
-	m := remainingWork{unit: "leaders"}
+	m := remainingWork{unit: "leader"}
 	for _, id := range op.Nodes {
 		r := byID(cluster.Nodes).find(id)
 		if r == nil || hasLeft(r) || r.State == metapb.NodeState_NODE_STATE_FAILED {
@@ -113,7 +112,7 @@ func nextDecommission(op *metapb.Operation, cluster *ClusterState, pace *Pace) (
 		}), nil
 	}
 	var out Change
-	m := remainingWork{unit: "replicas"}
+	m := remainingWork{unit: "replica"}
 	for _, id := range op.Nodes {
 		r := byID(cluster.Nodes).find(id)
 		if r == nil || hasLeft(r) {
@@ -160,7 +159,7 @@ func nextRelocate(op *metapb.Operation, cluster *ClusterState, pace *Pace) Chang
 			return end(op, cluster, failed, fmt.Sprintf("%s is no longer a member", base.NodeID(id)))
 		}
 	}
-	m := remainingWork{unit: "replicas", examples: []uint64{op.RangeId}}
+	m := remainingWork{unit: "replica", examples: []uint64{op.RangeId}}
 	var voters []uint64
 	for _, r := range cluster.Range.Replicas {
 		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
@@ -179,7 +178,7 @@ func nextRelocate(op *metapb.Operation, cluster *ClusterState, pace *Pace) Chang
 	if op.Leader != 0 && cluster.Leader != op.Leader {
 		m.remaining++
 		if m.remaining == 1 {
-			m.unit = "leaders"
+			m.unit = "leader"
 		}
 	}
 	if m.remaining == 0 {
@@ -243,9 +242,9 @@ func withoutWriteMetadata(op *metapb.Operation) *metapb.Operation {
 
 // explainStall explains the lack of progress. It uses the schedulers' reason if they gave one.
 func explainStall(op *metapb.Operation, cluster *ClusterState, m remainingWork) string {
-	rest := fmt.Sprintf("%d %s are left", m.remaining, m.unit)
+	rest := fmt.Sprintf("%d %ss are left", m.remaining, m.unit)
 	if m.remaining == 1 {
-		rest = fmt.Sprintf("1 %s is left", strings.TrimSuffix(m.unit, "s"))
+		rest = fmt.Sprintf("1 %s is left", m.unit)
 	}
 	if len(m.examples) > 0 {
 		rest += fmt.Sprintf(", first %s", base.RangeID(slices.Min(m.examples)))

@@ -48,6 +48,7 @@ func Explain(snap *allocator.Snapshot, d *metapb.RangeDescriptor, from base.Node
 	out := &metapb.Explanation{
 		Range:    proto.CloneOf(d),
 		Reason:   x.Why,
+		Obstacle: x.Obstacle,
 		Advice:   x.Advice,
 		Stuck:    x.Stuck,
 		FromNode: uint64(x.Sieve.From),

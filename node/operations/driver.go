@@ -1,10 +1,10 @@
 package operations
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -152,7 +152,11 @@ func (m *Manager) countEnded(op *metapb.Operation) {
 	if !operation.Active(op) {
 		m.cfg.Logger.Info("operation ended",
 			"id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
-		m.recordEvent(op, strings.TrimSuffix(operation.State(op.State)+": "+op.Outcome, ": "))
+		what := operation.State(op.State)
+		if op.Outcome != "" {
+			what += ": " + op.Outcome
+		}
+		m.recordEvent(op, what)
 	}
 }
 
@@ -322,12 +326,12 @@ func (m *Manager) delayReason(ctx context.Context, id uint64) string {
 		return "cannot get the reason from the scheduler: " + err.Error()
 	}
 	if e.UnderWay != "" {
-		return strings.TrimPrefix(e.UnderWay, "waiting because ")
+		return e.UnderWay
 	}
 	if e.Decision != "" {
 		return "next change: " + e.Decision
 	}
-	return strings.TrimPrefix(e.Reason, "waiting because ")
+	return cmp.Or(e.Obstacle, e.Reason)
 }
 
 // Explain returns what the range's scheduler would decide now, and the scheduler's node. The argument from selects the

@@ -298,7 +298,7 @@ func (w *world) manager(leads bool) *Manager {
 func (w *world) Explain(
 	context.Context, *metapb.RangeDescriptor, base.NodeID,
 ) (*metapb.Explanation, base.NodeID, error) {
-	return &metapb.Explanation{Reason: "n4 is full"}, 2, nil
+	return &metapb.Explanation{Reason: "waiting because n4 is full", Obstacle: "n4 is full"}, 2, nil
 }
 
 // Health implements Cluster.
