@@ -168,7 +168,7 @@ func (s *Shards) run(c *localCopy) {
 			pause = 0
 			continue
 		}
-		pause = min(max(2*pause, base.RetryMin), base.RetryMax)
+		pause = base.RetryBackoff.Next(pause)
 		if pause == base.RetryMax && !logged {
 			logged = true
 			s.cfg.Logger.Info("shard is waiting", "shard", c.shardName, "reason", err)

@@ -57,7 +57,7 @@ func (s *Shards) onFailed(c *localCopy, reason string) {
 	c.mu.Lock()
 	repeated := reasonOf(c.failures.cause) == reason && time.Since(c.failures.last) <= failureTTL
 	c.failures.add(errors.New(reason))
-	c.failures.retryAt = time.Now().Add(min(base.RetryMin<<min(c.failures.count, 16), base.RetryMax))
+	c.failures.retryAt = time.Now().Add(base.RetryBackoff.After(c.failures.count + 1))
 	c.mu.Unlock()
 	if !repeated {
 		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: reason})

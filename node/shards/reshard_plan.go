@@ -130,7 +130,8 @@ func (a *attempt) pendingMove() string {
 func (s *Shards) gather(ctx context.Context, a *attempt) error {
 	sources, home := a.request.Sources, a.homeIndex()
 	started := time.Now()
-	for changedAt, pause := started, reshardPoll; ; pause = min(2*pause, base.RetryMax) {
+	pauses := base.Backoff{Min: reshardPoll, Max: base.RetryMax}
+	for changedAt, pause := started, pauses.Min; ; pause = pauses.Next(pause) {
 		previous := sources[1-home]
 		if d, err := s.ShardAt(ctx, previous.KeyspaceId, previous.Start); err == nil {
 			if desc.ShardNumber(d) != desc.ShardNumber(previous) {

@@ -149,7 +149,8 @@ func (h *peerHistory) observeState(r *metapb.Replica, now base.Instant) {
 		if now.Sub(h.leftAt) > flapMemory {
 			h.rejoinDelay = 0
 		}
-		h.leftAt, h.rejoinDelay = now, min(max(2*h.rejoinDelay, minRejoinDelay), maxRejoinDelay)
+		h.leftAt = now
+		h.rejoinDelay = base.Backoff{Min: minRejoinDelay, Max: maxRejoinDelay}.Next(h.rejoinDelay)
 	}
 	h.counted = r.Sync != desc.Out
 }

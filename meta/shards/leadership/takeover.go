@@ -89,7 +89,8 @@ func (c *Copy) passOn(f Facts, meanwhile Step) Step {
 		c.relay = relay{lastEpoch: last.Epoch}
 	}
 	if r := &c.relay; r.epoch != c.epoch {
-		r.epoch, r.delay = c.epoch, min(max(2*r.delay, minRelayDelay), maxRelayDelay)
+		r.epoch = c.epoch
+		r.delay = base.Backoff{Min: minRelayDelay, Max: maxRelayDelay}.Next(r.delay)
 		r.due = f.Now.Add(r.delay)
 	}
 	var voters, inSync []base.ReplicaID
