@@ -166,7 +166,8 @@ func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Conf
 			return
 		}
 		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
-		if retry, err = false, nil; a.config == config {
+		retry, err = false, nil
+		if a.config == config {
 			retry, err = a.reconfigure(current)
 		}
 		a.configuring.Release(1)

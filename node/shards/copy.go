@@ -263,7 +263,8 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		s.transfer(ctx, c, next)
 		return false, nil
 	}
-	if err = s.discardWhileIdle(ctx, c, view.Descriptor); next.Reason != "" {
+	err = s.discardWhileIdle(ctx, c, view.Descriptor)
+	if next.Reason != "" {
 		return false, errors.New(next.Reason)
 	}
 	return true, err

@@ -47,7 +47,7 @@ func (c *Copy) compareBeforeOpening(f Facts, own Held) Step {
 		return Step{Reason: "another copy holds more, and " + desc.ShardPaused}
 	case behind:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
-	case len(missing) > 0 && !c.isDue(f, c.compareUntil):
+	case len(missing) > 0 && !c.scheduleUnlessDue(f, c.compareUntil):
 		const reason = "the copy has restarted, and asks whether another one holds more"
 		return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Until: c.reviewAt, Reason: reason}
 	}

@@ -100,8 +100,8 @@ func blocksRepair(f Facts, faults map[base.ReplicaID]string) bool {
 // ReviewAt returns when the latest Review must be repeated although no fact has changed, or 0.
 func (c *Copy) ReviewAt() base.Instant { return c.reviewAt }
 
-// isDue reports whether a time has come. If not, it schedules a review for that time.
-func (c *Copy) isDue(f Facts, at base.Instant) bool {
+// scheduleUnlessDue schedules a review for a time, unless that time has come. It reports whether it has.
+func (c *Copy) scheduleUnlessDue(f Facts, at base.Instant) (due bool) {
 	if f.Now < at && (c.reviewAt == 0 || at < c.reviewAt) {
 		c.reviewAt = at
 	}
@@ -130,12 +130,12 @@ func (c *Copy) lastingFaults(f Facts) map[base.ReplicaID]string {
 			h.removeAt = 0
 		case !f.HasLease: // the fault may well be this node's
 			h.removeAt = 0
-			c.isDue(f, f.Now.Add(faultGrace))
+			c.scheduleUnlessDue(f, f.Now.Add(faultGrace))
 		default:
 			if h.removeAt == 0 {
 				h.removeAt = f.Now.Add(faultGrace)
 			}
-			if f.Now < h.leaveUntil || c.isDue(f, h.removeAt) {
+			if f.Now < h.leaveUntil || c.scheduleUnlessDue(f, h.removeAt) {
 				faults[idOf(r)] = fault
 			}
 		}
@@ -166,11 +166,11 @@ func (h *peerHistory) observeSilence(p Peer, now base.Instant) {
 	}
 }
 
-// fault returns why writes should stop waiting for a copy, or "".
+// fault returns why writes should stop waiting for a copy, or "". It schedules a review for when that may change.
 func (c *Copy) fault(f Facts, r *metapb.Replica) string {
 	switch p, h := f.Peers[idOf(r)], c.historyOf(idOf(r)); {
 	case r.Sync == desc.Out:
-	case !c.isDue(f, h.leaveUntil):
+	case !c.scheduleUnlessDue(f, h.leaveUntil):
 		return h.leaveReason
 	case p.Silent: // a silent node gets as much time as a silent leader, although its copy stalls
 		p.SilentSince = h.silentSince
@@ -187,7 +187,7 @@ func (c *Copy) nodeFault(f Facts, p Peer) string {
 	switch {
 	case p.Crashed:
 		return "its node has stopped"
-	case p.Silent && c.isDue(f, p.SilentSince.Add(f.FailoverAfter)):
+	case p.Silent && c.scheduleUnlessDue(f, p.SilentSince.Add(f.FailoverAfter)):
 		return fmt.Sprintf("its node is silent, and failover_after is %s", f.FailoverAfter)
 	}
 	return ""
@@ -199,11 +199,12 @@ func (c *Copy) grow(f Facts, next *setChange, faulty int) {
 	for _, r := range f.otherCopies() {
 		p, h := f.Peers[idOf(r)], c.historyOf(idOf(r))
 		switch {
-		case p.Silent || p.Stalled || !c.isDue(f, h.leaveUntil):
+		case p.Silent || p.Stalled || !c.scheduleUnlessDue(f, h.leaveUntil):
 		case r.Sync == desc.Joining && c.Confirmed(f):
 			next.move(r, desc.InSync, "is in sync")
 		case r.Sync != desc.Out || !p.CaughtUp:
-		case desc.SpareCopies(next.after) < faulty, c.Confirmed(f) && c.isDue(f, h.leftAt.Add(h.rejoinDelay)):
+		case desc.SpareCopies(next.after) < faulty,
+			c.Confirmed(f) && c.scheduleUnlessDue(f, h.leftAt.Add(h.rejoinDelay)):
 			next.move(r, desc.Joining, "")
 		}
 	}
