@@ -1,7 +1,6 @@
 package leadership
 
 import (
-	"maps"
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -71,23 +70,6 @@ func (c *Copy) recordBans(f Facts) Step {
 		}
 	}
 	return next.step(c.epoch)
-}
-
-// prefer returns the best of the replicas that may lead a shard without an in-sync set. mostAdvanced is the result of
-// choose. Like preferQuickest, it repeats choose as if some copies were incomplete.
-func (c *Copy) prefer(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
-	if mostAdvanced == 0 || pinnedLeader(f.Descriptor) != 0 {
-		return mostAdvanced
-	}
-	allowed := Copy{answers: maps.Clone(c.answers)}
-	for id, h := range c.answers {
-		h.Whole = h.Whole && !f.banned(id)
-		allowed.answers[id] = h
-	}
-	if best, _ := allowed.choose(f); c.losesNothing(f, best, mostAdvanced) {
-		return allowed.preferQuickest(f, best)
-	}
-	return c.preferQuickest(f, mostAdvanced)
 }
 
 // avoidBanned returns the step to take instead of letting the replica best lead, and reports whether there is one.

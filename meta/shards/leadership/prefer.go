@@ -14,6 +14,23 @@ import (
 // a transfer and a second round of fencing, and the estimates are rough.
 const delayMargin = 250 * time.Millisecond
 
+// prefer returns the best of the replicas that may lead a shard without an in-sync set. mostAdvanced is the result of
+// choose. Like preferQuickest, it repeats choose as if some copies were incomplete.
+func (c *Copy) prefer(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
+	if mostAdvanced == 0 || pinnedLeader(f.Descriptor) != 0 {
+		return mostAdvanced
+	}
+	allowed := Copy{answers: maps.Clone(c.answers)}
+	for id, h := range c.answers {
+		h.Whole = h.Whole && !f.banned(id)
+		allowed.answers[id] = h
+	}
+	if best, _ := allowed.choose(f); c.losesNothing(f, best, mostAdvanced) {
+		return allowed.preferQuickest(f, best)
+	}
+	return c.preferQuickest(f, mostAdvanced)
+}
+
 // preferQuickest returns the replica that can serve soonest among those that may lead. mostAdvanced is the result of
 // choose.
 //

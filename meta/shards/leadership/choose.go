@@ -1,0 +1,175 @@
+package leadership
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// elect returns the next step of a range's leader whose epoch has not been opened yet.
+func (c *Copy) elect(f Facts, last *metapb.ShardLeader) Step {
+	switch {
+	case last == nil && f.Descriptor.GetShard().GetPromotedAt() != nil:
+		return c.succeedUpstream(f)
+	case pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
+		return c.transfer(f, pinnedLeader(f.Descriptor), desc.ShardPaused)
+	case c.shouldReturn(f, last):
+		c.returnedAfter = last.Epoch
+		return c.transfer(f, base.ReplicaID(last.ReplicaId), "it led before the shard was stopped")
+	case desc.HasInSyncSet(f.Descriptor):
+		return c.takeOverSet(f)
+	}
+	return c.takeOver(f, last)
+}
+
+// shouldReturn reports whether the leadership should return to the last leader, because only a restore or an upgrade
+// has ended its epoch. Each replica tries that once, since that copy may be unable to lead.
+func (c *Copy) shouldReturn(f Facts, last *metapb.ShardLeader) bool {
+	id := base.ReplicaID(last.GetReplicaId())
+	return last.GetClosed() && !yielded(last) && c.returnedAfter < last.Epoch && id != f.Replica && f.reaches(id)
+}
+
+// takeOver begins a new epoch, if the local copy has every acknowledged write.
+func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
+	if desc.ModeOf(f.Descriptor) == desc.ModeDataless {
+		return c.takeOverDataless(f)
+	}
+	own, answered := c.answers[f.Replica]
+	if yielded(last) { // a planned hand-over
+		if !answered && !c.ownFenceFailed {
+			return Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}}
+		}
+		if own.Whole && own.Position == PositionOf(last.Position) && !f.banned(f.Replica) {
+			return c.openEpoch(f, own)
+		}
+	}
+	mostAdvanced, wait := c.choose(f)
+	best := c.prefer(f, mostAdvanced)
+	if reason := c.adoptionBlocker(f); reason != "" {
+		best, wait = 0, reason
+	}
+	if step, ok := c.avoidBanned(f, best); ok {
+		return step
+	}
+	switch {
+	case best == f.Replica:
+		return c.openEpoch(f, own)
+	case best != 0 && pinnedLeader(f.Descriptor) != 0:
+		wait = desc.ShardPaused
+	case best != 0 && best != mostAdvanced && f.banned(mostAdvanced):
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "never_lead allows it"}
+	case best != 0 && best != mostAdvanced:
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy can serve sooner"}
+	case best != 0:
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
+	}
+	var missing []base.ReplicaID
+	for _, r := range f.Descriptor.Replicas {
+		if _, ok := c.answers[base.ReplicaID(r.ReplicaId)]; !ok && isVoter(r) {
+			missing = append(missing, base.ReplicaID(r.ReplicaId))
+		}
+	}
+	if len(missing) == 0 {
+		return Step{Reason: wait}
+	}
+	return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: wait}
+}
+
+// choose returns the replica whose copy may lead. That is the most advanced complete copy, provided that it covers a
+// majority of the voters. A voter is covered if it has reported a position at or below the copy's position. The local
+// copy wins a tie. An outgoing voter may lead too, because it may be the only copy with some writes. If no copy
+// qualifies, best is 0 and wait has the reason.
+//
+// In a joint configuration, both the new voters and the old voters must have such a majority.
+func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
+	var highest Position
+	for _, r := range f.Descriptor.Replicas { // in the order of their ids
+		id := base.ReplicaID(r.ReplicaId)
+		h := c.answers[id]
+		if order := h.Position.Compare(highest); c.voterHasAnswered(f, id) && isComplete(f.Descriptor, h) &&
+			(best == 0 || order > 0 || order == 0 && id == f.Replica) {
+			best, highest = id, h.Position
+		}
+	}
+	for _, inNew := range []bool{true, false} {
+		voters, answers, covered := 0, 0, 0
+		for _, r := range f.Descriptor.Replicas {
+			n, o := desc.Votes(r.Role)
+			if inNew && !n || !inNew && !o {
+				continue
+			}
+			voters++
+			if h, ok := c.answers[base.ReplicaID(r.ReplicaId)]; ok {
+				answers++
+				if h.Position.Compare(highest) <= 0 {
+					covered++
+				}
+			}
+		}
+		switch majority := voters/2 + 1; {
+		case answers < majority:
+			return 0, fmt.Sprintf("only %d of %d copies have reported what they hold", answers, voters)
+		case covered < majority:
+			best = 0
+		}
+	}
+	return best, "the most advanced copies are not complete"
+}
+
+// adoptionBlocker returns the reason why a shard cannot get its first leader yet, or "". It matters when the shard
+// adopts an existing database. That data was never replicated to a majority, so all copies must answer, and only one
+// copy may have data.
+func (c *Copy) adoptionBlocker(f Facts) string {
+	withData := 0
+	for _, h := range c.answers {
+		if h.Position != (Position{}) {
+			withData++
+		}
+	}
+	switch {
+	case f.Descriptor.ShardLeader != nil || f.Descriptor.Recovery > 0 || withData == 0:
+		return ""
+	case withData > 1:
+		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, " +
+			"and create it again with only one database"
+	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
+		return isVoter(r) && r.Kind == desc.Copy && !c.voterHasAnswered(f, base.ReplicaID(r.ReplicaId))
+	}):
+		return "all copies must answer before a database is adopted"
+	}
+	return ""
+}
+
+// voterHasAnswered reports whether a replica is a voter and has answered Fence. The answers of learners do not count,
+// because only voters acknowledge writes.
+func (c *Copy) voterHasAnswered(f Facts, id base.ReplicaID) bool {
+	_, ok := c.answers[id]
+	r := desc.Replica(f.Descriptor, id)
+	return ok && r != nil && isVoter(r)
+}
+
+// openEpoch proposes the local copy as the leader.
+func (c *Copy) openEpoch(f Facts, own Held) Step {
+	l := &metapb.ShardLeader{Position: own.Position.Proto(), History: f.Descriptor.GetShardLeader().GetHistory()}
+	heard := own.Position
+	for _, h := range c.answers {
+		l.History = max(l.History, h.History)
+		if h.Heard.Compare(heard) > 0 {
+			heard = h.Heard
+		}
+	}
+	if last := f.Descriptor.GetShardLeader(); last != nil && last.Epoch>>termBits < f.Descriptor.Recovery {
+		l.History += lostLeaders
+	}
+	l.History++
+	c.chosen = true // a storage that restarts from now on may no longer hold what it answered
+	l.Heard = heard.Proto()
+	step := c.propose(f, l)
+	if desc.HasInSyncSet(f.Descriptor) {
+		step.Replicas, step.Reason = c.outAtOpening(f)
+	}
+	return step
+}
