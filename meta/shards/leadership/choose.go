@@ -9,6 +9,18 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
+// Choosing a new leader
+//
+// elect selects the rule for the shard's mode:
+//
+//	majority, async  takeOver: choose finds a copy that is safe, and prefer may replace it by an equally safe one
+//	in-sync          takeOverSet (choose_insync.go): any copy that is in sync is safe
+//	dataless         takeOverDataless (dataless.go): any copy that is willing may lead
+//
+// To change which of the safe copies wins, change prefer.go, and for an in-sync set takeOverSet. Replicas that have the
+// same answers must choose alike, even if they run different releases. Otherwise they pass the leadership back and
+// forth. TestModel checks that takeOver loses no acknowledged write.
+
 // elect returns the next step of a range's leader whose epoch has not been opened yet.
 func (c *Copy) elect(f Facts, last *metapb.ShardLeader) Step {
 	switch {
@@ -19,10 +31,15 @@ func (c *Copy) elect(f Facts, last *metapb.ShardLeader) Step {
 	case c.shouldReturn(f, last):
 		c.returnedAfter = last.Epoch
 		return c.transfer(f, base.ReplicaID(last.ReplicaId), "it led before the shard was stopped")
-	case desc.HasInSyncSet(f.Descriptor):
-		return c.takeOverSet(f)
 	}
-	return c.takeOver(f, last)
+	switch desc.ModeOf(f.Descriptor) {
+	case desc.ModeInSync:
+		return c.takeOverSet(f)
+	case desc.ModeDataless:
+		return c.takeOverDataless(f)
+	default:
+		return c.takeOver(f, last)
+	}
 }
 
 // shouldReturn reports whether the leadership should return to the last leader, because only a restore or an upgrade
@@ -34,9 +51,6 @@ func (c *Copy) shouldReturn(f Facts, last *metapb.ShardLeader) bool {
 
 // takeOver begins a new epoch, if the local copy has every acknowledged write.
 func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
-	if desc.ModeOf(f.Descriptor) == desc.ModeDataless {
-		return c.takeOverDataless(f)
-	}
 	own, answered := c.answers[f.Replica]
 	if yielded(last) { // a planned hand-over
 		if !answered && !c.ownFenceFailed {

@@ -8,8 +8,32 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Next returns the next step.
-func (c *Copy) Next(f Facts) Step {
+// nextInPhases returns the next step. It finds the phase that the copy is in, and each case relies on the earlier ones being
+// false. Within a term, the copy of the range's leader takes over, then leads, and finally hands over.
+func (c *Copy) nextInPhases(f Facts) Step {
+	c.observe(f)
+	if step := c.Review(f); step.Action != Idle {
+		return step
+	}
+	d, last := f.Descriptor, f.Descriptor.GetShardLeader()
+	switch {
+	case desc.IsStopped(d) || desc.IsFrozen(d):
+		return whileStopped(d)
+	case desc.ModeOf(d) == desc.ModeSelfElecting:
+		return c.nextIfDatabaseElects(f, last)
+	case FollowsUpstream(d) || f.Campaigns || !f.Leads:
+		return c.whileFollowing(f, last)
+	case last.GetEpoch() < c.epoch:
+		return c.whileTakingOver(f, last)
+	case last.Closed || c.epoch <= c.endedEpoch:
+		return c.whileHandingOver(f, last)
+	default:
+		return c.whileLeading(f, last)
+	}
+}
+
+// observe brings the state up to date with the facts. A new epoch resets all that belongs to the previous one.
+func (c *Copy) observe(f Facts) {
 	epoch := uint64(0)
 	if (f.Leads || f.Campaigns) && !desc.IsStopped(f.Descriptor) { // answers to Fence do not outlast a stop
 		epoch = Epoch(f.Descriptor, f.Term)
@@ -33,48 +57,75 @@ func (c *Copy) Next(f Facts) Step {
 	}
 	c.trust.observe(f)
 	c.disqualifyUncut(f.Descriptor)
-	if step := c.Review(f); step.Action != Idle {
-		return step
-	}
-	last := f.Descriptor.GetShardLeader()
-	switch {
-	case desc.IsStopped(f.Descriptor):
+}
+
+// whileStopped returns the step of a shard in which no copy may lead: a restore or an upgrade has stopped it, or a
+// merge has frozen its range.
+func whileStopped(d *metapb.RangeDescriptor) Step {
+	if desc.IsStopped(d) {
 		return Step{Reason: desc.ShardStopped}
-	case desc.IsFrozen(f.Descriptor): // the merge may be applied at any time, and would cut off all later writes
-		return Step{Reason: "the shard is being merged into its left neighbor"}
-	case desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting:
-		return c.nextIfDatabaseElects(f, last)
+	}
+	// The merge may be applied at any time, and would cut off all later writes.
+	return Step{Reason: "the shard is being merged into its left neighbor"}
+}
+
+// whileFollowing returns the step of a copy whose replica does not lead the range, or whose shard has a foreign
+// primary.
+func (c *Copy) whileFollowing(f Facts, last *metapb.ShardLeader) Step {
+	switch {
 	case FollowsUpstream(f.Descriptor):
 		return c.followUpstream(f)
 	case f.Campaigns:
 		return c.fenceAsCandidate(f)
-	case !f.Leads:
-		return c.follow(f, last)
-	case last.GetEpoch() < epoch && c.acceptLoss && desc.ModeOf(f.Descriptor) != desc.ModeDataless:
+	}
+	return c.follow(f, last)
+}
+
+// whileTakingOver returns the step of a range's leader that has yet to choose the shard's leader (choose.go).
+func (c *Copy) whileTakingOver(f Facts, last *metapb.ShardLeader) Step {
+	if c.acceptLoss && desc.ModeOf(f.Descriptor) != desc.ModeDataless {
 		return c.electAfterLoss(f, last)
-	case last.GetEpoch() < epoch:
-		return c.elect(f, last)
-	case last.Closed:
+	}
+	return c.elect(f, last)
+}
+
+// whileHandingOver returns the step of a range's leader whose epoch has ended.
+func (c *Copy) whileHandingOver(f Facts, last *metapb.ShardLeader) Step {
+	if last.Closed {
 		return c.handOver(f, "planned hand-over")
-	case epoch <= c.endedEpoch:
-		return c.handOver(f, "the copy has stopped leading")
+	}
+	return c.handOver(f, "the copy has stopped leading")
+}
+
+// whileLeading returns the step of a copy whose epoch is open. The copy starts to serve, and closes the epoch once it
+// has yielded.
+func (c *Copy) whileLeading(f Facts, last *metapb.ShardLeader) Step {
+	switch {
 	case desc.HasInSyncSet(f.Descriptor) && desc.SpareCopies(f.Descriptor) < 0:
 		return Step{Reason: "the shard has fewer copies than min_copies: add a node, or lower that policy"}
 	case !c.leading:
 		c.chosen = true
-		return Step{Action: Lead, Epoch: epoch}
+		return Step{Action: Lead, Epoch: c.epoch}
 	case c.yieldedAt != nil:
 		return c.propose(f, &metapb.ShardLeader{Position: c.yieldedAt.Proto(), History: last.History, Closed: true})
+	}
+	return c.whileServing(f)
+}
+
+// whileServing returns the step of a leader that serves clients. It completes the changes that the descriptor has
+// already, before it stops for a successor or a cut. The policy of the group comes last.
+func (c *Copy) whileServing(f Facts) Step {
+	switch {
 	case f.Descriptor.Shard.GetUnsettled(): // only now has Lead shown that enough copies hold the data
-		return Step{Action: Settle, Epoch: epoch}
+		return Step{Action: Settle, Epoch: c.epoch}
 	case desc.ConvertingAcks(f.Descriptor):
 		return c.continueConversion(f)
 	case c.confirmedGeneration < f.Descriptor.Generation:
-		return Step{Action: Confirm, Epoch: epoch}
+		return Step{Action: Confirm, Epoch: c.epoch}
 	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 && f.canLead(f.Successor):
-		return Step{Action: Yield, Epoch: epoch, To: f.Successor}
+		return Step{Action: Yield, Epoch: c.epoch, To: f.Successor}
 	case f.StopForCut:
-		return Step{Action: Stop, Epoch: epoch}
+		return Step{Action: Stop, Epoch: c.epoch}
 	}
 	return c.followPolicy(f)
 }
