@@ -7,9 +7,14 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/backup"
 	"github.com/cairndb/cairn/shard"
@@ -72,6 +77,40 @@ func (c *localCopy) stopBackups() {
 	if r := c.backups.Swap(nil); r != nil {
 		r.stop()
 	}
+}
+
+// BackUp implements nodepb.ShardsServer.
+func (s *Shards) BackUp(ctx context.Context, in *nodepb.BackUpRequest) (*nodepb.BackUpResponse, error) {
+	c, req := s.findCopy(base.RangeID(in.RangeId)), in.Request
+	repository, err := s.readRepository(ctx, c)
+	if err != nil {
+		return nil, status.Error(codes.Unavailable, reasonOf(err))
+	}
+	resp := &clusterpb.BackUpShardResponse{NodeId: uint64(s.cfg.Node), Repository: repository}
+	if req.GetDryRun() {
+		if _, err := s.listBackups(ctx, c); err != nil {
+			resp.Failure = "cannot read the repository: " + reasonOf(err)
+		}
+		return &nodepb.BackUpResponse{Response: resp}, nil
+	}
+	r := c.backups.Load()
+	if r == nil {
+		return nil, status.Errorf(codes.Unavailable, "the leader of %s is changing: try again", c.shardName)
+	}
+	job := backup.Job{Incremental: req.GetIncremental()}
+	if req.GetSinceUnixMicros() != 0 {
+		job.Since = time.UnixMicro(req.SinceUnixMicros)
+	}
+	r.plan(func(p *backup.Planner, now time.Time) {
+		job = p.Request(now, job)
+		resp.SinceUnixMicros = job.Since.UnixMicro()
+		resp.Backup, resp.Failure = p.Result(now, job)
+		if resp.Backup == nil && resp.Failure == "" {
+			resp.Waiting = fmt.Sprint(p.Progress(now, job), " on ", s.cfg.Node)
+		}
+	})
+	signal(r.woken)
+	return &nodepb.BackUpResponse{Response: resp}, nil
 }
 
 func (s *Shards) runBackups(ctx context.Context, c *localCopy, r *backupRunner) {
@@ -198,13 +237,4 @@ func (c *localCopy) inspectBackups(out *clusterpb.CopyStatus, archive *shard.Arc
 	for _, p := range out.BackupProblems {
 		p.Shard, p.Shards = uint32(c.shard), 1
 	}
-}
-
-// sleep waits for a duration, or until ctx ends. It reports whether ctx is still live.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
 }

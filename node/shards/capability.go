@@ -1,28 +1,14 @@
 package shards
 
 import (
-	"context"
 	"errors"
 	"fmt"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
-	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
 )
-
-// RequireCapability implements nodepb.ShardsServer.
-func (s *Shards) RequireCapability(
-	_ context.Context, req *nodepb.RequireCapabilityRequest,
-) (*nodepb.RequireCapabilityResponse, error) {
-	c := s.findCopy(base.RangeID(req.RangeId))
-	if c == nil {
-		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
-	}
-	return &nodepb.RequireCapabilityResponse{}, c.require(shard.Capability(req.Capability))
-}
 
 // checkCapabilities returns an error if the local storage must not run a copy of the shard, because it would ignore
 // a field of shard.Copy. Fence and Follow check it, and a copy leads only after Fence.
@@ -44,6 +30,20 @@ func (c *localCopy) checkCapabilities(d *metapb.RangeDescriptor) error {
 		return c.require(shard.Upstream)
 	}
 	return nil
+}
+
+// checkDataless returns an error unless the storage and the shard agree on whether there is data.
+func (c *localCopy) checkDataless(d *metapb.RangeDescriptor) error {
+	if c.group == nil {
+		return errNoStorage
+	}
+	mode := desc.ModeOf(d)
+	if mode == desc.ModeDataless {
+		if err := c.require(shard.Dataless); err != nil {
+			return err
+		}
+	}
+	return c.group.CheckSettings(mode, d.Shard.GroupShards, d.Shard.Partition)
 }
 
 // require returns an error unless the local storage is known to have a capability.
@@ -72,4 +72,15 @@ func (c *localCopy) splitter() (shard.Splitter, error) {
 		return storage, nil
 	}
 	return nil, errors.New("the storage does not implement shard.Splitter, which a partitioned group needs")
+}
+
+func (c *localCopy) replacer() (shard.Replacer, error) {
+	if c.group == nil {
+		return nil, errNoStorage
+	}
+	storage, ok := c.group.Storage.(shard.Replacer)
+	if a, isAgent := storage.(*agent); !ok || isAgent && a.lacksFeature(agentwire.FeatureReplace) {
+		return nil, errNoReplacer
+	}
+	return storage, nil
 }

@@ -2,16 +2,12 @@ package shards
 
 import (
 	"context"
-	"errors"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/shards/leadership"
-	"github.com/cairndb/cairn/shard"
 )
 
 // A claim is a record in the node's store which says that the data of a shard belongs to a range. A range claims its
@@ -26,32 +22,21 @@ import (
 //
 // In a partitioned group, a claim also has the shard's span and the copy's slot: see meta/shards/reshard.
 
-const replicaRemoved = "the shard has moved, or its group was dropped"
-
-var (
-	errNoStorage = errors.New("this node has no storage for the shard group")
-	errClaimed   = errors.New("the storage still holds this shard of a dropped group with the same name")
-	errOutdated  = errors.New("the shard has split, merged or moved")
-)
-
-func (s *Shards) loadClaims() error {
-	records, err := s.store.ShardCopies()
-	for _, r := range records {
-		c := s.add(r)
-		c.record, s.owners[c.shardName] = r, c
-		if c.isPartitioned() {
-			c.slot.Store(r.Slot)
-			s.spansOf(r.Group).Put(r)
-		}
+// withRecord calls f with c.recordLock held.
+func (c *localCopy) withRecord(ctx context.Context, f func() error) error {
+	if err := c.recordLock.Acquire(ctx, 1); err != nil {
+		return err
 	}
-	return err
+	defer c.recordLock.Release(1)
+	return f()
 }
 
-// owner returns the copy that has claimed a shard, or nil.
-func (s *Shards) owner(n shardName) *localCopy {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.owners[n]
+// withRecords calls f with the recordLock of all copies. Sources come before results, and each in key order.
+func withRecords(ctx context.Context, copies []*localCopy, f func() error) error {
+	if len(copies) == 0 {
+		return f()
+	}
+	return copies[0].withRecord(ctx, func() error { return withRecords(ctx, copies[1:], f) })
 }
 
 // claim stores the claim of a range. replica is the ID of the replica that has a copy, or 0 if there is no copy yet.
@@ -106,50 +91,18 @@ func (s *Shards) claimResults(results []*localCopy, replica, generation uint64) 
 	return nil
 }
 
-// reserve makes a copy the owner of its shard in memory, and returns the claim to store. c.recordLock is held.
-func (s *Shards) reserve(c *localCopy, replica, generation uint64) (*metapb.ShardCopy, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	owner, table := s.owners[c.shardName], s.spansOf(c.groupName)
-	switch {
-	case owner != c && (owner != nil || s.hasPredecessor(c)):
-		return nil, errClaimed
-	case c.isPartitioned() && s.parts[partID{c.id, c.shard}] != c:
-		return nil, errOutdated
-	}
-	s.owners[c.shardName] = c
-	r := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
-	r.Lineage, r.Replacement = c.record.GetLineage(), c.record.GetReplacement()
-	r.Recovery = c.record.GetRecovery()
-	if c.isPartitioned() {
-		if owner == nil {
-			c.slot.Store(table.FreeSlot())
-		}
-		r.KeyspaceId, r.Start, r.End = c.part.KeyspaceId, c.part.Start, c.part.End
-		r.Generation, r.Slot = generation, c.slot.Load()
-		table.Put(r)
-	}
-	return r, nil
-}
-
-// hasPredecessor reports whether the storage still holds any shard of a dropped group with the same name, and one of
-// the two groups is partitioned. Their keys and slots could then collide, whatever the IDs. s.mu is held.
-func (s *Shards) hasPredecessor(c *localCopy) bool {
-	if ks := s.spansOf(c.groupName).Keyspace(); ks != 0 || !c.isPartitioned() {
-		return ks != c.part.GetKeyspaceId()
-	}
-	for n := range s.owners {
-		if n.groupName == c.groupName {
-			return true
-		}
-	}
-	return false
-}
-
 // storesClaim reports whether a copy's claim must survive a restart. Without data there is nothing to claim, except
 // the slot of an agent, which may outlive the node.
 func (c *localCopy) storesClaim() bool {
 	return !c.group.IsDataless() || c.isPartitioned() && c.group.Socket != ""
+}
+
+// updateClaim claims the shard if necessary, and changes the claim durably. c.recordLock is held.
+func (s *Shards) updateClaim(c *localCopy, change func(*metapb.ShardCopy)) error {
+	if err := s.claim(c, c.record.GetReplicaId()); err != nil {
+		return err
+	}
+	return s.rewriteClaim(c, change)
 }
 
 // rewriteClaim durably changes an existing claim, but not its generation or slot. c.recordLock is held.
@@ -187,32 +140,27 @@ func (c *localCopy) mayHaveAcked(replica base.ReplicaID) bool {
 	return c.record.GetReplicaId() == uint64(replica) && !c.creating
 }
 
-// drop deletes the data of a replica that was removed. If the node has no storage for the group, the claim remains, and
-// the next start with a storage deletes the data. drop records an event unless reason is empty.
-func (s *Shards) drop(ctx context.Context, c *localCopy, reason string) error {
-	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
-	defer cancel()
-	if err := c.recordLock.Acquire(ctx, 1); err != nil {
-		return err
+// markRecovered records that the storage has led or followed since the shard's latest recovery. From then on, the
+// storage is responsible for the superseded data, so a later move deletes the copy as usual.
+func (s *Shards) markRecovered(ctx context.Context, c *localCopy, d *metapb.RangeDescriptor) error {
+	if d.Recovery == 0 || !c.storesClaim() {
+		return nil
+	}
+	return c.withRecord(ctx, func() error {
+		if c.record == nil { // a cut has released the claim
+			return nil
+		}
+		return s.rewriteClaim(c, func(claim *metapb.ShardCopy) { claim.Recovery = d.Recovery })
+	})
+}
+
+// hasSwitched reports whether the storage is known to have switched to a lineage.
+func (c *localCopy) hasSwitched(ctx context.Context, l *metapb.ShardLineage) bool {
+	if c.recordLock.Acquire(ctx, 1) != nil {
+		return false
 	}
 	defer c.recordLock.Release(1)
-	if err := s.keepIfSuperseded(ctx, c); err != nil {
-		return err
-	}
-	if c.record != nil && c.group != nil {
-		c.flushLoans(ctx)
-		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
-			return err
-		}
-		if err := s.release(c, c.storesClaim()); err != nil {
-			return err
-		}
-		if reason != "" {
-			s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_DELETED, Message: reason})
-		}
-	}
-	s.retire(c)
-	return nil
+	return c.record.GetLineage() == l.Id
 }
 
 // release deletes a claim, and wakes the copies that it has held up. c.recordLock is held.
@@ -228,38 +176,4 @@ func (s *Shards) release(c *localCopy, sync bool) error {
 		}
 	}
 	return nil
-}
-
-// unreserve reverses reserve.
-func (s *Shards) unreserve(c *localCopy) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.owners[c.shardName] != c {
-		return
-	}
-	delete(s.owners, c.shardName)
-	if c.isPartitioned() {
-		table := s.spansOf(c.groupName)
-		table.Remove(c.part)
-		table.broadcast()
-	}
-}
-
-// retire forgets a copy that has no data any more, or resets it if its shard has a new replica. c.recordLock is held.
-func (s *Shards) retire(c *localCopy) {
-	s.unreserve(c)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	s.bytes.Add(-c.status.Bytes)
-	c.removed, c.started, c.core, c.status, c.failures = false, false, leadership.Copy{}, shard.Status{}, failures{}
-	if s.copies[c.id] == c {
-		if _, replaced := s.store.State(c.id); replaced {
-			return
-		}
-		delete(s.copies, c.id)
-	}
-	delete(s.parts, partID{c.id, c.shard})
-	c.retired = true
 }

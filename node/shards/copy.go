@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -10,12 +11,11 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
-	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -86,190 +86,6 @@ type localCopy struct {
 	obsolete bool // the storage has restarted since the step started
 }
 
-// role is the state of the replica that a step depends on.
-type role struct {
-	term  uint64
-	leads bool
-}
-
-func roleOf(st *raftgroup.StateChange) role { return role{st.Term, st.Role == raftgroup.Leader} }
-
-// servingRight is the right of a copy to serve clients at an epoch, for as long as its replica holds the lease of a
-// term.
-type servingRight struct {
-	epoch uint64
-	term  uint64
-	lease atomic.Pointer[store.Lease]
-}
-
-func (c *localCopy) isPartitioned() bool { return c.part != nil }
-
-// isShardOf reports whether a descriptor of the copy's range names the copy's shard.
-func (c *localCopy) isShardOf(d *metapb.RangeDescriptor) bool {
-	return shard.ID(desc.ShardNumber(d)) == c.shard
-}
-
-// viewOf returns the state of a copy's replica, or nil if the replica is gone or stands for another shard.
-func (s *Shards) viewOf(c *localCopy) *apply.View {
-	if view := s.store.View(c.id); view != nil && c.isShardOf(view.Descriptor) {
-		return view
-	}
-	return nil
-}
-
-// leads implements shard.Copy.Leads.
-func (s *Shards) leads(c *localCopy, epoch uint64) bool {
-	l := s.lease(c, epoch)
-	if l != nil {
-		l.CountRequests(c.id, 1)
-	}
-	return l != nil
-}
-
-// lease returns the lease under which a copy may serve at an epoch now, or nil.
-func (s *Shards) lease(c *localCopy, epoch uint64) *store.Lease {
-	v := c.serving.Load()
-	if v == nil || v.epoch != epoch {
-		return nil
-	}
-	l := v.lease.Load()
-	if l == nil || !l.Valid() {
-		current, ok := s.store.Lease(c.id)
-		if !ok || current.Term() != v.term {
-			return nil
-		}
-		l = &current
-		v.lease.Store(l)
-	}
-	return l
-}
-
-// run takes the steps of a copy until none is left. It retries a failed step with backoff, or when the copy is woken.
-func (s *Shards) run(c *localCopy) {
-	pause, logged := time.Duration(0), false
-	for s.ctx.Err() == nil {
-		select {
-		case <-c.woken:
-		default:
-		}
-		done, err := s.step(c)
-		c.mu.Lock()
-		c.waitReason = ""
-		if err != nil {
-			c.waitReason = reasonOf(err)
-		}
-		done = done && err == nil && len(c.woken) == 0
-		c.running = !done
-		c.mu.Unlock()
-		if done {
-			return
-		}
-		if err == nil {
-			pause = 0
-			continue
-		}
-		pause = base.RetryBackoff.Next(pause)
-		if pause == base.RetryMax && !logged {
-			logged = true
-			s.cfg.Logger.Info("shard is waiting", "shard", c.shardName, "reason", err)
-		}
-		select {
-		case <-time.After(pause):
-		case <-c.woken:
-		case <-s.ctx.Done():
-		}
-	}
-}
-
-// step takes the next step of a copy. It returns true if no step was left to take.
-func (s *Shards) step(c *localCopy) (done bool, err error) {
-	ctx, cancel := context.WithCancel(s.ctx)
-	defer cancel()
-	if s.isOutdated(c) {
-		return false, s.cutOrDrop(ctx, c)
-	}
-	view := s.viewOf(c)
-	isWitness := view != nil && desc.ReplicaOn(view.Descriptor, s.cfg.Node).GetKind() == desc.Witness
-	if isWitness && s.owner(c.shardName) == c { // the node restarted before it could delete an earlier replica's data
-		return false, s.drop(ctx, c, replicaRemoved)
-	}
-	c.mu.Lock()
-	// Read the state under the lock, so that onReplicaChanged cancels the step if the role changes from now on.
-	st, ok := s.store.State(c.id)
-	if removed := c.removed; removed || c.retired || !ok || view == nil {
-		c.mu.Unlock()
-		if removed && !c.isPartitioned() { // a partitioned copy has been woken, and is outdated in its next step
-			return false, s.drop(ctx, c, replicaRemoved)
-		}
-		return true, nil
-	}
-	c.role, c.cancel, c.obsolete = roleOf(&st), cancel, false
-	leads, campaigns := leadership.Standing(&st, view.Descriptor, view.AppliedIndex, view.AppliedTerm)
-	f := s.facts(c, view.Descriptor, st.Replica, role{st.Term, leads})
-	f.Campaigns = campaigns
-	next := c.core.Next(f)
-	c.action = next.Action
-	c.cacheSet(f)
-	c.interruptIfOutdated(st.Descriptor)
-	c.interruptIfStopped(st.Descriptor)
-	s.scheduleReview(c)
-	if !c.core.Serves(f) {
-		c.setServing(nil)
-	}
-	c.policy, c.replacing = f.Policy, isReplacing(f.Descriptor)
-	s.updateBackups(c)
-	c.mu.Unlock()
-	// Transfer and Fence lead away from a storage that has failed, so they must not depend on its answer.
-	if !isWitness && len(s.overlapping(c)) == 0 && next.Action != leadership.Transfer {
-		err := c.setPaused(ctx, view.Descriptor.Shard.Paused)
-		findsSuccessor := next.Action == leadership.Fence && !view.Descriptor.Shard.Paused
-		// A detached agent needs no retry, because it wakes its copies when it attaches.
-		if err != nil && !errors.Is(err, errDetached) && !findsSuccessor {
-			return false, err
-		}
-	}
-	switch next.Action {
-	case leadership.Fence:
-		return false, s.fence(ctx, c, f, next)
-	case leadership.Propose:
-		return false, s.propose(ctx, c, f, next)
-	case leadership.Change:
-		return false, s.changeCopies(ctx, c, f, next)
-	case leadership.Convert:
-		return false, s.startConversion(ctx, c, f, next)
-	case leadership.Resign:
-		return false, s.resign(ctx, c, next)
-	case leadership.Leave:
-		return false, s.requestLeave(ctx, c, f, next)
-	case leadership.Follow:
-		return false, s.follow(ctx, c, f)
-	case leadership.Lead:
-		return false, s.lead(ctx, c, f)
-	case leadership.Confirm:
-		if desc.ConvertingAcks(f.Descriptor) {
-			return false, s.confirmConversion(ctx, c, f, next)
-		}
-		return false, s.confirm(ctx, c, f, next)
-	case leadership.Yield:
-		return false, s.yield(ctx, c, f, next)
-	case leadership.Stop:
-		s.stopForCut(ctx, c, f)
-		return false, nil
-	case leadership.Settle:
-		return false, s.settle(ctx, c, f, next)
-	case leadership.Promote:
-		return false, s.promote(ctx, c, f, next)
-	case leadership.Transfer:
-		s.transfer(ctx, c, next)
-		return false, nil
-	}
-	err = s.discardWhileIdle(ctx, c, view.Descriptor)
-	if next.Reason != "" {
-		return false, errors.New(next.Reason)
-	}
-	return true, err
-}
-
 // facts returns the input of the copy's state machine. c.mu is held.
 func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.ReplicaID, r role) leadership.Facts {
 	f := leadership.Facts{
@@ -290,16 +106,6 @@ func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.Rep
 		}
 	}
 	return f
-}
-
-// updateUnlessRestarted records the result of the current step under c.mu, unless the storage has restarted since the
-// step started.
-func (c *localCopy) updateUnlessRestarted(f func()) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if !c.obsolete {
-		f()
-	}
 }
 
 // onReplicaChanged cancels a step that has become pointless.
@@ -332,6 +138,68 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	if c.cancel != nil && (ch.Destroyed || c.role != roleOf(ch)) {
 		c.cancel()
 	}
+}
+
+// onStatus acts on the differences between the status of a copy and its previous status. requestedAt is when the
+// storage was asked; an answer that was overtaken by a later one is ignored.
+func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) {
+	st.Bytes = max(st.Bytes, 0)
+	c.mu.Lock()
+	if c.retired || requestedAt.Before(c.statusAt) {
+		c.mu.Unlock()
+		return
+	}
+	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
+	failed := c.started && st.Failure != ""
+	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
+	c.status, c.statusAt, c.started = st, requestedAt, c.started && !failed
+	rebuilding := c.started && !st.Held.Whole
+	mustLeave := rebuilding && !c.rebuilding && c.mayLeave
+	c.rebuilding = rebuilding
+	s.bytes.Add(st.Bytes - old.Bytes)
+	s.updateBackups(c)
+	c.mu.Unlock()
+	if failed {
+		s.onFailed(c, st.Failure)
+	}
+	if st.SetAside != "" && st.SetAside != old.SetAside {
+		s.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_POSSIBLE_LOSS,
+			Message: "set aside: " + st.SetAside,
+		})
+	}
+	if st.Obstacle != old.Obstacle {
+		s.onObstacle(c)
+	}
+	if st.Leader != old.Leader || st.Term != old.Term || mustLeave {
+		s.wake(c)
+	}
+	if !leads {
+		return
+	}
+	s.review(c)
+	if l, ok := s.store.Lease(c.id); ok && !first && st.Requests > old.Requests {
+		l.CountRequests(c.id, st.Requests-old.Requests)
+	}
+	s.observer.OnShardSized(c.id, st.Bytes, st.CopyTime)
+	if !slices.Equal(caughtUp(&old), caughtUp(&st)) {
+		s.observer.OnShardChanged(c.id)
+	}
+}
+
+// onFailed handles a copy that could not lead, or has stopped in the background. A leader gives up its epoch, and a
+// follower starts again.
+func (s *Shards) onFailed(c *localCopy, reason string) {
+	c.mu.Lock()
+	repeated := reasonOf(c.failures.cause) == reason && time.Since(c.failures.last) <= failureTTL
+	c.failures.add(errors.New(reason))
+	c.failures.retryAt = time.Now().Add(base.RetryBackoff.After(c.failures.count + 1))
+	c.mu.Unlock()
+	if !repeated {
+		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: reason})
+	}
+	c.onStorageEnded()
+	s.wake(c)
 }
 
 // onStorageEnded forgets what the storage was told, because the copy or its process has stopped.

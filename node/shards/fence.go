@@ -205,7 +205,3 @@ func (s *Shards) fenceStorage(
 	}
 	return shard.Held{Whole: !held.CannotCreate}, nil // a new copy is empty, but has no gaps
 }
-
-func positionOf(p shard.Position) leadership.Position {
-	return leadership.Position{Epoch: uint64(p.Epoch), Offset: p.Offset}
-}

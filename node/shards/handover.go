@@ -9,7 +9,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -35,31 +34,6 @@ func (h *handOver) successor() base.ReplicaID {
 	return h.target
 }
 
-// HandOver transfers the leadership of a shard to another replica: the leader stops when the other copy holds
-// everything. It does not wait for the result. It returns false if the range does not stand for a shard. The leader
-// continues if the hand-over does not succeed in time. Callers repeat the request until the leader has changed.
-func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
-	return s.requestHandOver(id, to, false /* forced */)
-}
-
-// ForceHandOver is like HandOver, but ignores obstacles. The storage can still refuse, but see failOverIfForced.
-func (s *Shards) ForceHandOver(id base.RangeID, to base.ReplicaID) {
-	s.requestHandOver(id, to, true /* forced */)
-}
-
-// PreparesHandOver reports whether the storage of a shard gets a call before its leader stops for a hand-over.
-func (s *Shards) PreparesHandOver(id base.RangeID) bool {
-	c := s.findCopy(id)
-	if c == nil || c.group == nil {
-		return false
-	}
-	if a, ok := c.group.Storage.(*agent); ok {
-		return !a.lacksFeature(agentwire.FeatureSupervise)
-	}
-	_, ok := c.group.Storage.(shard.Supervisor)
-	return ok
-}
-
 func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool) bool {
 	c := s.findCopy(id)
 	if c == nil || leadership.FollowsUpstream(s.descriptorOf(c)) {
@@ -78,6 +52,49 @@ func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool
 		s.wake(c)
 	}
 	return true
+}
+
+// startHandOver hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
+// hand-over is in progress. The choice spreads the shards of a node over the other nodes. An optional filter reduces
+// the candidates further.
+func (s *Shards) startHandOver(
+	ctx context.Context, c *localCopy, filter func(candidates []*metapb.Replica, otherVoters int) []*metapb.Replica,
+) bool {
+	st, _ := s.store.State(c.id)
+	if st.Role != raftgroup.Leader {
+		return false
+	}
+	c.mu.Lock()
+	pending := c.handOver.successor() != 0
+	c.mu.Unlock()
+	view := s.store.View(c.id)
+	if view == nil || view.Descriptor.Shard.Paused {
+		return false
+	}
+	if pending {
+		return true
+	}
+	lagging, err := s.Lagging(ctx, view.Descriptor)
+	if err != nil {
+		return false
+	}
+	var candidates []*metapb.Replica
+	otherVoters, obstacles := 0, s.Obstacles(view.Descriptor)
+	for _, r := range view.Descriptor.Replicas {
+		id := base.ReplicaID(r.ReplicaId)
+		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica || r.Kind == desc.Witness {
+			continue
+		}
+		otherVoters++
+		if s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
+			obstacles[id] == "" {
+			candidates = append(candidates, r)
+		}
+	}
+	if filter != nil {
+		candidates = filter(candidates, otherVoters)
+	}
+	return len(candidates) > 0 && s.HandOver(c.id, base.ReplicaID(candidates[int(c.shard)%len(candidates)].ReplicaId))
 }
 
 // yield stops the leading copy, so that its successor can take over.
@@ -199,6 +216,27 @@ func (s *Shards) failOverIfForced(ctx context.Context, c *localCopy, f leadershi
 	return proceed
 }
 
+// askSuccessor reports whether a replica would take a dataless shard now, and otherwise cancels the hand-over. A
+// cancelled function cannot be resumed, so the owner must not yield to a node that is stopping or still starting. Fence
+// at the present epoch asks that question, and changes nothing.
+func (s *Shards) askSuccessor(c *localCopy, f leadership.Facts, to base.ReplicaID) bool {
+	err := s.fenceReplica(c, f, desc.Replica(f.Descriptor, to)).err
+	if err == nil {
+		return true
+	}
+	c.releaseSlot()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.handOver.target = 0
+	if c.peerObstacles == nil {
+		c.peerObstacles = map[base.ReplicaID]obstacle{}
+	}
+	if now := time.Now(); now.After(c.peerObstacles[to].until) {
+		c.peerObstacles[to] = obstacle{reasonOf(err), now.Add(obstacleInterval)}
+	}
+	return false
+}
+
 // acquireSlot limits the number of concurrent hand-overs. A shard serves no clients during its hand-over, and too many
 // at once would prolong each outage. It returns false if the request has expired.
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
@@ -232,71 +270,4 @@ func (c *localCopy) releaseSlot() {
 		c.handOver.release()
 		c.handOver.release = nil
 	}
-}
-
-// HandOverAll transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
-// copy that could take over, or when ctx ends. The node is about to stop, so its copies also leave their in-sync sets.
-func (s *Shards) HandOverAll(ctx context.Context) {
-	s.stopping.Store(true)
-	s.handOver(ctx, s.allCopies)
-}
-
-func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
-	for ctx.Err() == nil {
-		inProgress := false
-		for _, c := range copies() {
-			inProgress = s.startHandOver(ctx, c, nil /* filter */) || inProgress
-		}
-		if !inProgress {
-			s.leaveSets(ctx, copies())
-			return
-		}
-		select {
-		case <-time.After(handOverPoll):
-		case <-ctx.Done():
-		}
-	}
-}
-
-// startHandOver hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
-// hand-over is in progress. The choice spreads the shards of a node over the other nodes. An optional filter reduces
-// the candidates further.
-func (s *Shards) startHandOver(
-	ctx context.Context, c *localCopy, filter func(candidates []*metapb.Replica, otherVoters int) []*metapb.Replica,
-) bool {
-	st, _ := s.store.State(c.id)
-	if st.Role != raftgroup.Leader {
-		return false
-	}
-	c.mu.Lock()
-	pending := c.handOver.successor() != 0
-	c.mu.Unlock()
-	view := s.store.View(c.id)
-	if view == nil || view.Descriptor.Shard.Paused {
-		return false
-	}
-	if pending {
-		return true
-	}
-	lagging, err := s.Lagging(ctx, view.Descriptor)
-	if err != nil {
-		return false
-	}
-	var candidates []*metapb.Replica
-	otherVoters, obstacles := 0, s.Obstacles(view.Descriptor)
-	for _, r := range view.Descriptor.Replicas {
-		id := base.ReplicaID(r.ReplicaId)
-		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica || r.Kind == desc.Witness {
-			continue
-		}
-		otherVoters++
-		if s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
-			obstacles[id] == "" {
-			candidates = append(candidates, r)
-		}
-	}
-	if filter != nil {
-		candidates = filter(candidates, otherVoters)
-	}
-	return len(candidates) > 0 && s.HandOver(c.id, base.ReplicaID(candidates[int(c.shard)%len(candidates)].ReplicaId))
 }

@@ -20,23 +20,6 @@ import (
 // its storage, from the support of their nodes, or from the copies themselves. A review needs only memory, so it wakes
 // no hibernated range unless the set has to change.
 
-// OnSilenceChanged implements store.SilenceObserver.
-func (s *Shards) OnSilenceChanged() { signal(s.reviewsDue) }
-
-// reviewSets reviews all shards after each event that concerns a whole node.
-func (s *Shards) reviewSets() {
-	for {
-		select {
-		case <-s.reviewsDue:
-		case <-s.ctx.Done():
-			return
-		}
-		for _, c := range s.allCopies() {
-			s.review(c)
-		}
-	}
-}
-
 // review wakes a copy if its in-sync set has to change, and interrupts a call that may be waiting for that change.
 func (s *Shards) review(c *localCopy) {
 	c.mu.Lock()
@@ -67,11 +50,6 @@ func (s *Shards) scheduleReview(c *localCopy) {
 	if at := c.core.ReviewAt(); at != 0 {
 		c.reviewTimer = time.AfterFunc(at.Sub(s.store.Now()), func() { s.review(c) })
 	}
-}
-
-// awaitsVoters reports whether the current step waits for the acknowledgements of the voters. c.mu is held.
-func (c *localCopy) awaitsVoters() bool {
-	return c.action == leadership.Lead || c.action == leadership.Confirm
 }
 
 // interruptIfOutdated cancels a Lead or Confirm that has older members than d. The call may be waiting for a dead copy,
@@ -157,19 +135,6 @@ func (s *Shards) requestLeave(ctx context.Context, c *localCopy, f leadership.Fa
 		return fmt.Errorf("the copy cannot ask to leave the in-sync set: %s", reasonOf(err))
 	}
 	return errors.New("the copy has asked to leave the in-sync set, because " + step.Reason)
-}
-
-// LeaveSet implements nodepb.ShardsServer.
-func (s *Shards) LeaveSet(_ context.Context, req *nodepb.LeaveSetRequest) (*nodepb.LeaveSetResponse, error) {
-	c := s.findCopy(base.RangeID(req.RangeId))
-	if c == nil {
-		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
-	}
-	c.mu.Lock()
-	c.core.OnLeaveRequested(base.ReplicaID(req.ReplicaId), req.Reason, s.store.Now())
-	c.mu.Unlock()
-	s.review(c)
-	return &nodepb.LeaveSetResponse{}, nil
 }
 
 // leaveSets takes copies out of their in-sync sets before they stop, so that no write has to wait for them. It gives up

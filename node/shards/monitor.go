@@ -12,10 +12,12 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/scheduler"
-	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -45,6 +47,16 @@ type monitor struct {
 	pauseReason string             // reason why copying is paused
 	latency     time.Duration      // the storage's latency during the last second
 }
+
+// loadHistory is the recent load of one group's shards that this node has led.
+type loadHistory struct {
+	mu sync.Mutex
+	reshard.HeatHistory
+}
+
+// leastRecordedRate is the rate, in requests per second, below which the history omits a shard. Such a rate would be
+// rounded to zero.
+const leastRecordedRate = 0.5
 
 func newMonitor(s *Shards, g *Group) *monitor {
 	return &monitor{
@@ -235,70 +247,37 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	return all, nil
 }
 
-// isCopying reports whether a copy sends or receives existing data.
-func (s *Shards) isCopying(c *localCopy, st *shard.Status) bool {
-	replica, _ := s.store.State(c.id)
-	c.mu.Lock()
-	isNew := replica.Role == raftgroup.Learner && c.hasLearner // an observer remains a learner
-	c.mu.Unlock()
-	return isNew || !st.Held.Whole && !st.Held.Missing ||
-		slices.ContainsFunc(st.Followers, func(f shard.Follower) bool { return !f.CaughtUp && f.BytesLeft > 0 })
-}
-
-// onStatus acts on the differences between the status of a copy and its previous status. requestedAt is when the
-// storage was asked; an answer that was overtaken by a later one is ignored.
-func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) {
-	st.Bytes = max(st.Bytes, 0)
-	c.mu.Lock()
-	if c.retired || requestedAt.Before(c.statusAt) {
-		c.mu.Unlock()
-		return
-	}
-	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
-	failed := c.started && st.Failure != ""
-	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
-	c.status, c.statusAt, c.started = st, requestedAt, c.started && !failed
-	rebuilding := c.started && !st.Held.Whole
-	mustLeave := rebuilding && !c.rebuilding && c.mayLeave
-	c.rebuilding = rebuilding
-	s.bytes.Add(st.Bytes - old.Bytes)
-	s.updateBackups(c)
-	c.mu.Unlock()
-	if failed {
-		s.onFailed(c, st.Failure)
-	}
-	if st.SetAside != "" && st.SetAside != old.SetAside {
-		s.recordEvent(c.shardName, &clusterpb.Event{
-			Kind:    clusterpb.Kind_KIND_POSSIBLE_LOSS,
-			Message: "set aside: " + st.SetAside,
-		})
-	}
-	if st.Obstacle != old.Obstacle {
-		s.onObstacle(c)
-	}
-	if st.Leader != old.Leader || st.Term != old.Term || mustLeave {
-		s.wake(c)
-	}
-	if !leads {
-		return
-	}
-	s.review(c)
-	if l, ok := s.store.Lease(c.id); ok && !first && st.Requests > old.Requests {
-		l.CountRequests(c.id, st.Requests-old.Requests)
-	}
-	s.observer.OnShardSized(c.id, st.Bytes, st.CopyTime)
-	if !slices.Equal(caughtUp(&old), caughtUp(&st)) {
-		s.observer.OnShardChanged(c.id)
-	}
-}
-
-// caughtUp returns the followers that have caught up, in order.
-func caughtUp(st *shard.Status) (replicas []uint64) {
-	for _, f := range st.Followers {
-		if f.CaughtUp {
-			replicas = append(replicas, f.Replica)
+// recordLoad adds the present rates to the history, if the monitor's group is partitioned.
+func (m *monitor) recordLoad(rates map[base.RangeID]float64) {
+	var samples []reshard.HeatSample
+	for id, rate := range rates {
+		c := m.shards.findCopy(id)
+		if rate < leastRecordedRate || c == nil || c.group != m.group || c.serving.Load() == nil {
+			continue
+		}
+		if d := m.shards.descriptorOf(c); desc.Partitioned(d) {
+			name := reshard.HeatShard{Keyspace: base.KeyspaceID(d.KeyspaceId), ID: desc.ShardNumber(d)}
+			samples = append(samples, reshard.HeatSample{HeatShard: name, Start: d.Start, End: d.End, Rate: rate})
+		} else if d != nil {
+			break // a modulo group may have very many shards, and none has a span
 		}
 	}
-	slices.Sort(replicas)
-	return replicas
+	m.load.mu.Lock()
+	defer m.load.mu.Unlock()
+	m.load.Record(m.shards.store.Now(), samples)
+}
+
+// refreshBans wakes the leaders among some copies of a group that uses never_lead. A node may have restarted with other
+// attributes, which changes neither the policy nor the descriptor.
+func (s *Shards) refreshBans(g *Group, copies []*localCopy) {
+	if !slices.ContainsFunc(*s.policies.Load(), func(r *metapb.PolicyRecord) bool {
+		return r.ShardGroup == g.Name && len(r.Placement.GetNeverLead()) > 0
+	}) {
+		return
+	}
+	for _, c := range copies {
+		if c.serving.Load() != nil {
+			s.wake(c)
+		}
+	}
 }

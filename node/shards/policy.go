@@ -11,7 +11,6 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
@@ -80,18 +79,6 @@ func (s *Shards) checkConvertible(ctx context.Context, c *localCopy, d *metapb.R
 	return nil
 }
 
-// confirmConversion is confirm with a short time limit, because no copy can be excused from writes during a conversion.
-// If it fails, the next step undoes the conversion.
-func (s *Shards) confirmConversion(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
-	ctx, cancel := context.WithTimeout(ctx, convertTimeout)
-	defer cancel()
-	if err := s.confirm(ctx, c, f, step); err != nil {
-		c.updateUnlessRestarted(func() { c.core.OnConfirmFailed(step.Epoch, f.Descriptor.Generation) })
-		return c.postponeConversion(step.Epoch, policyRetry, err)
-	}
-	return nil
-}
-
 // resign starts a hand-over to any copy that may take over.
 func (s *Shards) resign(ctx context.Context, c *localCopy, step leadership.Step) error {
 	if err := c.postponed.check(step); err != nil {
@@ -103,38 +90,4 @@ func (s *Shards) resign(ctx context.Context, c *localCopy, step leadership.Step)
 	}
 	c.postponed = postponed{step.Epoch, step.Action, time.Now().Add(policyRetry), reason} // a success ends the epoch
 	return nil
-}
-
-// neverLeads returns leadership.Facts.NeverLeads.
-func (s *Shards) neverLeads(d *metapb.RangeDescriptor) map[base.ReplicaID]bool {
-	p := s.policyOf(d)
-	if p == nil || len(p.NeverLead) == 0 && !hasBans(d) {
-		return nil
-	}
-	excluded := map[base.ReplicaID]bool{}
-	for _, n := range s.nodes.Nodes() {
-		if r := desc.ReplicaOn(d, base.NodeID(n.NodeId)); r != nil {
-			excluded[base.ReplicaID(r.ReplicaId)] = policy.NeverLeads(p, n)
-		}
-	}
-	return excluded
-}
-
-func hasBans(d *metapb.RangeDescriptor) bool {
-	return slices.ContainsFunc(d.Replicas, (*metapb.Replica).GetNeverLeads)
-}
-
-// refreshBans wakes the leaders among some copies of a group that uses never_lead. A node may have restarted with other
-// attributes, which changes neither the policy nor the descriptor.
-func (s *Shards) refreshBans(g *Group, copies []*localCopy) {
-	if !slices.ContainsFunc(*s.policies.Load(), func(r *metapb.PolicyRecord) bool {
-		return r.ShardGroup == g.Name && len(r.Placement.GetNeverLead()) > 0
-	}) {
-		return
-	}
-	for _, c := range copies {
-		if c.serving.Load() != nil {
-			s.wake(c)
-		}
-	}
 }

@@ -84,20 +84,6 @@ func newService(s *Shards, g *Group) *service {
 	return v
 }
 
-// Own answers one request of a service in another process. It waits until there is news, or the lease needs renewal.
-func (s *Shards) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
-	for i := range s.cfg.Groups {
-		if v, ok := s.cfg.Groups[i].Storage.(*service); ok && v.group.Name == req.Group {
-			return v.poll(ctx, req)
-		}
-	}
-	return nil, &base.Refused{
-		For:     base.RefusedUnknown,
-		Reason:  "this node expects no service for the group " + req.Group,
-		Instead: "start it with --owner group=" + req.Group + ",shards=N",
-	}
-}
-
 // Supports implements shard.Capable.
 func (v *service) Supports(c shard.Capability) bool { return shard.Supports(v.Storage, c) }
 
@@ -247,11 +233,6 @@ func (v *service) respond(session *serviceSession, arrived base.Instant) (*clust
 	return resp, nil
 }
 
-// leaseMicros converts the duration of a lease. It never returns a longer one.
-func leaseMicros(d time.Duration) uint32 {
-	return uint32(min(max(d.Microseconds(), 0), math.MaxUint32))
-}
-
 // release ends a task that the process does not run. v.mu is held.
 func (v *service) release(t *task, failure string) {
 	v.lender.Revoke(t.rangeID)
@@ -299,4 +280,9 @@ func (v *service) onAvailabilityChanged() {
 	for _, c := range v.shards.copiesOfGroup(v.group) {
 		v.shards.notify(v.group, c.shard)
 	}
+}
+
+// leaseMicros converts the duration of a lease. It never returns a longer one.
+func leaseMicros(d time.Duration) uint32 {
+	return uint32(min(max(d.Microseconds(), 0), math.MaxUint32))
 }

@@ -1,33 +1,3 @@
-// Package shards manages the copies of shards on this node: it tells the database which copies to open, follow and
-// drop, and which of them leads.
-//
-// meta/shards/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so
-// idle shards cost nothing.
-//
-//	copy.go      the loop of one copy; start here
-//	steps.go     follow, lead, propose
-//	fence.go     both sides of Fence
-//	handover.go  planned changes of the leader
-//	reshard.go   the leader's side of splits and merges
-//	insync.go    changes of the in-sync set
-//	obstacles.go which copies could not take over
-//	failover.go  how long to wait for an unresponsive leader
-//	policy.go    conversion to an in-sync set, and never_lead
-//	claim.go     which range owns the data of a shard, and its deletion
-//	outdated.go  cuts or drops a copy whose shard has split, merged or moved
-//	holders.go   asks whether other nodes hold the keys of such a copy
-//	overlap.go   keeps the copies of a partitioned group from overlapping
-//	recovery.go  before and after cairn recover
-//	replace.go   restores and upgrades
-//	monitor.go   reads the status of a storage, and paces its copying
-//	triggers.go  starts automatic splits and merges
-//	backups.go   takes backups; backups_request.go has the requests of operators
-//	status.go    answers for node/ranges and node/placement
-//	inspect.go   answers for operators
-//	configure.go settings and health, for node/configsync
-//	agent.go     a storage in another process
-//	dataless.go  groups whose shards have owners, but no data
-//	service.go   an owner in another process
 package shards
 
 import (
@@ -35,75 +5,26 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
-	"math"
-	"net"
 	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
-	"github.com/cairndb/cairn/shard"
 )
-
-// Group is a shard group for which this node has storage.
-type Group struct {
-	Name     string
-	Endpoint string // where the database's clients and its other nodes reach it
-	Storage  shard.Storage
-	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage and Socket is
-	// set.
-	Socket string
-	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
-	Document string
-	// Shards is the number of shards of a dataless group, which the node creates if necessary. Without Storage and
-	// Socket, the owner is a separate process, which calls Own.
-	Shards int
-	// Partition is that of the group that Shards describes.
-	Partition shard.Partition
-}
-
-// CheckGroups returns the errors of a configuration.
-func CheckGroups(groups []Group) (errs []error) {
-	for i := range groups {
-		g := &groups[i]
-		if _, _, err := net.SplitHostPort(g.Endpoint); err != nil {
-			errs = append(errs,
-				fmt.Errorf("shard group %q: endpoint %q: %w: want the HOST:PORT at which others reach the database",
-					g.Name, g.Endpoint, err))
-		}
-		if g.Shards < 0 || g.Shards > math.MaxInt32 {
-			errs = append(errs, fmt.Errorf("shard group %q: invalid number of shards: %d", g.Name, g.Shards))
-		}
-		if g.Shards > 0 && g.Storage != nil && !shard.Supports(g.Storage, shard.Dataless) {
-			errs = append(errs, fmt.Errorf("shard group %q: only a shard.Owner can name its number of shards: "+
-				"create a group with data with cairn shard-group create", g.Name))
-		}
-		if g.Partition != shard.Modulo && g.Shards == 0 {
-			errs = append(errs, fmt.Errorf("shard group %q: a partition needs the initial number of shards", g.Name))
-		}
-		if g.Storage != nil && g.Socket != "" || g.Storage == nil && g.Socket == "" && g.Shards == 0 {
-			errs = append(errs,
-				fmt.Errorf("shard group %q: want either the storage of this process, or the socket of another one",
-					g.Name))
-		}
-		if g.Name == "" || slices.ContainsFunc(groups[:i], func(o Group) bool { return o.Name == g.Name }) {
-			errs = append(errs, fmt.Errorf("shard group %q: want a name that no other group of this node has", g.Name))
-		}
-	}
-	return errs
-}
 
 // Config configures Shards.
 type Config struct {
@@ -111,15 +32,6 @@ type Config struct {
 	Groups []Group
 	Events *events.Log // nil: events are discarded
 	Logger *slog.Logger
-}
-
-// Observer learns what the storage reports about the shards that this node leads. Its methods must not block.
-type Observer interface {
-	// OnShardChanged is called when the result of ChangeBlockers may have changed.
-	OnShardChanged(base.RangeID)
-	OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration)
-	// OnShardBackingUp is called when a backup starts or ends.
-	OnShardBackingUp(id base.RangeID, running bool)
 }
 
 // Shards runs the copies of shards on this node. It is safe for concurrent use. The methods that report changes do not
@@ -157,20 +69,6 @@ type Shards struct {
 	obstructed      map[*localCopy]bool // copies whose obstacle, or its end, has to be reported; guarded by mu
 	obstacleChanged chan struct{}       // wakes reportObstacles; capacity 1
 }
-
-// partID identifies a shard of a partitioned group. Its range stands for another shard after each split or merge.
-type partID struct {
-	id    base.RangeID
-	shard shard.ID
-}
-
-// shardName identifies a shard for its storage and for users.
-type shardName struct {
-	groupName string
-	shard     shard.ID
-}
-
-func (n shardName) String() string { return fmt.Sprintf("%s/%d", n.groupName, n.shard) }
 
 // New returns the shards of a node. Start runs them.
 func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards, error) {
@@ -219,6 +117,12 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 // Observe sets the observer. Call it before Start.
 func (s *Shards) Observe(o Observer) { s.observer = o }
 
+// ReshardWith sets the part that changes ranges. Call it before Start.
+func (s *Shards) ReshardWith(r Ranges) { s.ranges = r }
+
+// LeadAfter keeps the copies of configurable storages from leading until a channel is closed. Call it before Start.
+func (s *Shards) LeadAfter(configured <-chan struct{}) { s.configured = configured }
+
 // Start starts the copies of the local replicas, and deletes those whose replica was removed before the node stopped.
 // The store must have started.
 func (s *Shards) Start() {
@@ -264,6 +168,26 @@ func (s *Shards) Stop() {
 	s.wg.Wait()
 }
 
+// StopOwners cancels the functions of the shards that the node could not hand over, and waits for them. It returns an
+// error if one of them does not return. Call it after HandOverAll.
+func (s *Shards) StopOwners(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, ownerStopTimeout)
+	defer cancel()
+	var all errgroup.Group
+	for _, c := range s.allCopies() {
+		if c.group == nil || c.group.Socket != "" || !c.group.IsDataless() {
+			continue
+		}
+		all.Go(func() error {
+			if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
+				return fmt.Errorf("cannot stop %s: %w", c.shardName, err)
+			}
+			return nil
+		})
+	}
+	return all.Wait()
+}
+
 // OnReplicaChanged implements store.ReplicaObserver.
 func (s *Shards) OnReplicaChanged(ch raftgroup.StateChange) {
 	c := s.findCopy(ch.Range)
@@ -283,11 +207,48 @@ func (s *Shards) OnApplied(a store.Applied) {
 	}
 }
 
-// findCopy returns the copy of the shard that a range stands for now, or nil.
-func (s *Shards) findCopy(id base.RangeID) *localCopy {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.copies[id]
+// OnSilenceChanged implements store.SilenceObserver.
+func (s *Shards) OnSilenceChanged() { signal(s.reviewsDue) }
+
+// SetPolicies applies the stored policies: the limits of copying, min_copies and failover_after. The default of
+// failover_after depends on the kind of storage, so this package computes the setting for all keyspaces. The records
+// must not be modified afterwards.
+func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
+	previous := s.policies.Swap(&records)
+	s.applyFailoverAfter()
+	signal(s.reviewsDue)
+	for _, r := range records {
+		if r.ShardGroup != "" && r.Generation != policy.Of(*previous, base.KeyspaceID(r.KeyspaceId)).GetGeneration() {
+			s.wakeLeaders(r.ShardGroup)
+		}
+	}
+}
+
+// Own answers one request of a service in another process. It waits until there is news, or the lease needs renewal.
+func (s *Shards) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
+	for i := range s.cfg.Groups {
+		if v, ok := s.cfg.Groups[i].Storage.(*service); ok && v.group.Name == req.Group {
+			return v.poll(ctx, req)
+		}
+	}
+	return nil, &base.Refused{
+		For:     base.RefusedUnknown,
+		Reason:  "this node expects no service for the group " + req.Group,
+		Instead: "start it with --owner group=" + req.Group + ",shards=N",
+	}
+}
+
+func (s *Shards) loadClaims() error {
+	records, err := s.store.ShardCopies()
+	for _, r := range records {
+		c := s.add(r)
+		c.record, s.owners[c.shardName] = r, c
+		if c.isPartitioned() {
+			c.slot.Store(r.Slot)
+			s.spansOf(r.Group).Put(r)
+		}
+	}
+	return err
 }
 
 // getOrCreateCopy returns the copy of a range, and creates it if necessary. If the range stood for another shard
@@ -318,77 +279,25 @@ func (s *Shards) getOrCreateCopy(d *metapb.RangeDescriptor) *localCopy {
 	return c
 }
 
-// add returns the copy that a claim describes, and creates it if necessary. It does not store the claim.
-func (s *Shards) add(r *metapb.ShardCopy) *localCopy {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.addLocked(r)
-}
-
-func (s *Shards) addLocked(r *metapb.ShardCopy) *localCopy {
-	id, n, partitioned := base.RangeID(r.RangeId), shardName{r.Group, shard.ID(r.Shard)}, r.KeyspaceId != 0
-	c := s.copies[id]
-	if partitioned {
-		c = s.parts[partID{id, n.shard}]
-	}
-	if c != nil {
-		return c
-	}
-	c = &localCopy{id: id, shardName: n, woken: make(chan struct{}, 1), recordLock: semaphore.NewWeighted(1)}
-	if i := slices.IndexFunc(s.cfg.Groups, func(g Group) bool { return g.Name == n.groupName }); i >= 0 {
-		c.group = &s.cfg.Groups[i]
-	}
-	if partitioned {
-		c.part, c.span, s.parts[partID{id, n.shard}] = r, agentwire.DecodeSpan(r), c
-	} else {
-		c.slot.Store(r.Shard)
-		s.copies[id] = c
-	}
-	return c
-}
-
-// allCopies returns the present copy of each range.
-func (s *Shards) allCopies() []*localCopy {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return slices.Collect(maps.Values(s.copies))
-}
-
-// copiesOfGroup returns the copies of a group.
-func (s *Shards) copiesOfGroup(g *Group) []*localCopy {
-	return slices.DeleteFunc(s.allCopies(), func(c *localCopy) bool { return c.group != g })
-}
-
-// wakeGroup wakes all copies of a group after its agent has attached or detached.
-func (s *Shards) wakeGroup(g *Group, storageEnded bool) {
-	for _, c := range s.copiesOfGroup(g) {
-		if storageEnded {
-			c.onStorageEnded()
+// wakeLeaders lets the leaders of a group act on its new policy.
+func (s *Shards) wakeLeaders(group string) {
+	for _, c := range s.allCopies() {
+		if c.groupName == group && c.serving.Load() != nil {
+			s.wake(c)
 		}
-		s.wake(c)
 	}
 }
 
-// wake makes a copy take its next steps, if it has any.
-func (s *Shards) wake(c *localCopy) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.running {
-		return
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.running {
-		signal(c.woken)
-		return
-	}
-	c.running = true
-	s.wg.Go(func() { s.run(c) })
-}
-
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+// reviewSets reviews all shards after each event that concerns a whole node.
+func (s *Shards) reviewSets() {
+	for {
+		select {
+		case <-s.reviewsDue:
+		case <-s.ctx.Done():
+			return
+		}
+		for _, c := range s.allCopies() {
+			s.review(c)
+		}
 	}
 }

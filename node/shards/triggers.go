@@ -9,8 +9,6 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -111,12 +109,6 @@ func (z *resizer) onTick() (active []shard.ID) {
 	z.start(split.ledShard, split.action, &z.splitting)
 	z.start(merge.ledShard, merge.action, &z.merging)
 	return active
-}
-
-func (c *localCopy) hasStatusSince(t time.Time) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return !c.statusAt.Before(t)
 }
 
 func (z *resizer) facts(l *ledShard, p *metapb.PlacementPolicy) reshard.TriggerFacts {
@@ -286,19 +278,6 @@ func (z *resizer) findNeighbor(
 		return nil, errors.New("the index does not list it yet")
 	}
 	return desc.Decode(resp.Kvs[0].Value)
-}
-
-// OfferMerge implements nodepb.ShardsServer.
-func (s *Shards) OfferMerge(ctx context.Context, req *nodepb.OfferMergeRequest) (*nodepb.OfferMergeResponse, error) {
-	var d *metapb.RangeDescriptor
-	err := errLeaderChanged
-	if c := s.owner(shardName{req.Group, shard.ID(req.Shard)}); c != nil && c.serving.Load() != nil {
-		d, err = s.monitors[c.group].resizer.accept(ctx, c, req)
-	}
-	if err != nil {
-		return nil, status.Error(codes.FailedPrecondition, reasonOf(err))
-	}
-	return &nodepb.OfferMergeResponse{Descriptor_: d}, nil
 }
 
 func (z *resizer) accept(

@@ -8,7 +8,6 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -24,25 +23,6 @@ var (
 	errNoReplacer = errors.New("the storage can neither restore nor upgrade a shard: upgrade the database or its agent")
 	errNotMarked  = errors.New("the node has not reached this step of the restore or upgrade")
 )
-
-// Replace implements nodepb.ShardsServer.
-func (s *Shards) Replace(ctx context.Context, req *nodepb.ReplaceRequest) (*nodepb.ReplaceResponse, error) {
-	c := s.findCopy(base.RangeID(req.RangeId))
-	if c == nil || req.Replacement == nil {
-		return nil, errors.New("the node has no replica of the shard")
-	}
-	takeStep := s.callReplace
-	if req.Replacement.Step == replacement.Finish {
-		takeStep = s.finishReplacement
-	}
-	p, err := takeStep(ctx, c, req)
-	if errors.Is(err, errNoReplacer) {
-		p.Failure = err.Error()
-	} else if err != nil {
-		return nil, errors.New(reasonOf(err))
-	}
-	return &nodepb.ReplaceResponse{Progress: agentwire.EncodeProgress(p)}, nil
-}
 
 // callReplace passes a step to the storage, if the local descriptor allows it. So a late request has no effect.
 func (s *Shards) callReplace(ctx context.Context, c *localCopy, req *nodepb.ReplaceRequest) (shard.Progress, error) {
@@ -212,41 +192,4 @@ func (s *Shards) switchLineage(ctx context.Context, c *localCopy, d *metapb.Rang
 			r.Replacement = nil
 		}
 	})
-}
-
-// hasSwitched reports whether the storage is known to have switched to a lineage.
-func (c *localCopy) hasSwitched(ctx context.Context, l *metapb.ShardLineage) bool {
-	if c.recordLock.Acquire(ctx, 1) != nil {
-		return false
-	}
-	defer c.recordLock.Release(1)
-	return c.record.GetLineage() == l.Id
-}
-
-// updateClaim claims the shard if necessary, and changes the claim durably. c.recordLock is held.
-func (s *Shards) updateClaim(c *localCopy, change func(*metapb.ShardCopy)) error {
-	if err := s.claim(c, c.record.GetReplicaId()); err != nil {
-		return err
-	}
-	return s.rewriteClaim(c, change)
-}
-
-// withRecord calls f with c.recordLock held.
-func (c *localCopy) withRecord(ctx context.Context, f func() error) error {
-	if err := c.recordLock.Acquire(ctx, 1); err != nil {
-		return err
-	}
-	defer c.recordLock.Release(1)
-	return f()
-}
-
-func (c *localCopy) replacer() (shard.Replacer, error) {
-	if c.group == nil {
-		return nil, errNoStorage
-	}
-	storage, ok := c.group.Storage.(shard.Replacer)
-	if a, isAgent := storage.(*agent); !ok || isAgent && a.lacksFeature(agentwire.FeatureReplace) {
-		return nil, errNoReplacer
-	}
-	return storage, nil
 }

@@ -6,32 +6,10 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/shard"
 )
-
-// SetPolicies applies the stored policies: the limits of copying, min_copies and failover_after. The default of
-// failover_after depends on the kind of storage, so this package computes the setting for all keyspaces. The records
-// must not be modified afterwards.
-func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
-	previous := s.policies.Swap(&records)
-	s.applyFailoverAfter()
-	signal(s.reviewsDue)
-	for _, r := range records {
-		if r.ShardGroup != "" && r.Generation != policy.Of(*previous, base.KeyspaceID(r.KeyspaceId)).GetGeneration() {
-			s.wakeLeaders(r.ShardGroup)
-		}
-	}
-}
-
-// wakeLeaders lets the leaders of a group act on its new policy.
-func (s *Shards) wakeLeaders(group string) {
-	for _, c := range s.allCopies() {
-		if c.groupName == group && c.serving.Load() != nil {
-			s.wake(c)
-		}
-	}
-}
 
 // policyOf returns the policy of a shard's group, or nil if this node has not read it yet.
 func (s *Shards) policyOf(d *metapb.RangeDescriptor) *metapb.PlacementPolicy {
@@ -40,6 +18,25 @@ func (s *Shards) policyOf(d *metapb.RangeDescriptor) *metapb.PlacementPolicy {
 		return &metapb.PlacementPolicy{}
 	}
 	return r.GetPlacement()
+}
+
+// neverLeads returns leadership.Facts.NeverLeads.
+func (s *Shards) neverLeads(d *metapb.RangeDescriptor) map[base.ReplicaID]bool {
+	p := s.policyOf(d)
+	if p == nil || len(p.NeverLead) == 0 && !hasBans(d) {
+		return nil
+	}
+	excluded := map[base.ReplicaID]bool{}
+	for _, n := range s.nodes.Nodes() {
+		if r := desc.ReplicaOn(d, base.NodeID(n.NodeId)); r != nil {
+			excluded[base.ReplicaID(r.ReplicaId)] = policy.NeverLeads(p, n)
+		}
+	}
+	return excluded
+}
+
+func hasBans(d *metapb.RangeDescriptor) bool {
+	return slices.ContainsFunc(d.Replicas, (*metapb.Replica).GetNeverLeads)
 }
 
 // applyFailoverAfter tells the store how long each keyspace waits for an unresponsive leader before it fails over.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,29 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/agentpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/shard"
 )
-
-func TestRestartSuccessors(t *testing.T) {
-	able := []*metapb.Replica{{NodeId: 1}, {NodeId: 2}}
-	for name, c := range map[string]struct {
-		others    int
-		preferred uint64
-		want      []*metapb.Replica
-	}{
-		"one has the version":  {2, 2, able[1:]},
-		"none has the version": {2, 0, able},
-		"a voter is behind":    {3, 2, nil},
-	} {
-		if got := restartSuccessors(able, c.others, func(node uint64) bool {
-			return node == c.preferred
-		}); !slices.Equal(got, c.want) {
-			t.Errorf("%s: got %v, want %v", name, got, c.want)
-		}
-	}
-}
 
 // answer is how long a call of Configure takes, and its result.
 type answer struct {

@@ -7,17 +7,11 @@ import (
 	"slices"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
-	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
-	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -25,14 +19,6 @@ import (
 // moved. This file cuts or drops such copies, as meta/shards/reshard decides.
 //
 // An outdated copy takes these steps in the goroutine of its ordinary steps, so they never overtake a Follow or a Lead.
-
-// outdated is the state of an outdated copy.
-type outdated struct {
-	step        reshard.ClaimStep         // the latest decision
-	basis       []*metapb.RangeDescriptor // from which step was decided
-	cutFailedAt time.Time                 // when the first failed Cut began
-	cutErr      error                     // of the latest Cut
-}
 
 // isOutdated reports whether a copy has to be cut or dropped instead of taking ordinary steps.
 func (s *Shards) isOutdated(c *localCopy) bool {
@@ -116,39 +102,6 @@ func (s *Shards) localDescriptors(c *localCopy) (out []*metapb.RangeDescriptor) 
 		}
 	}
 	return out
-}
-
-// readIndex adds what the index knows about the span of a claim.
-func (s *Shards) readIndex(ctx context.Context, f *reshard.ClaimFacts) (err error) {
-	for key := f.Claim.Start; ; {
-		if key, err = s.readIndexPage(ctx, f, key); len(key) == 0 || !desc.EndAfter(f.Claim.End, key) {
-			return err
-		}
-	}
-}
-
-// readIndexPage adds the descriptors from a key on, and returns the end of the last one.
-func (s *Shards) readIndexPage(ctx context.Context, f *reshard.ClaimFacts, key []byte) (next []byte, _ error) {
-	ctx, cancel := context.WithTimeout(ctx, indexTimeout)
-	defer cancel()
-	ks := base.KeyspaceID(f.Claim.KeyspaceId)
-	start, end := route.IndexSpan(ks, key)
-	resp, err := s.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPage})
-	if err == nil && len(resp.Kvs) == 0 {
-		f.GroupDropped, err = sysrecords.KeyspaceDropped(ctx, s.router, ks)
-	}
-	if err != nil {
-		return nil, err
-	}
-	for _, kv := range resp.Kvs {
-		d, err := desc.Decode(kv.Value)
-		if err != nil {
-			return nil, err
-		}
-		// Entries beyond the span count too: the result of a merge follows the stale entry of its left source.
-		f.Descriptors, next = append(f.Descriptors, d), d.End
-	}
-	return next, nil
 }
 
 // decide completes the facts, and carries out the decision.
@@ -315,12 +268,4 @@ func (s *Shards) updateOutdated(c *localCopy, change func(*outdated)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.spansOf(c.groupName).broadcast()
-}
-
-// withRecords calls f with the recordLock of all copies. Sources come before results, and each in key order.
-func withRecords(ctx context.Context, copies []*localCopy, f func() error) error {
-	if len(copies) == 0 {
-		return f()
-	}
-	return copies[0].withRecord(ctx, func() error { return withRecords(ctx, copies[1:], f) })
 }

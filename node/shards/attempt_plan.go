@@ -10,7 +10,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -18,14 +17,6 @@ import (
 )
 
 // This file has the steps of a split or merge during which the shards still serve.
-
-// preparation is a call of PrepareCut on this node, which may outlast many requests of the leader.
-type preparation struct {
-	attempt uint64
-	expiry  *time.Timer // cancels the call
-	done    chan struct{}
-	err     error
-}
 
 // plan checks the request, and chooses the key and the new IDs.
 func (s *Shards) plan(ctx context.Context, a *attempt) (err error) {
@@ -218,88 +209,4 @@ func (s *Shards) prepareOn(ctx context.Context, n base.NodeID, req *nodepb.Prepa
 		}
 	}
 	return reshard.Preparation{Node: n, Refusal: noAnswer(prepareTimeout).Error()}
-}
-
-// PrepareCut implements nodepb.ShardsServer.
-func (s *Shards) PrepareCut(ctx context.Context, req *nodepb.PrepareCutRequest) (*nodepb.PrepareCutResponse, error) {
-	if reshard.Halves(req.Cut) == nil || len(req.RangeIds) != len(req.Cut.From) {
-		return nil, errMalformedCut
-	}
-	var c *localCopy
-	for i, id := range req.RangeIds {
-		var err error
-		if c, err = s.awaitSource(ctx, base.RangeID(id), req.Cut.From[i].Id); err != nil {
-			return nil, err
-		}
-	}
-	p := s.startPreparation(c, req)
-	select {
-	case <-p.done:
-		resp := &nodepb.PrepareCutResponse{Done: true}
-		if p.err != nil {
-			resp.Refusal = cmp.Or(reasonOf(p.err), "it gives no reason")
-		}
-		return resp, nil
-	case <-time.After(reshardLongPoll):
-		return &nodepb.PrepareCutResponse{}, nil
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
-}
-
-// awaitSource returns the local copy of a shard. A majority suffices to settle a shard, so this node may still be busy
-// with the cut that has created it.
-func (s *Shards) awaitSource(ctx context.Context, id base.RangeID, shardID uint32) (*localCopy, error) {
-	for deadline := time.Now().Add(reshardLongPoll); ; {
-		if c := s.findCopy(id); c != nil && uint32(c.shard) == shardID {
-			return c, s.awaitCut(ctx, c)
-		}
-		if time.Now().After(deadline) || !sleep(ctx, reshardPoll) {
-			return nil, fmt.Errorf("shard %d is not on this node", shardID)
-		}
-	}
-}
-
-// startPreparation returns the preparation for a request. It starts one, or postpones the expiry of the existing one.
-func (s *Shards) startPreparation(c *localCopy, req *nodepb.PrepareCutRequest) *preparation {
-	c.mu.Lock()
-	p := c.preparation
-	if p != nil && p.attempt == req.Id {
-		c.mu.Unlock()
-		p.expiry.Reset(preparationTTL)
-		return p
-	}
-	if p != nil {
-		p.expiry.Reset(0)
-	}
-	ctx, cancel := context.WithCancel(s.ctx)
-	p = &preparation{attempt: req.Id, expiry: time.AfterFunc(preparationTTL, cancel), done: make(chan struct{})}
-	c.preparation = p
-	c.mu.Unlock()
-	s.spawn(func() {
-		defer close(p.done)
-		splitter, err := c.splitter()
-		p.err = err
-		if err == nil {
-			p.err = splitter.PrepareCut(ctx, agentwire.DecodeCut(req.Cut))
-		}
-	})
-	return p
-}
-
-// spawn runs f in a goroutine for which Stop waits. It returns false if the node has stopped.
-func (s *Shards) spawn(f func()) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.running {
-		s.wg.Go(f)
-	}
-	return s.running
-}
-
-// ShardAt reads the descriptor of the shard that owns a key, linearizably.
-func (s *Shards) ShardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error) {
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
-	defer cancel()
-	return s.router.Descriptor(ctx, base.KeyspaceID(keyspace), key)
 }

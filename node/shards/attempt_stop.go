@@ -8,37 +8,36 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
-	"github.com/cairndb/cairn/shard"
 )
 
 // This file has the steps of a split or merge for which clients wait.
-
-// stopOrder asks a leading copy to stop for a cut, and to stay stopped until the attempt releases it.
-type stopOrder struct {
-	copy    *localCopy
-	source  *metapb.RangeDescriptor // the order is valid only for this generation
-	request reshard.Request
-	absent  reshard.Absences
-
-	released <-chan struct{}
-	proposed *atomic.Bool // final once released is closed
-
-	// The copy sets term and position before it sends nil to stopped, which has room for the results of all sources.
-	stopped  chan<- error
-	term     uint64
-	position leadership.Position
-}
 
 var (
 	errOutcomeUnknown = errors.New("the outcome is unknown")
 	errCopyFailed     = errors.New("a copy has to leave the in-sync set first")
 )
+
+// carryOut takes the steps after the plan.
+func (s *Shards) carryOut(ctx context.Context, a *attempt) error {
+	if a.request.IsMerge() {
+		if err := s.gather(ctx, a); err != nil {
+			return err
+		}
+	}
+	prepared, err := s.prepareAll(ctx, a)
+	if err != nil {
+		return err
+	}
+	proposed, err := s.stopAndCommit(ctx, a, prepared)
+	if proposed && err != nil {
+		return s.resolve(ctx, a, err)
+	}
+	return err
+}
 
 // stopAndCommit stops the sources, and proposes the cut. If proposed is set, the cut may succeed despite an error.
 func (s *Shards) stopAndCommit(ctx context.Context, a *attempt, prepared reshard.Prepared) (proposed bool, _ error) {
@@ -120,81 +119,6 @@ func (s *Shards) awaitCopies(ctx context.Context, a *attempt, prepared reshard.P
 	}
 }
 
-// stopForCut is the step of a leading copy that obeys a stopOrder.
-func (s *Shards) stopForCut(ctx context.Context, c *localCopy, f leadership.Facts) {
-	o := c.stopOrder.Swap(nil)
-	if o == nil {
-		return
-	}
-	if f.Descriptor.Generation != o.source.Generation {
-		o.stopped <- errors.New("the copies or the leader of " + c.String() + " have just changed")
-		return
-	}
-	c.setServing(nil)
-	at, err := s.yieldToAll(ctx, c, o)
-	if err == nil {
-		o.term, o.position = f.Term, *at
-	}
-	o.stopped <- err
-	mayBeProposed := err == nil
-	if mayBeProposed {
-		select {
-		case <-o.released:
-			mayBeProposed = o.proposed.Load()
-		case <-ctx.Done():
-		}
-	}
-	c.updateUnlessRestarted(func() { c.core.OnStoppedForCut(f, at, mayBeProposed) })
-}
-
-// yieldToAll stops the storage, and returns the position that enough copies have reached. It gives up as soon as
-// a copy has to leave the in-sync set, because Yield may be waiting for that copy, and clients are waiting for Yield.
-func (s *Shards) yieldToAll(ctx context.Context, c *localCopy, o *stopOrder) (*leadership.Position, error) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	c.mu.Lock()
-	c.cancelStop = cancel
-	c.mu.Unlock()
-	s.review(c) // a copy may have failed since this step was chosen
-	type answer struct {
-		node base.NodeID
-		at   shard.Position
-		err  error
-	}
-	d := o.source
-	stop, answers := reshard.NewStop(o.request, d, o.absent, s.store.Now()), make(chan answer, len(d.Replicas))
-	for _, n := range stop.Targets() {
-		s.wg.Go(func() {
-			to := s.member(c, d, desc.ReplicaOn(d, n))
-			at, err := c.group.Storage.Yield(ctx, c.shard, shard.Epoch(d.ShardLeader.Epoch), to)
-			answers <- answer{n, at, err}
-		})
-	}
-	for ctx.Err() == nil {
-		now := s.store.Now()
-		at, again, err := stop.Next(now, s.store.LentUntil(c.id))
-		if at != nil || err != nil {
-			return at, err
-		}
-		select {
-		case a := <-answers:
-			if a.err != nil {
-				stop.OnFailed(a.node, reasonOf(a.err))
-			} else {
-				stop.OnYielded(a.node, positionOf(a.at))
-			}
-		case <-time.After(again.Sub(now)):
-		case <-o.released: // the other source could not stop
-			return nil, context.Canceled
-		case <-ctx.Done():
-		}
-	}
-	if errors.Is(context.Cause(ctx), errCopyFailed) {
-		return nil, errCopyFailed
-	}
-	return nil, errLeaderChanged
-}
-
 // commit proposes the cut of sources that have stopped.
 func (s *Shards) commit(ctx context.Context, a *attempt, orders []*stopOrder) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
@@ -235,12 +159,4 @@ func (s *Shards) resolve(ctx context.Context, a *attempt, cause error) error {
 		}
 	}
 	return errOutcomeUnknown
-}
-
-// settle records that enough copies of a new shard have its data.
-func (s *Shards) settle(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
-	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
-	defer cancel()
-	body := &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{SettleEpoch: step.Epoch}}
-	return s.proposeInTerm(ctx, c, f.Term, &kvpb.Command{Body: body})
 }

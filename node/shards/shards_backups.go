@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -49,40 +48,6 @@ func (s *Shards) RequestBackup(
 	leader := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.Copies[i].NodeId)))
 	resp, err := leader.BackUp(ctx, &nodepb.BackUpRequest{RangeId: st.Descriptor_.RangeId, Request: req})
 	return resp.GetResponse(), err
-}
-
-// BackUp implements nodepb.ShardsServer.
-func (s *Shards) BackUp(ctx context.Context, in *nodepb.BackUpRequest) (*nodepb.BackUpResponse, error) {
-	c, req := s.findCopy(base.RangeID(in.RangeId)), in.Request
-	repository, err := s.readRepository(ctx, c)
-	if err != nil {
-		return nil, status.Error(codes.Unavailable, reasonOf(err))
-	}
-	resp := &clusterpb.BackUpShardResponse{NodeId: uint64(s.cfg.Node), Repository: repository}
-	if req.GetDryRun() {
-		if _, err := s.listBackups(ctx, c); err != nil {
-			resp.Failure = "cannot read the repository: " + reasonOf(err)
-		}
-		return &nodepb.BackUpResponse{Response: resp}, nil
-	}
-	r := c.backups.Load()
-	if r == nil {
-		return nil, status.Errorf(codes.Unavailable, "the leader of %s is changing: try again", c.shardName)
-	}
-	job := backup.Job{Incremental: req.GetIncremental()}
-	if req.GetSinceUnixMicros() != 0 {
-		job.Since = time.UnixMicro(req.SinceUnixMicros)
-	}
-	r.plan(func(p *backup.Planner, now time.Time) {
-		job = p.Request(now, job)
-		resp.SinceUnixMicros = job.Since.UnixMicro()
-		resp.Backup, resp.Failure = p.Result(now, job)
-		if resp.Backup == nil && resp.Failure == "" {
-			resp.Waiting = fmt.Sprint(p.Progress(now, job), " on ", s.cfg.Node)
-		}
-	})
-	signal(r.woken)
-	return &nodepb.BackUpResponse{Response: resp}, nil
 }
 
 // FindBackups returns the backups of a shard, oldest first. It asks the leader, or else the other copies in turn.

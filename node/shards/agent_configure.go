@@ -12,81 +12,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/agentpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/shard"
 )
-
-// Configurable returns the groups whose storage may take settings.
-func (s *Shards) Configurable() (groups []Group) {
-	for _, g := range s.cfg.Groups {
-		if _, ok := g.Storage.(shard.Configurable); ok {
-			groups = append(groups, g)
-		}
-	}
-	return groups
-}
-
-// LeadAfter keeps the copies of configurable storages from leading until a channel is closed. Call it before Start.
-func (s *Shards) LeadAfter(configured <-chan struct{}) { s.configured = configured }
-
-func (s *Shards) awaitSettings(ctx context.Context, g *Group) error {
-	if _, ok := g.Storage.(shard.Configurable); !ok || s.configured == nil {
-		return nil
-	}
-	if a, ok := g.Storage.(*agent); ok && a.lacksFeature(agentwire.FeatureConfigure) {
-		return nil
-	}
-	select {
-	case <-s.configured:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-// Problem returns why a storage of this node is not healthy, or "".
-func (s *Shards) Problem() (problem string) {
-	for _, g := range s.cfg.Groups {
-		if a, ok := g.Storage.(*agent); ok && a.session.Load() == nil {
-			return fmt.Sprintf("the storage agent of %s is not attached", g.Name)
-		}
-	}
-	for _, c := range s.allCopies() {
-		if failure := s.latestStatus(c.id).Failure; failure != "" {
-			problem = max(problem, fmt.Sprintf("%s: %s", c.shardName, failure)) // max makes the choice deterministic
-		}
-	}
-	return problem
-}
-
-// HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a
-// shard unless all other voters have caught up, because the local copy may fail to start again. A successor on a
-// preferred node is chosen if there is one.
-func (s *Shards) HandOverForRestart(
-	ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool,
-) {
-	for _, id := range ids {
-		if c := s.owner(shardName{group, id}); c != nil {
-			s.startHandOver(ctx, c, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
-				return restartSuccessors(candidates, others, preferred)
-			})
-		}
-	}
-}
-
-func restartSuccessors(
-	candidates []*metapb.Replica, otherVoters int, preferred func(node uint64) bool,
-) []*metapb.Replica {
-	if len(candidates) < otherVoters {
-		return nil
-	}
-	notPreferred := func(r *metapb.Replica) bool { return !preferred(r.NodeId) }
-	if best := slices.DeleteFunc(slices.Clone(candidates), notPreferred); len(best) > 0 {
-		return best
-	}
-	return candidates
-}
 
 // Configure implements shard.Configurable. An agent that is not attached gets the settings when it attaches.
 func (a *agent) Configure(ctx context.Context, c shard.Config) error {

@@ -2,6 +2,7 @@ package shards
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -12,23 +13,6 @@ import (
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
-
-// recordEvent records an event about a copy. It also logs the event if it indicates a problem.
-func (s *Shards) recordEvent(n shardName, e *clusterpb.Event) {
-	switch e.Kind {
-	case clusterpb.Kind_KIND_LEADER_CHANGED, clusterpb.Kind_KIND_COPY_DELETED:
-	case clusterpb.Kind_KIND_SHARD_SPLIT, clusterpb.Kind_KIND_SHARD_MERGED:
-		s.cfg.Logger.Info("shard split or merged", "shard", n, "change", e.Message)
-	case clusterpb.Kind_KIND_BACKUP:
-		s.cfg.Logger.Info("backup of a shard", "shard", n, "state", e.Message)
-	case clusterpb.Kind_KIND_IN_SYNC_CHANGED:
-		s.cfg.Logger.Info("in-sync set changed", "shard", n, "reason", e.Message)
-	default:
-		s.cfg.Logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
-	}
-	e.Group, e.Shard = n.groupName, new(uint32(n.shard))
-	s.cfg.Events.Record(e)
-}
 
 // recordLeader records a new epoch, and the writes that it may have lost. The given descriptor still has the previous
 // epoch.
@@ -72,4 +56,25 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 			Message:    loss,
 		})
 	}
+}
+
+// checkObserversReached returns an error if the node has just started, and has not heard from the observers of a shard.
+// Their site may have taken over meanwhile. In that case they refuse this node, and it exits. Without this check, a
+// site that returns could elect a second leader in less time than a connection to the other site takes.
+//
+// A hand-over from a running leader needs no check, because that leader has passed it. So an observer that is down does
+// not interrupt the shard during a rolling restart.
+func (s *Shards) checkObserversReached(c *localCopy, d *metapb.RangeDescriptor) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.handedOver {
+		return nil
+	}
+	for _, r := range d.Replicas {
+		node := base.NodeID(r.NodeId)
+		if r.Kind == desc.Observer && time.Since(s.startedAt) < observerContactWait && !s.store.SupportedBy(node) {
+			return fmt.Errorf("the node has just started, and has not reached the observer on %s", node)
+		}
+	}
+	return nil
 }

@@ -10,9 +10,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/raftgroup"
@@ -54,16 +54,6 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 		s.recordSetChange(c, step)
 	}
 	return nil
-}
-
-// proposeInTerm commits a command, provided that the local replica still leads the range in the given term.
-func (s *Shards) proposeInTerm(ctx context.Context, c *localCopy, term uint64, cmd *kvpb.Command) error {
-	data, err := proto.Marshal(cmd)
-	if err != nil {
-		return err
-	}
-	_, err = s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Term: term})
-	return err
 }
 
 // follow makes the copy follow the leader that the descriptor names.
@@ -195,12 +185,6 @@ func awaitStall(ctx context.Context, read func() []shard.Follower) {
 	}
 }
 
-// readFollowers returns what the storage reports about the followers of a copy now.
-func (s *Shards) readFollowers(ctx context.Context, c *localCopy) []shard.Follower {
-	_, _ = s.monitors[c.group].read(ctx, c.shard) // a storage that does not answer shows no progress
-	return s.latestStatus(c.id).Followers
-}
-
 // confirm tells the storage of the leading copy the shard's current members, and waits until the storage uses them.
 func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	goal, err := s.desiredCopy(c, f)
@@ -216,6 +200,35 @@ func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, 
 	c.updateUnlessRestarted(func() { c.core.OnConfirmed(step.Epoch, goal.Generation) })
 	s.observer.OnShardChanged(c.id)
 	return nil
+}
+
+// confirmConversion is confirm with a short time limit, because no copy can be excused from writes during a conversion.
+// If it fails, the next step undoes the conversion.
+func (s *Shards) confirmConversion(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	ctx, cancel := context.WithTimeout(ctx, convertTimeout)
+	defer cancel()
+	if err := s.confirm(ctx, c, f, step); err != nil {
+		c.updateUnlessRestarted(func() { c.core.OnConfirmFailed(step.Epoch, f.Descriptor.Generation) })
+		return c.postponeConversion(step.Epoch, policyRetry, err)
+	}
+	return nil
+}
+
+// promote commits one step of making a learner or an observer a voter, after an accepted loss.
+func (s *Shards) promote(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	cmd, change, err := apply.Change(f.Descriptor, step.Descriptor)
+	if err != nil {
+		return err
+	}
+	data, err := proto.Marshal(cmd)
+	if err != nil {
+		return err
+	}
+	s.cfg.Logger.Info("promoting a copy for a recovery", "shard", c.shardName, "reason", step.Reason)
+	_, err = s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Change: change, Term: f.Term})
+	return err
 }
 
 // setPaused tells a shard.Supervisor whether the shard is paused, unless it was already told.
@@ -257,76 +270,4 @@ func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Ste
 	case <-ctx.Done():
 	case <-time.After(transferRetry + transferRoundTrips*s.store.RoundTrip()):
 	}
-}
-
-// desiredCopy translates the range's descriptor into the shard.Copy that the storage should run.
-func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, error) {
-	d, leader := f.Descriptor, f.Descriptor.ShardLeader
-	goal := shard.Copy{
-		Group:         c.groupName,
-		ID:            c.shard,
-		Partition:     shard.Partition(d.Shard.Partition),
-		Span:          c.span,
-		Slot:          c.slot.Load(),
-		Replica:       uint64(f.Replica),
-		Epoch:         shard.Epoch(leadership.CurrentEpoch(d)),
-		Upstream:      d.Shard.Upstream,
-		History:       leader.GetHistory(),
-		Generation:    d.Generation,
-		GroupID:       d.KeyspaceId,
-		Async:         desc.ModeOf(d) == desc.ModeAsync,
-		All:           desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
-		Notify:        func() { s.notify(c.group, c.shard) },
-		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
-		HasLease:      func() bool { return s.lease(c, leader.GetEpoch()) != nil },
-		FailoverAfter: func() time.Duration { return s.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
-	}
-	for _, r := range d.Replicas {
-		if r.Kind == desc.Witness {
-			continue
-		}
-		m := s.member(c, d, r)
-		if m.Replica == leader.GetReplicaId() {
-			m.Endpoint = leader.Endpoint
-			goal.Leader = m
-		}
-		// If Cairn elects, only the leader's endpoint is needed.
-		if m.Endpoint == "" && desc.ModeOf(d) == desc.ModeSelfElecting {
-			return goal, unknownEndpoint(r.NodeId)
-		}
-		goal.Members = append(goal.Members, m)
-	}
-	return goal, nil
-}
-
-func (s *Shards) member(c *localCopy, d *metapb.RangeDescriptor, r *metapb.Replica) shard.Member {
-	inNew, inOld := desc.Votes(r.Role)
-	return shard.Member{
-		Replica:  r.ReplicaId,
-		Node:     r.NodeId,
-		Endpoint: s.endpoint(c.group, r.NodeId),
-		Voter:    desc.Acknowledges(d, r),
-		Joining:  inNew && !inOld && !desc.HasInSyncSet(d),
-		Leaving:  inOld && !inNew && !desc.HasInSyncSet(d),
-		Observer: r.Kind == desc.Observer,
-	}
-}
-
-// endpoint returns where the storage of a group listens on a node, or "" if that is unknown.
-func (s *Shards) endpoint(g *Group, node uint64) string {
-	if base.NodeID(node) == s.cfg.Node {
-		return g.Endpoint
-	}
-	for _, n := range s.nodes.Nodes() {
-		for _, a := range n.Agents {
-			if n.NodeId == node && a.Group == g.Name {
-				return a.Endpoint
-			}
-		}
-	}
-	return ""
-}
-
-func unknownEndpoint(node uint64) error {
-	return fmt.Errorf("the database's endpoint on %s is unknown", base.NodeID(node))
 }

@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,16 +10,15 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
-	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/shard"
 )
 
 // This file has both sides of the operators' requests for splits and merges, which any node passes to the leader.
@@ -97,30 +97,6 @@ func (s *Shards) StartReshard(
 	}
 }
 
-func (s *Shards) startAttempt(
-	ctx context.Context, req *nodepb.StartReshardRequest, r reshard.Request, home *metapb.RangeDescriptor,
-) (*attempt, error) {
-	a, err := s.newAttempt(req.Id, s.servingCopy(home), r)
-	if err != nil {
-		if c := s.findCopy(base.RangeID(home.RangeId)); c != nil && uint32(c.shard) > desc.ShardNumber(home) {
-			err = errors.New("another split or merge came first")
-		}
-		return nil, err
-	}
-	a.dryRun = req.DryRun
-	switch err := s.attempts.add(a); {
-	case err != nil:
-		return nil, err
-	case a.dryRun:
-		a.status.State = reshard.Planned
-		close(a.planned)
-		return a, s.plan(ctx, a)
-	case !s.spawn(func() { s.runAttempt(s.ctx, a) }):
-		return nil, errNodeStopping
-	}
-	return a, nil
-}
-
 func refuseReshard(r reshard.Request, cause error) error {
 	if errors.Is(cause, reshard.ErrNoKey) {
 		cause = fmt.Errorf("%w: choose one with --key", cause)
@@ -171,24 +147,55 @@ func (s *Shards) PollReshard(ctx context.Context, req *nodepb.PollReshardRequest
 	return &nodepb.PollReshardResponse{Reshard: s.attempts.withID(req.Id).snapshot()}, nil
 }
 
-// readOutcome returns the state of an attempt according to the ranges.
-func (s *Shards) readOutcome(ctx context.Context, st *clusterpb.Reshard) (*clusterpb.Reshard, error) {
-	var current []*metapb.RangeDescriptor
-	for _, half := range reshard.Halves(st.Cut) {
-		d, err := s.ShardAt(ctx, st.KeyspaceId, half.GetStart())
-		if err != nil {
+// PrepareCut implements nodepb.ShardsServer.
+func (s *Shards) PrepareCut(ctx context.Context, req *nodepb.PrepareCutRequest) (*nodepb.PrepareCutResponse, error) {
+	if reshard.Halves(req.Cut) == nil || len(req.RangeIds) != len(req.Cut.From) {
+		return nil, errMalformedCut
+	}
+	var c *localCopy
+	for i, id := range req.RangeIds {
+		var err error
+		if c, err = s.awaitSource(ctx, base.RangeID(id), req.Cut.From[i].Id); err != nil {
 			return nil, err
 		}
-		current = append(current, d)
 	}
-	state, text, err := reshard.Outcome(st, current)
+	p := s.startPreparation(c, req)
+	select {
+	case <-p.done:
+		resp := &nodepb.PrepareCutResponse{Done: true}
+		if p.err != nil {
+			resp.Refusal = cmp.Or(reasonOf(p.err), "it gives no reason")
+		}
+		return resp, nil
+	case <-time.After(reshardLongPoll):
+		return &nodepb.PrepareCutResponse{}, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// awaitSource returns the local copy of a shard. A majority suffices to settle a shard, so this node may still be busy
+// with the cut that has created it.
+func (s *Shards) awaitSource(ctx context.Context, id base.RangeID, shardID uint32) (*localCopy, error) {
+	for deadline := time.Now().Add(reshardLongPoll); ; {
+		if c := s.findCopy(id); c != nil && uint32(c.shard) == shardID {
+			return c, s.awaitCut(ctx, c)
+		}
+		if time.Now().After(deadline) || !sleep(ctx, reshardPoll) {
+			return nil, fmt.Errorf("shard %d is not on this node", shardID)
+		}
+	}
+}
+
+// OfferMerge implements nodepb.ShardsServer.
+func (s *Shards) OfferMerge(ctx context.Context, req *nodepb.OfferMergeRequest) (*nodepb.OfferMergeResponse, error) {
+	var d *metapb.RangeDescriptor
+	err := errLeaderChanged
+	if c := s.owner(shardName{req.Group, shard.ID(req.Shard)}); c != nil && c.serving.Load() != nil {
+		d, err = s.monitors[c.group].resizer.accept(ctx, c, req)
+	}
 	if err != nil {
-		return nil, err
+		return nil, status.Error(codes.FailedPrecondition, reasonOf(err))
 	}
-	st = proto.CloneOf(st)
-	st.State, st.Waiting = state, text
-	if state == reshard.Cancelled {
-		st.Waiting, st.Refusal = "", text
-	}
-	return st, nil
+	return &nodepb.OfferMergeResponse{Descriptor_: d}, nil
 }

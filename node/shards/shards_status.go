@@ -4,12 +4,16 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
+	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -78,15 +82,22 @@ func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []
 	return out, nil
 }
 
-// follower returns what a leader knows of another copy. A copy that the leader does not know is assumed to lack all
-// data.
-func follower(st *shard.Status, r *metapb.Replica) shard.Follower {
-	for _, f := range st.Followers {
-		if f.Replica == r.ReplicaId {
-			return f
-		}
+// Refusal returns the reason why the storage refuses the copy of a range, or "". It records a refusal as an event.
+func (s *Shards) Refusal(id base.RangeID) string {
+	c := s.findCopy(id)
+	if c == nil {
+		return ""
 	}
-	return shard.Follower{BytesLeft: st.Bytes}
+	c.mu.Lock()
+	reason := c.failures.refusal(c.started)
+	c.mu.Unlock()
+	if reason != "" {
+		s.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_REFUSED,
+			Message: "the storage refuses a new copy: " + reason,
+		})
+	}
+	return reason
 }
 
 // Bytes returns the size of a local copy, as of its latest status.
@@ -104,16 +115,6 @@ func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64
 	return sent, total
 }
 
-func (s *Shards) latestStatus(id base.RangeID) shard.Status {
-	c := s.findCopy(id)
-	if c == nil {
-		return shard.Status{}
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.status
-}
-
 // AddLoad implements membership.Database.
 func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 	l.Bytes += uint64(s.bytes.Load())
@@ -122,5 +123,75 @@ func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.pauseReason)
 		l.HasDatabase, l.DatabaseMicros = true, max(l.DatabaseMicros, m.latency.Microseconds())
 		m.mu.Unlock()
+	}
+}
+
+// RecentLoad returns the load of the partitioned shards that this node has led.
+func (s *Shards) RecentLoad(q *clusterpb.LoadQuery) (bands []*clusterpb.LoadBand) {
+	period := cmp.Or(time.Duration(q.Seconds)*time.Second, reshard.HeatRetention)
+	for _, m := range s.monitors {
+		m.load.mu.Lock()
+		bands = append(bands, m.load.Bands(s.store.Now(), base.KeyspaceID(q.KeyspaceId), period, int(q.Limit))...)
+		m.load.mu.Unlock()
+	}
+	for _, b := range bands {
+		b.NodeId = uint64(s.cfg.Node)
+	}
+	return bands
+}
+
+// Configurable returns the groups whose storage may take settings.
+func (s *Shards) Configurable() (groups []Group) {
+	for _, g := range s.cfg.Groups {
+		if _, ok := g.Storage.(shard.Configurable); ok {
+			groups = append(groups, g)
+		}
+	}
+	return groups
+}
+
+// Problem returns why a storage of this node is not healthy, or "".
+func (s *Shards) Problem() (problem string) {
+	for _, g := range s.cfg.Groups {
+		if a, ok := g.Storage.(*agent); ok && a.session.Load() == nil {
+			return fmt.Sprintf("the storage agent of %s is not attached", g.Name)
+		}
+	}
+	for _, c := range s.allCopies() {
+		if failure := s.latestStatus(c.id).Failure; failure != "" {
+			problem = max(problem, fmt.Sprintf("%s: %s", c.shardName, failure)) // max makes the choice deterministic
+		}
+	}
+	return problem
+}
+
+// SurveyCopies adds the positions of this node's copies to a survey. It leaves out those of a storage that does not
+// answer.
+func (s *Shards) SurveyCopies(ctx context.Context, survey *clusterpb.Survey) {
+	held := map[*Group]map[shard.ID]shard.Held{}
+	for g, m := range s.monitors {
+		if all, err := m.read(ctx); err == nil {
+			held[g] = make(map[shard.ID]shard.Held, len(all))
+			for i := range all {
+				held[g][all[i].ID] = all[i].Held
+			}
+		}
+	}
+	for _, r := range survey.Replicas {
+		c := s.findCopy(base.RangeID(r.Descriptor_.RangeId))
+		if c == nil || held[c.group] == nil {
+			continue
+		}
+		h := held[c.group][c.shard]
+		if l := r.Descriptor_.Shard.GetLineage(); l != nil && !c.hasSwitched(ctx, l) { // h describes former data
+			h = shard.Held{Whole: slices.Contains(l.Prepared, r.ReplicaId)}
+		}
+		if whole := h.Whole && !h.Missing; !whole || h.Position != (shard.Position{}) { // else it is still starting
+			r.Copy = &clusterpb.Copy{
+				Whole:    whole,
+				Position: positionOf(h.Position).Proto(),
+				Heard:    positionOf(h.Heard).Proto(),
+			}
+		}
 	}
 }

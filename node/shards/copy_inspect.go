@@ -1,8 +1,11 @@
 package shards
 
 import (
+	"cmp"
 	"slices"
+	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -30,53 +33,59 @@ type GroupCounts struct {
 	ObserverLag                                      int64 // the most bytes that a connected observer has not received
 }
 
-// Counts returns the counts of the groups for which this node has storage. It visits every copy, but does not call the
-// storage.
-func (s *Shards) Counts() (out []GroupCounts) {
-	for i := range s.cfg.Groups {
-		g := &s.cfg.Groups[i]
-		a, remote := g.Storage.(*agent)
-		n := GroupCounts{Group: g.Name, Attached: !remote || a.session.Load() != nil}
-		if v, ok := g.Storage.(*service); ok {
-			n.Attached = v.unavailable() == nil
+// inspectCopy describes a copy. status is nil if the storage was not asked about the copy, or has not reported it.
+func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string) *clusterpb.CopyStatus {
+	c.mu.Lock()
+	latest, readAt, waiting := c.status, c.statusAt, c.waitReason
+	c.mu.Unlock()
+	out := &clusterpb.CopyStatus{NodeId: uint64(s.cfg.Node), Rate: s.store.Rate(c.id)}
+	if status != nil && !status.Held.Missing {
+		latest = *status
+		position := status.Held.Position
+		out.Position = &metapb.ShardPosition{Epoch: uint64(position.Epoch), Offset: position.Offset}
+		out.Whole = status.Held.Whole
+		for _, f := range status.Followers {
+			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{
+				ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0)),
+				BytesUnapplied: uint64(max(f.BytesUnapplied, 0)), Stalled: f.Stalled,
+			})
 		}
-		for _, c := range s.copiesOfGroup(g) {
-			s.countRoles(&n, c)
-			if !s.store.Has(c.id) || s.kindOf(c) == desc.Witness {
-				continue
-			}
-			st := s.inspectCopy(c, nil /* status */, "" /* problem */)
-			n.Copies, n.Bytes, n.Rate = n.Copies+1, n.Bytes+st.Bytes, n.Rate+st.Rate
-			n.Backups.Add(st)
-			if st.Serves && n.Attached {
-				n.Leaders++
-			}
-			latest := s.latestStatus(c.id)
-			if latest.Failure != "" {
-				n.Failed++
-			}
-			if (latest.AtRisk || latest.Obstacle != "") && s.kindOf(c) != desc.Observer {
-				n.AtRisk++
-			}
-		}
-		n.Triggers = s.monitors[g].resizer.summary()
-		out = append(out, n)
+	}
+	if status != nil {
+		out.Warnings = status.Warnings
+		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
+		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
+	}
+	out.Database, out.Reshard = latest.Database, s.inspectAttempt(c)
+	c.inspectBackups(out, latest.Archive, readAt)
+	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
+	if v := c.serving.Load(); v != nil {
+		lease, ok := s.store.Lease(c.id) // not Shards.leads, which counts a request
+		out.Serves = ok && lease.Term() == v.term
+	} else if latest.Leader != 0 { // elected by the database
+		l := s.descriptorOf(c).GetShardLeader()
+		out.Serves = problem == "" && l.GetNodeId() == out.NodeId && l.GetReplicaId() == latest.Leader
 	}
 	return out
 }
 
-// descriptorWithRoles returns d if countRoles needs it, and nil for an ordinary shard, which so costs no memory.
-func descriptorWithRoles(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
-	if desc.HasInSyncSet(d) || d.GetShard().GetUpstream() != "" || len(desc.NodesOfKind(d, desc.Observer)) > 0 {
-		return d
-	}
-	return nil
-}
-
-func (s *Shards) kindOf(c *localCopy) metapb.ReplicaKind {
+// warnings returns the failure and the warnings that the storage reports for the copy. If fresh is nil, it uses the
+// status that the monitor has read last.
+func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return desc.ReplicaOn(c.withRoles, s.cfg.Node).GetKind()
+	status := cmp.Or(fresh, &c.status)
+	add := func(kind, cause string) {
+		name := c.shardName.String()
+		all = append(all, &clusterpb.Warning{Kind: kind, Subject: name, Cause: cause, Next: "cairn shard show " + name})
+	}
+	if status.Failure != "" {
+		add("copy-failed", "the copy has failed: "+status.Failure)
+	}
+	for _, warning := range status.Warnings {
+		add(base.WarningStorage, warning)
+	}
+	return all
 }
 
 // countRoles adds a shard to the counts, if this node leads its range.

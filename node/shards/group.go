@@ -1,0 +1,80 @@
+package shards
+
+import (
+	"fmt"
+	"math"
+	"net"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Group is a shard group for which this node has storage.
+type Group struct {
+	Name     string
+	Endpoint string // where the database's clients and its other nodes reach it
+	Storage  shard.Storage
+	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage and Socket is
+	// set.
+	Socket string
+	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
+	Document string
+	// Shards is the number of shards of a dataless group, which the node creates if necessary. Without Storage and
+	// Socket, the owner is a separate process, which calls Own.
+	Shards int
+	// Partition is that of the group that Shards describes.
+	Partition shard.Partition
+}
+
+// CheckGroups returns the errors of a configuration.
+func CheckGroups(groups []Group) (errs []error) {
+	for i := range groups {
+		g := &groups[i]
+		if _, _, err := net.SplitHostPort(g.Endpoint); err != nil {
+			errs = append(errs,
+				fmt.Errorf("shard group %q: endpoint %q: %w: want the HOST:PORT at which others reach the database",
+					g.Name, g.Endpoint, err))
+		}
+		if g.Shards < 0 || g.Shards > math.MaxInt32 {
+			errs = append(errs, fmt.Errorf("shard group %q: invalid number of shards: %d", g.Name, g.Shards))
+		}
+		if g.Shards > 0 && g.Storage != nil && !shard.Supports(g.Storage, shard.Dataless) {
+			errs = append(errs, fmt.Errorf("shard group %q: only a shard.Owner can name its number of shards: "+
+				"create a group with data with cairn shard-group create", g.Name))
+		}
+		if g.Partition != shard.Modulo && g.Shards == 0 {
+			errs = append(errs, fmt.Errorf("shard group %q: a partition needs the initial number of shards", g.Name))
+		}
+		if g.Storage != nil && g.Socket != "" || g.Storage == nil && g.Socket == "" && g.Shards == 0 {
+			errs = append(errs,
+				fmt.Errorf("shard group %q: want either the storage of this process, or the socket of another one",
+					g.Name))
+		}
+		if g.Name == "" || slices.ContainsFunc(groups[:i], func(o Group) bool { return o.Name == g.Name }) {
+			errs = append(errs, fmt.Errorf("shard group %q: want a name that no other group of this node has", g.Name))
+		}
+	}
+	return errs
+}
+
+// IsDataless reports whether the group's shards have owners, but no data.
+func (g *Group) IsDataless() bool { return g.Shards > 0 || shard.Supports(g.Storage, shard.Dataless) }
+
+// CheckSettings returns an error if the group in the cluster is not the one that this process expects. A process that
+// assumes another number of shards would assign work to them differently, so some work would have two owners.
+func (g *Group) CheckSettings(mode desc.Mode, shards uint32, partition metapb.ShardPartition) error {
+	switch {
+	case g.IsDataless() && mode != desc.ModeDataless:
+		return fmt.Errorf("%s exists and has data, but this process stores none: choose another name for the group",
+			g.Name)
+	case g.Shards > 0 && g.Partition != shard.Partition(partition):
+		return fmt.Errorf("shard group %s has another partition than this process expects: use the same one "+
+			"everywhere (see cairn shard-group show), or choose another name for the group", g.Name)
+	case g.Shards > 0 && g.Partition == shard.Modulo && uint32(g.Shards) != shards:
+		return fmt.Errorf("shard group %s has %d shards, but this process expects %d: use the same number everywhere, "+
+			"or choose another name for the group", g.Name, shards, g.Shards)
+	}
+	return nil
+}

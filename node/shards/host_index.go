@@ -1,0 +1,128 @@
+package shards
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/meta/shards/reshard"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// ShardAt reads the descriptor of the shard that owns a key, linearizably.
+func (s *Shards) ShardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	return s.router.Descriptor(ctx, base.KeyspaceID(keyspace), key)
+}
+
+// readOutcome returns the state of an attempt according to the ranges.
+func (s *Shards) readOutcome(ctx context.Context, st *clusterpb.Reshard) (*clusterpb.Reshard, error) {
+	var current []*metapb.RangeDescriptor
+	for _, half := range reshard.Halves(st.Cut) {
+		d, err := s.ShardAt(ctx, st.KeyspaceId, half.GetStart())
+		if err != nil {
+			return nil, err
+		}
+		current = append(current, d)
+	}
+	state, text, err := reshard.Outcome(st, current)
+	if err != nil {
+		return nil, err
+	}
+	st = proto.CloneOf(st)
+	st.State, st.Waiting = state, text
+	if state == reshard.Cancelled {
+		st.Waiting, st.Refusal = "", text
+	}
+	return st, nil
+}
+
+// readIndex adds what the index knows about the span of a claim.
+func (s *Shards) readIndex(ctx context.Context, f *reshard.ClaimFacts) (err error) {
+	for key := f.Claim.Start; ; {
+		if key, err = s.readIndexPage(ctx, f, key); len(key) == 0 || !desc.EndAfter(f.Claim.End, key) {
+			return err
+		}
+	}
+}
+
+// readIndexPage adds the descriptors from a key on, and returns the end of the last one.
+func (s *Shards) readIndexPage(ctx context.Context, f *reshard.ClaimFacts, key []byte) (next []byte, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, indexTimeout)
+	defer cancel()
+	ks := base.KeyspaceID(f.Claim.KeyspaceId)
+	start, end := route.IndexSpan(ks, key)
+	resp, err := s.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPage})
+	if err == nil && len(resp.Kvs) == 0 {
+		f.GroupDropped, err = sysrecords.KeyspaceDropped(ctx, s.router, ks)
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, kv := range resp.Kvs {
+		d, err := desc.Decode(kv.Value)
+		if err != nil {
+			return nil, err
+		}
+		// Entries beyond the span count too: the result of a merge follows the stale entry of its left source.
+		f.Descriptors, next = append(f.Descriptors, d), d.End
+	}
+	return next, nil
+}
+
+// An outdated copy is deleted only after live nodes have confirmed that they hold all its keys. Any whole copy may
+// confirm that. A serving leader is not required, because the leader may be waiting for this node.
+
+// findHolders returns claims.ClaimFacts.Elsewhere for the given shards.
+func (s *Shards) findHolders(ctx context.Context, shards []*metapb.RangeDescriptor) map[uint32]leadership.Position {
+	var mu sync.Mutex
+	found := map[uint32]leadership.Position{}
+	var calls errgroup.Group
+	calls.SetLimit(concurrentHolders)
+	for _, d := range shards {
+		calls.Go(func() error {
+			if at := s.askHolders(ctx, d); at != nil {
+				mu.Lock()
+				defer mu.Unlock()
+				found[d.Shard.Id] = leadership.PositionOf(at)
+			}
+			return nil
+		})
+	}
+	_ = calls.Wait() // no call returns an error
+	return found
+}
+
+// askHolders returns the position of a whole copy on another node, or nil. It asks the shard's latest leader first.
+func (s *Shards) askHolders(ctx context.Context, d *metapb.RangeDescriptor) *metapb.ShardPosition {
+	req := &nodepb.ReadPositionRequest{RangeId: d.RangeId, Shard: d.Shard.Id}
+	nodes := desc.NodesOfKind(d, desc.Copy)
+	if i := slices.Index(nodes, d.ShardLeader.GetNodeId()); i > 0 {
+		nodes[0], nodes[i] = nodes[i], nodes[0]
+	}
+	for _, node := range nodes {
+		if base.NodeID(node) == s.cfg.Node {
+			continue
+		}
+		call, cancel := context.WithTimeout(ctx, statusTimeout)
+		resp, err := nodepb.NewShardsClient(s.router.Conn(base.NodeID(node))).ReadPosition(call, req)
+		cancel()
+		if err == nil {
+			return resp.Position
+		}
+	}
+	return nil
+}

@@ -1,0 +1,102 @@
+package shards
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
+	"github.com/cairndb/cairn/meta/shards/replacement"
+	"github.com/cairndb/cairn/shard"
+)
+
+// RequireCapability implements nodepb.ShardsServer.
+func (s *Shards) RequireCapability(
+	_ context.Context, req *nodepb.RequireCapabilityRequest,
+) (*nodepb.RequireCapabilityResponse, error) {
+	c := s.findCopy(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
+	}
+	return &nodepb.RequireCapabilityResponse{}, c.require(shard.Capability(req.Capability))
+}
+
+// LeaveSet implements nodepb.ShardsServer.
+func (s *Shards) LeaveSet(_ context.Context, req *nodepb.LeaveSetRequest) (*nodepb.LeaveSetResponse, error) {
+	c := s.findCopy(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
+	}
+	c.mu.Lock()
+	c.core.OnLeaveRequested(base.ReplicaID(req.ReplicaId), req.Reason, s.store.Now())
+	c.mu.Unlock()
+	s.review(c)
+	return &nodepb.LeaveSetResponse{}, nil
+}
+
+// ReportObstacles implements nodepb.ShardsServer.
+func (s *Shards) ReportObstacles(
+	_ context.Context, req *nodepb.ReportObstaclesRequest,
+) (*nodepb.ReportObstaclesResponse, error) {
+	for _, o := range req.Obstacles {
+		c, id := s.findCopy(base.RangeID(o.RangeId)), base.ReplicaID(o.ReplicaId)
+		if c == nil {
+			continue
+		}
+		c.mu.Lock()
+		changed := c.peerObstacles[id].reason != o.Reason && c.role.leads
+		if c.peerObstacles == nil {
+			c.peerObstacles = map[base.ReplicaID]obstacle{}
+		}
+		c.peerObstacles[id] = obstacle{o.Reason, time.Now().Add(obstacleTTL)}
+		if o.Reason == "" {
+			delete(c.peerObstacles, id)
+		}
+		c.mu.Unlock()
+		if changed {
+			s.observer.OnShardChanged(c.id)
+		}
+	}
+	return &nodepb.ReportObstaclesResponse{}, nil
+}
+
+// ReadPosition implements nodepb.ShardsServer. An outdated copy gives no answer, so two such copies never count on each
+// other.
+func (s *Shards) ReadPosition(
+	ctx context.Context, req *nodepb.ReadPositionRequest,
+) (*nodepb.ReadPositionResponse, error) {
+	c := s.findCopy(base.RangeID(req.RangeId))
+	if c == nil || c.shard != shard.ID(req.Shard) || c.group == nil || !s.store.Has(c.id) || len(s.overlapping(c)) > 0 {
+		return nil, fmt.Errorf("shard %d has no copy on this node", req.Shard)
+	}
+	all, err := c.group.Storage.Status(ctx, c.shard)
+	if err != nil {
+		return nil, err
+	}
+	if len(all) == 0 || all[0].Held.Missing || !all[0].Held.Whole || s.owner(c.shardName) != c {
+		return nil, fmt.Errorf("the copy of %s is not whole", c.shardName)
+	}
+	return &nodepb.ReadPositionResponse{Position: positionOf(all[0].Held.Position).Proto()}, nil
+}
+
+// Replace implements nodepb.ShardsServer.
+func (s *Shards) Replace(ctx context.Context, req *nodepb.ReplaceRequest) (*nodepb.ReplaceResponse, error) {
+	c := s.findCopy(base.RangeID(req.RangeId))
+	if c == nil || req.Replacement == nil {
+		return nil, errors.New("the node has no replica of the shard")
+	}
+	takeStep := s.callReplace
+	if req.Replacement.Step == replacement.Finish {
+		takeStep = s.finishReplacement
+	}
+	p, err := takeStep(ctx, c, req)
+	if errors.Is(err, errNoReplacer) {
+		p.Failure = err.Error()
+	} else if err != nil {
+		return nil, errors.New(reasonOf(err))
+	}
+	return &nodepb.ReplaceResponse{Progress: agentwire.EncodeProgress(p)}, nil
+}

@@ -1,0 +1,115 @@
+package shards
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
+)
+
+// desiredCopy translates the range's descriptor into the shard.Copy that the storage should run.
+func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, error) {
+	d, leader := f.Descriptor, f.Descriptor.ShardLeader
+	goal := shard.Copy{
+		Group:         c.groupName,
+		ID:            c.shard,
+		Partition:     shard.Partition(d.Shard.Partition),
+		Span:          c.span,
+		Slot:          c.slot.Load(),
+		Replica:       uint64(f.Replica),
+		Epoch:         shard.Epoch(leadership.CurrentEpoch(d)),
+		Upstream:      d.Shard.Upstream,
+		History:       leader.GetHistory(),
+		Generation:    d.Generation,
+		GroupID:       d.KeyspaceId,
+		Async:         desc.ModeOf(d) == desc.ModeAsync,
+		All:           desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
+		Notify:        func() { s.notify(c.group, c.shard) },
+		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
+		HasLease:      func() bool { return s.lease(c, leader.GetEpoch()) != nil },
+		FailoverAfter: func() time.Duration { return s.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
+	}
+	for _, r := range d.Replicas {
+		if r.Kind == desc.Witness {
+			continue
+		}
+		m := s.member(c, d, r)
+		if m.Replica == leader.GetReplicaId() {
+			m.Endpoint = leader.Endpoint
+			goal.Leader = m
+		}
+		// If Cairn elects, only the leader's endpoint is needed.
+		if m.Endpoint == "" && desc.ModeOf(d) == desc.ModeSelfElecting {
+			return goal, unknownEndpoint(r.NodeId)
+		}
+		goal.Members = append(goal.Members, m)
+	}
+	return goal, nil
+}
+
+func (s *Shards) member(c *localCopy, d *metapb.RangeDescriptor, r *metapb.Replica) shard.Member {
+	inNew, inOld := desc.Votes(r.Role)
+	return shard.Member{
+		Replica:  r.ReplicaId,
+		Node:     r.NodeId,
+		Endpoint: s.endpoint(c.group, r.NodeId),
+		Voter:    desc.Acknowledges(d, r),
+		Joining:  inNew && !inOld && !desc.HasInSyncSet(d),
+		Leaving:  inOld && !inNew && !desc.HasInSyncSet(d),
+		Observer: r.Kind == desc.Observer,
+	}
+}
+
+func (c *localCopy) hasStatusSince(t time.Time) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return !c.statusAt.Before(t)
+}
+
+// readFollowers returns what the storage reports about the followers of a copy now.
+func (s *Shards) readFollowers(ctx context.Context, c *localCopy) []shard.Follower {
+	_, _ = s.monitors[c.group].read(ctx, c.shard) // a storage that does not answer shows no progress
+	return s.latestStatus(c.id).Followers
+}
+
+// isCopying reports whether a copy sends or receives existing data.
+func (s *Shards) isCopying(c *localCopy, st *shard.Status) bool {
+	replica, _ := s.store.State(c.id)
+	c.mu.Lock()
+	isNew := replica.Role == raftgroup.Learner && c.hasLearner // an observer remains a learner
+	c.mu.Unlock()
+	return isNew || !st.Held.Whole && !st.Held.Missing ||
+		slices.ContainsFunc(st.Followers, func(f shard.Follower) bool { return !f.CaughtUp && f.BytesLeft > 0 })
+}
+
+// follower returns what a leader knows of another copy. A copy that the leader does not know is assumed to lack all
+// data.
+func follower(st *shard.Status, r *metapb.Replica) shard.Follower {
+	for _, f := range st.Followers {
+		if f.Replica == r.ReplicaId {
+			return f
+		}
+	}
+	return shard.Follower{BytesLeft: st.Bytes}
+}
+
+// caughtUp returns the followers that have caught up, in order.
+func caughtUp(st *shard.Status) (replicas []uint64) {
+	for _, f := range st.Followers {
+		if f.CaughtUp {
+			replicas = append(replicas, f.Replica)
+		}
+	}
+	slices.Sort(replicas)
+	return replicas
+}
+
+func positionOf(p shard.Position) leadership.Position {
+	return leadership.Position{Epoch: uint64(p.Epoch), Offset: p.Offset}
+}
