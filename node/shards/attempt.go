@@ -12,10 +12,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/shards/reshard"
+	"github.com/cairndb/cairn/shard"
 )
 
 // A split or merge runs beside the steps of the leading copy, so that a slow preparation delays no repair and no
-// hand-over. Only the stop is a step of the copy (reshard_stop.go).
+// hand-over. Only the stop is a step of the copy (cut.go).
 
 // Ranges changes the ranges of shards that split or merge. ranges.Controller implements it.
 type Ranges interface {
@@ -35,6 +36,10 @@ type Ranges interface {
 
 // attempt is a split or merge that this node runs.
 type attempt struct {
+	host     *host
+	registry *registry
+	ranges   Ranges
+
 	id     uint64
 	home   *localCopy // the source that this node leads throughout
 	epoch  uint64     // of home
@@ -122,11 +127,11 @@ func (all *attempts) withID(id uint64) *attempt {
 	return all.byID[id]
 }
 
-// inspectAttempt returns the split or merge of a shard that is running or was cancelled, or nil.
-func (s *Shards) inspectAttempt(c *localCopy) *clusterpb.Reshard {
-	st := s.attempts.ofRange(c.id).snapshot()
-	isCopy := func(p *metapb.ShardPart) bool { return p.Id == uint32(c.shard) }
-	if !slices.ContainsFunc(st.GetCut().GetFrom(), isCopy) {
+// inspect returns the split or merge of a shard that is running or was cancelled, or nil.
+func (all *attempts) inspect(id base.RangeID, source shard.ID) *clusterpb.Reshard {
+	st := all.ofRange(id).snapshot()
+	isSource := func(p *metapb.ShardPart) bool { return p.Id == uint32(source) }
+	if !slices.ContainsFunc(st.GetCut().GetFrom(), isSource) {
 		return nil
 	}
 	return st

@@ -19,28 +19,28 @@ import (
 // This file has the steps of a split or merge during which the shards still serve.
 
 // plan checks the request, and chooses the key and the new IDs.
-func (s *Shards) plan(ctx context.Context, a *attempt) (err error) {
+func (a *attempt) plan(ctx context.Context) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, planTimeout)
 	defer cancel()
-	if err := cmp.Or(s.refresh(a), a.request.Check(), s.checkNodes(a)); err != nil {
+	if err := cmp.Or(a.refresh(), a.request.Check(), a.checkNodes()); err != nil {
 		return err
 	}
 	r, home := &a.request, a.homeIndex()
-	if err := s.ranges.CheckPlacement(ctx, r.Sources[home], r.Sources[len(r.Sources)-1-home]); err != nil {
+	if err := a.ranges.CheckPlacement(ctx, r.Sources[home], r.Sources[len(r.Sources)-1-home]); err != nil {
 		return err
 	}
 	if !r.IsMerge() && len(r.Key) == 0 {
 		a.setWaiting("the storage is choosing the key")
-		r.Key, err = s.askForKey(ctx, a)
+		r.Key, err = a.askForKey(ctx)
 		if err != nil {
 			return err
 		}
 	}
 	a.cut = r.Cut()
 	if !a.dryRun {
-		first, err := s.ranges.AllocateShards(ctx, r.Sources[0], len(a.cut.To))
+		first, err := a.ranges.AllocateShards(ctx, r.Sources[0], len(a.cut.To))
 		if err == nil && !r.IsMerge() {
-			a.rightRange, err = s.ranges.AllocateRange(ctx)
+			a.rightRange, err = a.ranges.AllocateRange(ctx)
 		}
 		if err != nil {
 			return errors.New("the cluster has not assigned new IDs: " + reasonOf(err))
@@ -54,15 +54,15 @@ func (s *Shards) plan(ctx context.Context, a *attempt) (err error) {
 }
 
 // refresh updates the descriptors of the sources that this node leads. It fails if the attempt's epoch is ending.
-func (s *Shards) refresh(a *attempt) error {
+func (a *attempt) refresh() error {
 	for i, d := range a.request.Sources {
-		if c := s.servingCopy(d); c != nil {
-			if current := s.descriptorOf(c); current != nil && desc.ShardNumber(current) == uint32(c.shard) {
+		if c := a.registry.servingCopy(d); c != nil {
+			if current := c.descriptor(); current != nil && desc.ShardNumber(current) == uint32(c.shard) {
 				a.request.Sources[i] = current
 			}
 		}
 	}
-	if s.stopping.Load() {
+	if a.host.stopping.Load() {
 		return errNodeStopping
 	}
 	if right := a.home.serving.Load(); right == nil || right.epoch != a.epoch {
@@ -72,23 +72,23 @@ func (s *Shards) refresh(a *attempt) error {
 }
 
 // checkNodes returns an error if a node is down that the attempt needs.
-func (s *Shards) checkNodes(a *attempt) error {
+func (a *attempt) checkNodes() error {
 	d := a.request.Sources[a.homeIndex()]
-	return a.request.CheckNodes(d, s.unreachableCopies(d))
+	return a.request.CheckNodes(d, a.unreachableCopies(d))
 }
 
-func (s *Shards) unreachableCopies(d *metapb.RangeDescriptor) reshard.Absences {
+func (a *attempt) unreachableCopies(d *metapb.RangeDescriptor) reshard.Absences {
 	absent := reshard.Absences{}
 	for _, r := range d.Replicas {
 		n := base.NodeID(r.NodeId)
-		if answers, known := s.store.Answers(n); n != s.cfg.Node && known && !answers {
+		if answers, known := a.host.store.Answers(n); n != a.host.node && known && !answers {
 			absent[n] = "is unreachable"
 		}
 	}
 	return absent
 }
 
-func (s *Shards) askForKey(ctx context.Context, a *attempt) ([]byte, error) {
+func (a *attempt) askForKey(ctx context.Context) ([]byte, error) {
 	splitter, err := a.home.splitter()
 	if err != nil {
 		return nil, err
@@ -118,19 +118,19 @@ func (a *attempt) pendingMove() string {
 }
 
 // gather waits until both sources of a merge are on the same nodes, and this node leads them.
-func (s *Shards) gather(ctx context.Context, a *attempt) error {
+func (a *attempt) gather(ctx context.Context) error {
 	sources, home := a.request.Sources, a.homeIndex()
 	started := time.Now()
 	pauses := base.Backoff{Min: reshardPoll, Max: base.RetryMax}
 	for changedAt, pause := started, pauses.Min; ; pause = pauses.Next(pause) {
 		previous := sources[1-home]
-		if d, err := s.ShardAt(ctx, previous.KeyspaceId, previous.Start); err == nil {
+		if d, err := a.host.shardAt(ctx, previous.KeyspaceId, previous.Start); err == nil {
 			if desc.ShardNumber(d) != desc.ShardNumber(previous) {
 				return fmt.Errorf("%s has ended in another split or merge", desc.ShardName(previous))
 			}
 			sources[1-home] = d
 		}
-		if err := cmp.Or(s.refresh(a), desc.CheckReshard(sources[home]), s.checkNodes(a)); err != nil {
+		if err := cmp.Or(a.refresh(), desc.CheckReshard(sources[home]), a.checkNodes()); err != nil {
 			return err
 		}
 		other := sources[1-home]
@@ -138,11 +138,11 @@ func (s *Shards) gather(ctx context.Context, a *attempt) error {
 			return err
 		}
 		waiting := cmp.Or(a.pendingMove(), reasonOf(desc.Mergeable(sources[0], sources[1])))
-		if waiting == "" && s.servingCopy(other) != nil {
+		if waiting == "" && a.registry.servingCopy(other) != nil {
 			return nil
 		}
-		waiting = cmp.Or(waiting, fmt.Sprintf("the leader of %s has to move to %s", desc.ShardName(other), s.cfg.Node))
-		if err := s.ranges.Gather(ctx, sources[home], other); err != nil {
+		waiting = cmp.Or(waiting, fmt.Sprintf("the leader of %s has to move to %s", desc.ShardName(other), a.host.node))
+		if err := a.ranges.Gather(ctx, sources[home], other); err != nil {
 			if _, refused := errors.AsType[*base.Refused](err); refused {
 				return err
 			}
@@ -165,7 +165,7 @@ func (s *Shards) gather(ctx context.Context, a *attempt) error {
 }
 
 // prepareAll runs PrepareCut on all nodes with a copy, and returns those on which it has succeeded.
-func (s *Shards) prepareAll(ctx context.Context, a *attempt) (prepared reshard.Prepared, _ error) {
+func (a *attempt) prepareAll(ctx context.Context) (prepared reshard.Prepared, _ error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	req := &nodepb.PrepareCutRequest{Id: a.id, Cut: a.cut}
@@ -173,12 +173,12 @@ func (s *Shards) prepareAll(ctx context.Context, a *attempt) (prepared reshard.P
 		req.RangeIds = append(req.RangeIds, d.RangeId)
 	}
 	d := a.request.Sources[0]
-	results, down := make(chan reshard.Preparation, len(d.Replicas)), s.unreachableCopies(d)
+	results, down := make(chan reshard.Preparation, len(d.Replicas)), a.unreachableCopies(d)
 	var pending []base.NodeID
 	for _, r := range d.Replicas {
 		if n := base.NodeID(r.NodeId); r.Kind != desc.Witness && down[n] == "" {
 			pending = append(pending, n)
-			go func() { results <- s.prepareOn(ctx, n, req) }()
+			go func() { results <- a.prepareOn(ctx, n, req) }()
 		}
 	}
 	for len(pending) > 0 {
@@ -190,20 +190,20 @@ func (s *Shards) prepareAll(ctx context.Context, a *attempt) (prepared reshard.P
 				return nil, err
 			}
 		case <-time.After(base.RetryMax):
-			if err := cmp.Or(s.refresh(a), a.request.Check()); err != nil {
+			if err := cmp.Or(a.refresh(), a.request.Check()); err != nil {
 				return nil, err
 			}
 			if home := a.homeIndex(); a.request.IsMerge() { // keeps the other shard here; the stop checks the result
-				_ = s.ranges.Gather(ctx, a.request.Sources[home], a.request.Sources[1-home])
+				_ = a.ranges.Gather(ctx, a.request.Sources[home], a.request.Sources[1-home])
 			}
 		}
 	}
 	return prepared, nil
 }
 
-func (s *Shards) prepareOn(ctx context.Context, n base.NodeID, req *nodepb.PrepareCutRequest) reshard.Preparation {
+func (a *attempt) prepareOn(ctx context.Context, n base.NodeID, req *nodepb.PrepareCutRequest) reshard.Preparation {
 	for deadline := time.Now().Add(prepareTimeout); time.Now().Before(deadline); {
-		resp, err := nodepb.NewShardsClient(s.router.Conn(n)).PrepareCut(ctx, req)
+		resp, err := nodepb.NewShardsClient(a.host.router.Conn(n)).PrepareCut(ctx, req)
 		if err != nil || resp.Done {
 			return reshard.Preparation{Node: n, Unreachable: err != nil, Refusal: resp.GetRefusal()}
 		}

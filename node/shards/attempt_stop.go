@@ -16,39 +16,36 @@ import (
 
 // This file has the steps of a split or merge for which clients wait.
 
-var (
-	errOutcomeUnknown = errors.New("the outcome is unknown")
-	errCopyFailed     = errors.New("a copy has to leave the in-sync set first")
-)
+var errOutcomeUnknown = errors.New("the outcome is unknown")
 
 // carryOut takes the steps after the plan.
-func (s *Shards) carryOut(ctx context.Context, a *attempt) error {
+func (a *attempt) carryOut(ctx context.Context) error {
 	if a.request.IsMerge() {
-		if err := s.gather(ctx, a); err != nil {
+		if err := a.gather(ctx); err != nil {
 			return err
 		}
 	}
-	prepared, err := s.prepareAll(ctx, a)
+	prepared, err := a.prepareAll(ctx)
 	if err != nil {
 		return err
 	}
-	proposed, err := s.stopAndCommit(ctx, a, prepared)
+	proposed, err := a.stopAndCommit(ctx, prepared)
 	if proposed && err != nil {
-		return s.resolve(ctx, a, err)
+		return a.resolve(ctx, err)
 	}
 	return err
 }
 
 // stopAndCommit stops the sources, and proposes the cut. If proposed is set, the cut may succeed despite an error.
-func (s *Shards) stopAndCommit(ctx context.Context, a *attempt, prepared reshard.Prepared) (proposed bool, _ error) {
+func (a *attempt) stopAndCommit(ctx context.Context, prepared reshard.Prepared) (proposed bool, _ error) {
 	a.setWaiting("other hand-overs on the leader's node come first")
-	if err := s.handOvers.Acquire(ctx, idleHandOvers); err != nil {
+	if err := a.host.handOvers.Acquire(ctx, idleHandOvers); err != nil {
 		return false, err
 	}
-	releaseSlot := sync.OnceFunc(func() { s.handOvers.Release(idleHandOvers) })
+	releaseSlot := sync.OnceFunc(func() { a.host.handOvers.Release(idleHandOvers) })
 	defer releaseSlot()
 	defer time.AfterFunc(handOverSlotTimeout, releaseSlot).Stop()
-	orders, err := s.awaitCopies(ctx, a, prepared)
+	orders, err := a.awaitCopies(ctx, prepared)
 	if err != nil {
 		return false, err
 	}
@@ -57,14 +54,13 @@ func (s *Shards) stopAndCommit(ctx context.Context, a *attempt, prepared reshard
 	defer close(released)
 	for _, o := range orders {
 		o.released, o.stopped, o.proposed = released, stopped, isProposed
-		o.copy.stopOrder.Store(o)
-		defer o.copy.stopOrder.CompareAndSwap(o, nil)
-		s.wake(o.copy)
+		o.cutter.orderStop(o)
+		defer o.cutter.withdraw(o)
 	}
 	// A copy that is busy with another step must not keep the other source stopped.
 	defer time.AfterFunc(stopStartTimeout, func() {
 		for _, o := range orders {
-			if o.copy.stopOrder.CompareAndSwap(o, nil) {
+			if o.cutter.withdraw(o) {
 				stopped <- errors.New("the leader of " + o.copy.String() + " is busy with another change")
 			}
 		}
@@ -75,26 +71,33 @@ func (s *Shards) stopAndCommit(ctx context.Context, a *attempt, prepared reshard
 		}
 	}
 	isProposed.Store(true)
-	return true, s.commit(ctx, a, orders)
+	return true, a.commit(ctx, orders)
 }
 
 // awaitCopies returns the orders for the sources, as soon as a stop is likely to succeed. A copy that is left behind
 // has to receive the shard again, so a prepared copy gets catchUpTimeout to catch up even if the cut does not need it.
-func (s *Shards) awaitCopies(ctx context.Context, a *attempt, prepared reshard.Prepared) ([]*stopOrder, error) {
+func (a *attempt) awaitCopies(ctx context.Context, prepared reshard.Prepared) ([]*stopOrder, error) {
 	for deadline := time.Now().Add(catchUpTimeout); ; {
-		if err := cmp.Or(s.refresh(a), a.request.Check(), s.checkNodes(a)); err != nil {
+		if err := cmp.Or(a.refresh(), a.request.Check(), a.checkNodes()); err != nil {
 			return nil, err
 		}
 		var orders []*stopOrder
 		var shortage error
 		catchingUp := false
 		for _, d := range a.request.Sources {
-			o := &stopOrder{copy: s.servingCopy(d), source: d, request: a.request, absent: s.unreachableCopies(d)}
-			if o.copy == nil {
+			c := a.registry.servingCopy(d)
+			if c == nil {
 				return nil, errLeaderChanged
 			}
-			s.store.KeepAwake(o.copy.id)
-			lagging, err := s.Lagging(ctx, d)
+			o := &stopOrder{
+				copy:    &c.copyState,
+				cutter:  &c.cutter,
+				source:  d,
+				request: a.request,
+				absent:  a.unreachableCopies(d),
+			}
+			a.host.store.KeepAwake(c.id)
+			lagging, err := c.lagging(ctx, d)
 			if err != nil {
 				return nil, errors.New("the leader's storage does not answer: " + reasonOf(err))
 			}
@@ -120,7 +123,7 @@ func (s *Shards) awaitCopies(ctx context.Context, a *attempt, prepared reshard.P
 }
 
 // commit proposes the cut of sources that have stopped.
-func (s *Shards) commit(ctx context.Context, a *attempt, orders []*stopOrder) error {
+func (a *attempt) commit(ctx context.Context, orders []*stopOrder) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	a.setWaiting("the cut is being committed")
@@ -134,10 +137,10 @@ func (s *Shards) commit(ctx context.Context, a *attempt, orders []*stopOrder) er
 		stops[0].NewShards = append(stops[0].NewShards, p.Id)
 	}
 	if a.request.IsMerge() {
-		_, err := s.ranges.MergeShards(ctx, left.source, orders[1].source, stops[0], stops[1])
+		_, err := a.ranges.MergeShards(ctx, left.source, orders[1].source, stops[0], stops[1])
 		return err
 	}
-	return s.proposeInTerm(ctx, left.copy, left.term, &kvpb.Command{Body: &kvpb.Command_Split{Split: &kvpb.Split{
+	return left.copy.proposeInTerm(ctx, left.term, &kvpb.Command{Body: &kvpb.Command_Split{Split: &kvpb.Split{
 		ExpectedGeneration: left.source.Generation,
 		Key:                a.request.Key,
 		RightRangeId:       uint64(a.rightRange),
@@ -147,11 +150,11 @@ func (s *Shards) commit(ctx context.Context, a *attempt, orders []*stopOrder) er
 }
 
 // resolve finds out whether a proposal that has returned an error was applied. If so, it returns nil.
-func (s *Shards) resolve(ctx context.Context, a *attempt, cause error) error {
+func (a *attempt) resolve(ctx context.Context, cause error) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	for sleep(ctx, reshardPoll) {
-		switch st, _ := s.readOutcome(ctx, a.snapshot()); st.GetState() {
+		switch st, _ := a.host.readOutcome(ctx, a.snapshot()); st.GetState() {
 		case reshard.Committed, reshard.Done:
 			return nil
 		case reshard.Cancelled:

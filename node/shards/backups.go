@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -13,12 +14,22 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
+
+// backups takes and lists the backups of a copy.
+type backups struct {
+	copy   *copyState
+	runner atomic.Pointer[backupRunner] // nil unless the copy leads, and has a repository or a schedule
+
+	// copy.mu guards these fields.
+	policy    *metapb.PlacementPolicy // the group's policy, as of the latest step
+	replacing bool                    // a restore or an upgrade is under way, as of the latest step
+}
 
 // backupRunner takes the backups of a copy for as long as the copy serves. meta/shards/backup decides when. Only a
 // shard with a repository or a schedule has a runner.
@@ -40,27 +51,35 @@ func (r *backupRunner) plan(f func(p *backup.Planner, now time.Time)) {
 	f(r.planner, time.Now())
 }
 
-// updateBackups starts, updates or stops the runner of a copy. c.mu is held.
-func (s *Shards) updateBackups(c *localCopy) {
+// onStep adopts the facts of a new step. copy.mu is held.
+func (bk *backups) onStep(f leadership.Facts) {
+	bk.policy = f.Policy
+	bk.replacing = isReplacing(f.Descriptor)
+	bk.update()
+}
+
+// update starts, updates or stops the runner of a copy. copy.mu is held.
+func (bk *backups) update() {
+	c := bk.copy
 	right := c.serving.Load()
-	if right == nil || c.replacing || !backup.IsScheduled(c.policy) && repositoryOf(&c.status) == "" {
-		c.stopBackups()
+	if right == nil || bk.replacing || !backup.IsScheduled(bk.policy) && repositoryOf(&c.status) == "" {
+		bk.stop()
 		return
 	}
-	r := c.backups.Load()
+	r := bk.runner.Load()
 	if r == nil {
-		ctx, stop := context.WithCancel(s.ctx)
+		ctx, stop := context.WithCancel(c.host.ctx)
 		r = &backupRunner{
 			epoch:   right.epoch,
 			stop:    stop,
 			woken:   make(chan struct{}, 1),
 			planner: backup.NewPlanner(time.Now()),
 		}
-		c.backups.Store(r)
-		s.wg.Go(func() { s.runBackups(ctx, c, r) })
+		bk.runner.Store(r)
+		c.host.wg.Go(func() { bk.run(ctx, r) })
 	}
 	r.plan(func(p *backup.Planner, now time.Time) {
-		if p.SetPolicy(now, c.policy) {
+		if p.SetPolicy(now, bk.policy) {
 			signal(r.woken)
 		}
 	})
@@ -72,28 +91,28 @@ func isReplacing(d *metapb.RangeDescriptor) bool {
 	return d.GetShard().GetReplacement().GetState() == desc.Preparing
 }
 
-// stopBackups stops the runner of a copy, if it has one, and so abandons its backup.
-func (c *localCopy) stopBackups() {
-	if r := c.backups.Swap(nil); r != nil {
+// stop stops the runner of a copy, if it has one, and so abandons its backup.
+func (bk *backups) stop() {
+	if r := bk.runner.Swap(nil); r != nil {
 		r.stop()
 	}
 }
 
-// BackUp implements nodepb.ShardsServer.
-func (s *Shards) BackUp(ctx context.Context, in *nodepb.BackUpRequest) (*nodepb.BackUpResponse, error) {
-	c, req := s.findCopy(base.RangeID(in.RangeId)), in.Request
-	repository, err := s.readRepository(ctx, c)
+// request asks for an operator's backup, and returns its progress or its result.
+func (bk *backups) request(ctx context.Context, req *clusterpb.BackUpShardRequest) (*nodepb.BackUpResponse, error) {
+	c := bk.copy
+	repository, err := bk.readRepository(ctx)
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, reasonOf(err))
 	}
-	resp := &clusterpb.BackUpShardResponse{NodeId: uint64(s.cfg.Node), Repository: repository}
+	resp := &clusterpb.BackUpShardResponse{NodeId: uint64(c.host.node), Repository: repository}
 	if req.GetDryRun() {
-		if _, err := s.listBackups(ctx, c); err != nil {
+		if _, err := bk.list(ctx); err != nil {
 			resp.Failure = "cannot read the repository: " + reasonOf(err)
 		}
 		return &nodepb.BackUpResponse{Response: resp}, nil
 	}
-	r := c.backups.Load()
+	r := bk.runner.Load()
 	if r == nil {
 		return nil, status.Errorf(codes.Unavailable, "the leader of %s is changing: try again", c.shardName)
 	}
@@ -106,23 +125,23 @@ func (s *Shards) BackUp(ctx context.Context, in *nodepb.BackUpRequest) (*nodepb.
 		resp.SinceUnixMicros = job.Since.UnixMicro()
 		resp.Backup, resp.Failure = p.Result(now, job)
 		if resp.Backup == nil && resp.Failure == "" {
-			resp.Waiting = fmt.Sprint(p.Progress(now, job), " on ", s.cfg.Node)
+			resp.Waiting = fmt.Sprint(p.Progress(now, job), " on ", c.host.node)
 		}
 	})
 	signal(r.woken)
 	return &nodepb.BackUpResponse{Response: resp}, nil
 }
 
-func (s *Shards) runBackups(ctx context.Context, c *localCopy, r *backupRunner) {
+func (bk *backups) run(ctx context.Context, r *backupRunner) {
 	for ctx.Err() == nil {
 		var wait time.Duration
 		var isDue bool
 		r.plan(func(p *backup.Planner, now time.Time) { wait, isDue = p.WakeAt().Sub(now), p.IsDue(now) })
 		switch {
 		case isDue:
-			s.backUpIfDue(ctx, c, r)
+			bk.backUpIfDue(ctx, r)
 		case wait <= 0:
-			s.refreshBackups(ctx, c, r)
+			bk.refresh(ctx, r)
 		default:
 			select {
 			case <-time.After(wait):
@@ -134,37 +153,42 @@ func (s *Shards) runBackups(ctx context.Context, c *localCopy, r *backupRunner) 
 }
 
 // backUpIfDue waits for the backups of the storage's other shards, and takes a backup if it is still missing then.
-func (s *Shards) backUpIfDue(ctx context.Context, c *localCopy, r *backupRunner) {
-	slots := s.monitors[c.group].backupSlots
+func (bk *backups) backUpIfDue(ctx context.Context, r *backupRunner) {
+	slots := bk.copy.group.backupSlots
 	if slots.Acquire(ctx, 1) != nil {
 		return
 	}
 	defer slots.Release(1)
-	s.refreshBackups(ctx, c, r)
-	if s.lease(c, r.epoch) == nil { // another copy may lead already
+	bk.refresh(ctx, r)
+	if bk.copy.lease(r.epoch) == nil { // another copy may lead already
 		sleep(ctx, backupEpochGrace)
 		return
 	}
 	var job *backup.Job
 	r.plan(func(p *backup.Planner, now time.Time) { job = p.Start(now) })
 	if job != nil {
-		s.backUp(ctx, c, r, job)
+		bk.backUp(ctx, r, job)
 	}
 }
 
-func (s *Shards) backUp(ctx context.Context, c *localCopy, r *backupRunner, job *backup.Job) {
+func (bk *backups) backUp(ctx context.Context, r *backupRunner, job *backup.Job) {
+	c := bk.copy
 	record := func(format string, args ...any) {
 		message := fmt.Sprintf(format, args...)
-		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_BACKUP, Epoch: r.epoch, Message: message})
+		c.host.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_BACKUP,
+			Epoch:   r.epoch,
+			Message: message,
+		})
 	}
-	s.observer.OnShardBackingUp(c.id, true)
-	defer s.observer.OnShardBackingUp(c.id, false)
+	c.host.observer.OnShardBackingUp(c.id, true)
+	defer c.host.observer.OnShardBackingUp(c.id, false)
 	record("the %s backup has started", backup.KindName(job.Incremental))
 	err := c.group.Storage.(shard.Archiver).BackUp(ctx, c.shard, shard.Epoch(r.epoch), job.Incremental)
 	if err != nil {
 		sleep(ctx, backupEpochGrace)
 	}
-	s.refreshBackups(ctx, c, r)
+	bk.refresh(ctx, r)
 	if ctx.Err() != nil {
 		record("the backup was interrupted by a change of the leader, a restore or an upgrade")
 		return
@@ -182,17 +206,18 @@ func (s *Shards) backUp(ctx context.Context, c *localCopy, r *backupRunner, job 
 	}
 }
 
-// refreshBackups tells the planner what the repository contains.
-func (s *Shards) refreshBackups(ctx context.Context, c *localCopy, r *backupRunner) {
-	backups, err := s.listBackups(ctx, c)
+// refresh tells the planner what the repository contains.
+func (bk *backups) refresh(ctx context.Context, r *backupRunner) {
+	backups, err := bk.list(ctx)
 	r.plan(func(p *backup.Planner, now time.Time) { p.OnListed(now, backups, reasonOf(err)) })
 }
 
-func (s *Shards) listBackups(ctx context.Context, c *localCopy) ([]*metapb.ShardBackup, error) {
-	if _, err := s.readRepository(ctx, c); err != nil {
+func (bk *backups) list(ctx context.Context) ([]*metapb.ShardBackup, error) {
+	c := bk.copy
+	if _, err := bk.readRepository(ctx); err != nil {
 		return nil, err
 	}
-	slots := s.monitors[c.group].listingSlots
+	slots := c.group.listingSlots
 	if err := slots.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
@@ -204,11 +229,12 @@ func (s *Shards) listBackups(ctx context.Context, c *localCopy) ([]*metapb.Shard
 }
 
 // readRepository asks the storage for the name of a copy's repository. If it succeeds, the storage is a shard.Archiver.
-func (s *Shards) readRepository(ctx context.Context, c *localCopy) (string, error) {
-	if c == nil || c.group == nil {
+func (bk *backups) readRepository(ctx context.Context) (string, error) {
+	c := bk.copy
+	if c.group == nil {
 		return "", errNoStorage
 	}
-	all, err := s.monitors[c.group].read(ctx, c.shard)
+	all, err := c.group.monitor.read(ctx, c.shard)
 	if err != nil {
 		return "", err
 	}
@@ -225,16 +251,16 @@ func repositoryOf(st *shard.Status) string {
 	return st.Archive.Repository
 }
 
-// inspectBackups adds the state of a copy's backups, and of its archive as the storage reported it at readAt.
-func (c *localCopy) inspectBackups(out *clusterpb.CopyStatus, archive *shard.Archive, readAt time.Time) {
+// inspect adds the state of a copy's backups, and of its archive as the storage reported it at readAt.
+func (bk *backups) inspect(out *clusterpb.CopyStatus, archive *shard.Archive, readAt time.Time) {
 	out.Archive = agentwire.EncodeArchive(archive)
 	out.BackupProblems = backup.ArchiveProblems(readAt, out.Archive)
-	if r := c.backups.Load(); r != nil {
+	if r := bk.runner.Load(); r != nil {
 		r.plan(func(p *backup.Planner, now time.Time) {
 			out.Backups, out.BackupProblems = p.Status(out.Archive), append(out.BackupProblems, p.Problems(now)...)
 		})
 	}
 	for _, p := range out.BackupProblems {
-		p.Shard, p.Shards = uint32(c.shard), 1
+		p.Shard, p.Shards = uint32(bk.copy.shard), 1
 	}
 }

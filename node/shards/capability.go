@@ -7,12 +7,15 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/shard"
 )
 
+var errNoReplacer = errors.New("the storage can neither restore nor upgrade a shard: upgrade the database or its agent")
+
 // checkCapabilities returns an error if the local storage must not run a copy of the shard, because it would ignore
 // a field of shard.Copy. Fence and Follow check it, and a copy leads only after Fence.
-func (c *localCopy) checkCapabilities(d *metapb.RangeDescriptor) error {
+func (c *copyState) checkCapabilities(d *metapb.RangeDescriptor) error {
 	if err := c.checkDataless(d); err != nil {
 		return err
 	}
@@ -33,7 +36,7 @@ func (c *localCopy) checkCapabilities(d *metapb.RangeDescriptor) error {
 }
 
 // checkDataless returns an error unless the storage and the shard agree on whether there is data.
-func (c *localCopy) checkDataless(d *metapb.RangeDescriptor) error {
+func (c *copyState) checkDataless(d *metapb.RangeDescriptor) error {
 	if c.group == nil {
 		return errNoStorage
 	}
@@ -47,26 +50,26 @@ func (c *localCopy) checkDataless(d *metapb.RangeDescriptor) error {
 }
 
 // require returns an error unless the local storage is known to have a capability.
-func (c *localCopy) require(capability shard.Capability) error {
+func (c *copyState) require(capability shard.Capability) error {
 	if c.group == nil {
 		return errNoStorage
 	}
 	if shard.Supports(c.group.Storage, capability) {
 		return nil
 	}
-	if a, ok := c.group.Storage.(*agent); ok && a.session.Load() == nil {
-		return errDetached
+	if a := c.group.agent; a != nil && !a.Attached() {
+		return agentclient.ErrDetached
 	}
 	return fmt.Errorf("the storage lacks the feature %q: upgrade the database or its agent", capability)
 }
 
 // splitter returns the local storage, or the reason why it cannot hold partitioned shards.
-func (c *localCopy) splitter() (shard.Splitter, error) {
+func (c *copyState) splitter() (shard.Splitter, error) {
 	if c.group == nil {
 		return nil, errNoStorage
 	}
 	switch storage := c.group.Storage.(type) {
-	case *agent:
+	case *agentclient.Client:
 		return storage, c.require(agentwire.FeatureSplit)
 	case shard.Splitter:
 		return storage, nil
@@ -74,12 +77,12 @@ func (c *localCopy) splitter() (shard.Splitter, error) {
 	return nil, errors.New("the storage does not implement shard.Splitter, which a partitioned group needs")
 }
 
-func (c *localCopy) replacer() (shard.Replacer, error) {
+func (c *copyState) replacer() (shard.Replacer, error) {
 	if c.group == nil {
 		return nil, errNoStorage
 	}
 	storage, ok := c.group.Storage.(shard.Replacer)
-	if a, isAgent := storage.(*agent); !ok || isAgent && a.lacksFeature(agentwire.FeatureReplace) {
+	if a := c.group.agent; !ok || a != nil && a.LacksFeature(agentwire.FeatureReplace) {
 		return nil, errNoReplacer
 	}
 	return storage, nil

@@ -10,7 +10,7 @@ import (
 )
 
 func TestOnlyPartitionedShardsNeedSplitter(t *testing.T) {
-	c := &localCopy{group: &Group{Storage: struct{ shard.Storage }{}}}
+	c := &copyState{group: &localGroup{Group: Group{Storage: struct{ shard.Storage }{}}}}
 	d := &metapb.RangeDescriptor{Shard: &metapb.ShardSettings{}}
 	if err := c.checkCapabilities(d); err != nil {
 		t.Errorf("modulo: got %v, want no error", err)

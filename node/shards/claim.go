@@ -4,10 +4,12 @@ import (
 	"context"
 	"slices"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/store"
 )
 
 // A claim is a record in the node's store which says that the data of a shard belongs to a range. A range claims its
@@ -21,158 +23,191 @@ import (
 //   - If the storage lacks a copy that it once had, the node knows that the copy is lost and not new.
 //
 // In a partitioned group, a claim also has the shard's span and the copy's slot: see meta/shards/reshard.
+type claim struct {
+	copy         *copyState
+	registry     *registry
+	registration *registration
 
-// withRecord calls f with c.recordLock held.
-func (c *localCopy) withRecord(ctx context.Context, f func() error) error {
-	if err := c.recordLock.Acquire(ctx, 1); err != nil {
+	// recordLock guards record, and serializes Fence and Drop. It is a semaphore so that a wait for it can be
+	// cancelled.
+	recordLock *semaphore.Weighted
+	record     *metapb.ShardCopy // the stored claim; nil if the storage has no data of this range
+
+	// creating is set from the first call of Follow until a call succeeds or the storage restarts. During that time a
+	// missing copy is new, not lost. copy.mu guards it.
+	creating bool
+}
+
+// load adopts a claim from the node's store, before the copy takes any step.
+func (cl *claim) load(r *metapb.ShardCopy) {
+	cl.record = r
+	cl.registration.restore(r)
+}
+
+// stored returns the stored record, or nil. The caller must not modify it. The claim is locked.
+func (cl *claim) stored() *metapb.ShardCopy { return cl.record }
+
+// lock locks the claim. It fails only if ctx ends.
+func (cl *claim) lock(ctx context.Context) error { return cl.recordLock.Acquire(ctx, 1) }
+
+func (cl *claim) unlock() { cl.recordLock.Release(1) }
+
+// withLock calls f with the claim locked.
+func (cl *claim) withLock(ctx context.Context, f func() error) error {
+	if err := cl.lock(ctx); err != nil {
 		return err
 	}
-	defer c.recordLock.Release(1)
+	defer cl.unlock()
 	return f()
 }
 
-// withRecords calls f with the recordLock of all copies. Sources come before results, and each in key order.
-func withRecords(ctx context.Context, copies []*localCopy, f func() error) error {
-	if len(copies) == 0 {
+// withClaims calls f with all claims locked. Sources come before results, and each in key order.
+func withClaims(ctx context.Context, all []*claim, f func() error) error {
+	if len(all) == 0 {
 		return f()
 	}
-	return copies[0].withRecord(ctx, func() error { return withRecords(ctx, copies[1:], f) })
+	return all[0].withLock(ctx, func() error { return withClaims(ctx, all[1:], f) })
 }
 
-// claim stores the claim of a range. replica is the ID of the replica that has a copy, or 0 if there is no copy yet.
-// c.recordLock is held.
-func (s *Shards) claim(c *localCopy, replica uint64) error {
+// ensure stores the claim of a range. replica is the ID of the replica that has a copy, or 0 if there is no copy yet.
+// The claim is locked.
+func (cl *claim) ensure(replica uint64) error {
+	c := cl.copy
 	if c.group == nil {
 		return errNoStorage
 	}
 	var generation uint64
 	if c.isPartitioned() {
-		view := s.viewOf(c)
+		view := c.view()
 		if view == nil {
 			return errOutdated
 		}
-		if others := s.overlapping(c); len(others) > 0 {
+		if others := cl.registration.overlapping(); len(others) > 0 {
 			return overlapError(others[0])
 		}
 		generation = view.Descriptor.Generation
 	}
-	if c.record != nil && c.record.ReplicaId == replica {
+	if cl.record != nil && cl.record.ReplicaId == replica {
 		return nil
 	}
-	record, err := s.reserve(c, replica, generation)
-	if err == nil && c.storesClaim() {
-		err = s.store.SetShardCopies(record)
+	record, err := cl.registration.reserve(cl.record, replica, generation)
+	if err == nil && cl.isDurable() {
+		err = c.host.store.SetShardCopies(record)
 	}
 	if err == nil {
-		c.record = record
+		cl.record = record
 	}
 	return err
 }
 
-// claimResults stores the claims of the results of a cut, which overlap those of its sources. The recordLock of each
-// result is held.
-func (s *Shards) claimResults(results []*localCopy, replica, generation uint64) (err error) {
-	if !slices.ContainsFunc(results, func(c *localCopy) bool { return c.record == nil }) {
+// claimResults stores the claims of the results of a cut, which overlap those of its sources. The claim of each
+// result is locked.
+func claimResults(st *store.Store, results []*claim, replica, generation uint64) (err error) {
+	if !slices.ContainsFunc(results, func(cl *claim) bool { return cl.record == nil }) {
 		return nil
 	}
 	records := make([]*metapb.ShardCopy, len(results))
-	for i, c := range results {
-		records[i], err = s.reserve(c, replica, generation)
+	for i, cl := range results {
+		records[i], err = cl.registration.reserve(cl.record, replica, generation)
 		if err != nil {
 			return err
 		}
 	}
-	if err := s.store.SetShardCopies(records...); err != nil {
+	if err := st.SetShardCopies(records...); err != nil {
 		return err
 	}
-	for i, c := range results {
-		c.record = records[i]
+	for i, cl := range results {
+		cl.record = records[i]
 	}
 	return nil
 }
 
-// storesClaim reports whether a copy's claim must survive a restart. Without data there is nothing to claim, except
+// isDurable reports whether a copy's claim must survive a restart. Without data there is nothing to claim, except
 // the slot of an agent, which may outlive the node.
-func (c *localCopy) storesClaim() bool {
+func (cl *claim) isDurable() bool {
+	c := cl.copy
 	return !c.group.IsDataless() || c.isPartitioned() && c.group.Socket != ""
 }
 
-// updateClaim claims the shard if necessary, and changes the claim durably. c.recordLock is held.
-func (s *Shards) updateClaim(c *localCopy, change func(*metapb.ShardCopy)) error {
-	if err := s.claim(c, c.record.GetReplicaId()); err != nil {
+// update claims the shard if necessary, and changes the claim durably. The claim is locked.
+func (cl *claim) update(change func(*metapb.ShardCopy)) error {
+	if err := cl.ensure(cl.record.GetReplicaId()); err != nil {
 		return err
 	}
-	return s.rewriteClaim(c, change)
+	return cl.rewrite(change)
 }
 
-// rewriteClaim durably changes an existing claim, but not its generation or slot. c.recordLock is held.
-func (s *Shards) rewriteClaim(c *localCopy, change func(*metapb.ShardCopy)) error {
-	next := proto.CloneOf(c.record)
+// rewrite durably changes an existing claim, but not its generation or slot. The claim is locked.
+func (cl *claim) rewrite(change func(*metapb.ShardCopy)) error {
+	next := proto.CloneOf(cl.record)
 	change(next)
-	if proto.Equal(next, c.record) {
+	if proto.Equal(next, cl.record) {
 		return nil
 	}
-	if err := s.store.SetShardCopies(next); err != nil {
+	if err := cl.copy.host.store.SetShardCopies(next); err != nil {
 		return err
 	}
-	c.record = next
+	cl.record = next
 	return nil
 }
 
 // markMayAck records that the copy of a replica may acknowledge writes from now on, and reports whether it may already
 // have acknowledged some.
-func (s *Shards) markMayAck(ctx context.Context, c *localCopy, replica base.ReplicaID) (hadCopy bool, err error) {
-	if err := c.recordLock.Acquire(ctx, 1); err != nil {
+func (cl *claim) markMayAck(ctx context.Context, replica base.ReplicaID) (hadCopy bool, err error) {
+	if err := cl.lock(ctx); err != nil {
 		return false, err
 	}
-	defer c.recordLock.Release(1)
-	if c.record.GetReplicaId() != uint64(replica) {
-		c.updateUnlessRestarted(func() { c.creating = true })
+	defer cl.unlock()
+	if cl.record.GetReplicaId() != uint64(replica) {
+		cl.copy.updateUnlessRestarted(func() { cl.creating = true })
 	}
-	return c.mayHaveAcked(replica), s.claim(c, uint64(replica))
+	return cl.mayHaveAcked(replica), cl.ensure(uint64(replica))
 }
 
 // mayHaveAcked reports whether the copy of a replica may have acknowledged writes. If such a copy is missing, it was
-// lost. c.recordLock is held.
-func (c *localCopy) mayHaveAcked(replica base.ReplicaID) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.record.GetReplicaId() == uint64(replica) && !c.creating
+// lost. The claim is locked.
+func (cl *claim) mayHaveAcked(replica base.ReplicaID) bool {
+	cl.copy.mu.Lock()
+	defer cl.copy.mu.Unlock()
+	return cl.record.GetReplicaId() == uint64(replica) && !cl.creating
 }
+
+// endCreation records that the copy is no longer being created. copy.mu is held.
+func (cl *claim) endCreation() { cl.creating = false }
 
 // markRecovered records that the storage has led or followed since the shard's latest recovery. From then on, the
 // storage is responsible for the superseded data, so a later move deletes the copy as usual.
-func (s *Shards) markRecovered(ctx context.Context, c *localCopy, d *metapb.RangeDescriptor) error {
-	if d.Recovery == 0 || !c.storesClaim() {
+func (cl *claim) markRecovered(ctx context.Context, d *metapb.RangeDescriptor) error {
+	if d.Recovery == 0 || !cl.isDurable() {
 		return nil
 	}
-	return c.withRecord(ctx, func() error {
-		if c.record == nil { // a cut has released the claim
+	return cl.withLock(ctx, func() error {
+		if cl.record == nil { // a cut has released the claim
 			return nil
 		}
-		return s.rewriteClaim(c, func(claim *metapb.ShardCopy) { claim.Recovery = d.Recovery })
+		return cl.rewrite(func(claim *metapb.ShardCopy) { claim.Recovery = d.Recovery })
 	})
 }
 
 // hasSwitched reports whether the storage is known to have switched to a lineage.
-func (c *localCopy) hasSwitched(ctx context.Context, l *metapb.ShardLineage) bool {
-	if c.recordLock.Acquire(ctx, 1) != nil {
+func (cl *claim) hasSwitched(ctx context.Context, l *metapb.ShardLineage) bool {
+	if cl.lock(ctx) != nil {
 		return false
 	}
-	defer c.recordLock.Release(1)
-	return c.record.GetLineage() == l.Id
+	defer cl.unlock()
+	return cl.record.GetLineage() == l.Id
 }
 
-// release deletes a claim, and wakes the copies that it has held up. c.recordLock is held.
-func (s *Shards) release(c *localCopy, sync bool) error {
-	if err := s.store.DeleteShardCopy(c.record, sync); err != nil {
+// release deletes a claim, and wakes the copies that it has held up. The claim is locked.
+func (cl *claim) release(sync bool) error {
+	if err := cl.copy.host.store.DeleteShardCopy(cl.record, sync); err != nil {
 		return err
 	}
-	c.record = nil
-	s.unreserve(c)
-	if c.isPartitioned() {
-		for _, other := range s.copiesInSpan(c) {
-			s.wake(other)
+	cl.record = nil
+	cl.registration.unreserve()
+	if cl.copy.isPartitioned() {
+		for _, other := range cl.registration.copiesInSpan() {
+			other.wake()
 		}
 	}
 	return nil

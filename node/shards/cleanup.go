@@ -11,9 +11,21 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
+	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
 )
+
+// cleanup disposes of the data of a copy for which no local replica stands any more. It drops the data, or cuts it into
+// the shards that a split or merge has created.
+type cleanup struct {
+	copy         *copyState
+	registry     *registry
+	registration *registration
+	claim        *claim
+
+	outdated *outdated // nil while the copy takes ordinary steps; guarded by copy.mu
+}
 
 // outdated is the state of an outdated copy.
 type outdated struct {
@@ -27,43 +39,46 @@ const replicaRemoved = "the shard has moved, or its group was dropped"
 
 // drop deletes the data of a replica that was removed. If the node has no storage for the group, the claim remains, and
 // the next start with a storage deletes the data. drop records an event unless reason is empty.
-func (s *Shards) drop(ctx context.Context, c *localCopy, reason string) error {
+func (cu *cleanup) drop(ctx context.Context, reason string) error {
+	c := cu.copy
 	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
 	defer cancel()
-	if err := c.recordLock.Acquire(ctx, 1); err != nil {
+	if err := cu.claim.lock(ctx); err != nil {
 		return err
 	}
-	defer c.recordLock.Release(1)
-	if err := s.keepIfSuperseded(ctx, c); err != nil {
+	defer cu.claim.unlock()
+	if err := cu.keepIfSuperseded(ctx); err != nil {
 		return err
 	}
-	if c.record != nil && c.group != nil {
+	if cu.claim.stored() != nil && c.group != nil {
 		c.flushLoans(ctx)
 		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
 			return err
 		}
-		if err := s.release(c, c.storesClaim()); err != nil {
+		if err := cu.claim.release(cu.claim.isDurable()); err != nil {
 			return err
 		}
 		if reason != "" {
-			s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_DELETED, Message: reason})
+			c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_DELETED, Message: reason})
 		}
 	}
-	s.retire(c)
+	cu.registration.retire()
 	return nil
 }
 
 // keepIfSuperseded releases the claim on a removed copy without deleting its data, if a recovery has removed it. Such a
-// copy may have writes that the recovered shard lacks. c.recordLock is held.
-func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
-	if c.group == nil || c.record.GetReplicaId() == 0 {
+// copy may have writes that the recovered shard lacks. The claim is locked.
+func (cu *cleanup) keepIfSuperseded(ctx context.Context) error {
+	c := cu.copy
+	record := cu.claim.stored()
+	if c.group == nil || record.GetReplicaId() == 0 {
 		return nil
 	}
-	recoveries, err := s.knownRecoveries(c)
-	if err != nil || recoveries <= max(c.record.Recovery, desc.RecoveriesBefore(base.ReplicaID(c.record.ReplicaId))) {
+	recoveries, err := cu.knownRecoveries()
+	if err != nil || recoveries <= max(record.Recovery, desc.RecoveriesBefore(base.ReplicaID(record.ReplicaId))) {
 		return err
 	}
-	if err := c.require(shard.Recovery); errors.Is(err, errDetached) {
+	if err := c.require(shard.Recovery); errors.Is(err, agentclient.ErrDetached) {
 		return err
 	} else if err != nil {
 		return nil
@@ -72,13 +87,13 @@ func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
 	// waiting for it would keep the node from getting a new copy.
 	epoch := leadership.Epoch(&metapb.RangeDescriptor{Recovery: recoveries}, 0 /* term */)
 	if _, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch)); err != nil {
-		s.cfg.Logger.Warn("cannot fence a copy from before a recovery", "shard", c.shardName, "error", err)
+		c.host.logger.Warn("cannot fence a copy from before a recovery", "shard", c.shardName, "error", err)
 	}
-	s.markUnclaimed(c)
-	if err := s.release(c, true /* sync */); err != nil {
+	cu.registration.markUnclaimed()
+	if err := cu.claim.release(true /* sync */); err != nil {
 		return err
 	}
-	s.recordEvent(c.shardName, &clusterpb.Event{
+	c.host.recordEvent(c.shardName, &clusterpb.Event{
 		Kind:    clusterpb.Kind_KIND_COPY_UNKNOWN,
 		Message: "the shard was recovered from another copy; this one is kept",
 	})
@@ -87,15 +102,16 @@ func (s *Shards) keepIfSuperseded(ctx context.Context, c *localCopy) error {
 
 // knownRecoveries returns how often the shard of a removed copy has been recovered. The replica's tombstone shows that,
 // unless the shard has split or merged since. Then the descriptors of its successors do.
-func (s *Shards) knownRecoveries(c *localCopy) (recoveries uint64, _ error) {
-	tombstone, err := s.store.Tombstone(c.id)
+func (cu *cleanup) knownRecoveries() (recoveries uint64, _ error) {
+	c := cu.copy
+	tombstone, err := c.host.store.Tombstone(c.id)
 	if tombstone != store.MergedTombstone {
 		recoveries = desc.RecoveriesBefore(tombstone)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.outdated != nil && c.outdated.step.Action == reshard.DropCopy {
-		facts := reshard.ClaimFacts{Claim: c.record, Descriptors: c.outdated.basis}
+	if cu.outdated != nil && cu.outdated.step.Action == reshard.DropCopy {
+		facts := reshard.ClaimFacts{Claim: cu.claim.stored(), Descriptors: cu.outdated.basis}
 		for _, d := range facts.Cover() {
 			recoveries = max(recoveries, d.Recovery)
 		}

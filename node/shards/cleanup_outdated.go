@@ -20,36 +20,41 @@ import (
 //
 // An outdated copy takes these steps in the goroutine of its ordinary steps, so they never overtake a Follow or a Lead.
 
-// isOutdated reports whether a copy has to be cut or dropped instead of taking ordinary steps.
-func (s *Shards) isOutdated(c *localCopy) bool {
+// refresh marks the copy as outdated, or removes that mark. It reports whether the copy has to be cut or dropped
+// instead of taking ordinary steps.
+func (cu *cleanup) refresh() (isOutdated bool) {
+	c := cu.copy
 	if !c.isPartitioned() {
 		return false
 	}
-	current := s.findCopy(c.id) == c
+	current := cu.registration.isCurrent()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.retired || current && !c.removed {
-		c.outdated = nil
-	} else if c.outdated == nil {
-		c.outdated = &outdated{}
+		cu.outdated = nil
+	} else if cu.outdated == nil {
+		cu.outdated = &outdated{}
 	}
-	return c.outdated != nil
+	return cu.outdated != nil
 }
 
 // cutOrDrop takes the next step of an outdated copy. It reads the index only if the local replicas do not suffice, so a
 // split depends on no other range.
-func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
+func (cu *cleanup) cutOrDrop(ctx context.Context) error {
+	c := cu.copy
 	lookup, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.mu.Lock()
-	c.role, c.action, c.cancel, c.started = role{}, leadership.Idle, cancel, false // a new replica ends the lookup
-	cutFailed := c.outdated.cutErr != nil
+	c.role, c.action = role{}, leadership.Idle
+	c.started = false
+	c.cancel = cancel // a new replica ends the lookup
+	cutFailed := cu.outdated.cutErr != nil
 	c.mu.Unlock()
-	f := &reshard.ClaimFacts{Node: s.cfg.Node}
-	err := c.withRecord(ctx, func() error {
-		f.Claim = c.record
+	f := &reshard.ClaimFacts{Node: c.host.node}
+	err := cu.claim.withLock(ctx, func() error {
+		f.Claim = cu.claim.stored()
 		if f.Claim == nil || c.group == nil {
-			s.retire(c)
+			cu.registration.retire()
 		}
 		return nil
 	})
@@ -57,22 +62,23 @@ func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
 	case err != nil || f.Claim == nil || c.group == nil:
 		return err
 	case c.group.IsDataless():
-		return s.drop(ctx, c, "" /* reason */)
+		return cu.drop(ctx, "" /* reason */)
 	}
-	if hasReplica, isNew := s.findReplica(c, f.Claim); isNew {
-		return s.drop(ctx, c, replicaRemoved)
+	if hasReplica, isNew := cu.findReplica(f.Claim); isNew {
+		return cu.drop(ctx, replicaRemoved)
 	} else if hasReplica {
 		return nil
 	}
-	f.Descriptors = s.localDescriptors(c)
+	f.Descriptors = cu.localDescriptors()
 	if !cutFailed {
-		if step, err := s.decide(ctx, c, f); err != nil || step.Action != reshard.WaitForClaim && step.Action != reshard.KeepCopy {
+		step, err := cu.decide(ctx, f)
+		if err != nil || step.Action != reshard.WaitForClaim && step.Action != reshard.KeepCopy {
 			return err
 		}
 	}
-	lookupErr := s.readIndex(lookup, f)
-	f.Elsewhere = s.findHolders(lookup, f.Cover())
-	step, err := s.decide(ctx, c, f)
+	lookupErr := c.host.readIndex(lookup, f)
+	f.Elsewhere = c.host.findHolders(lookup, f.Cover())
+	step, err := cu.decide(ctx, f)
 	if err == nil && (step.Action == reshard.WaitForClaim || step.Action == reshard.KeepCopy) {
 		return errors.Join(errors.New("the outdated copy is kept: "+step.Reason), lookupErr)
 	}
@@ -81,13 +87,14 @@ func (s *Shards) cutOrDrop(ctx context.Context, c *localCopy) error {
 
 // findReplica reports whether a replica of an outdated copy's shard has appeared. isNew is set if the node has left the
 // shard, and has joined it again. Otherwise the copy continues with that replica.
-func (s *Shards) findReplica(c *localCopy, claim *metapb.ShardCopy) (found, isNew bool) {
-	if s.findCopy(c.id) != c || s.viewOf(c) == nil {
+func (cu *cleanup) findReplica(claim *metapb.ShardCopy) (found, isNew bool) {
+	c := cu.copy
+	if !cu.registration.isCurrent() || c.view() == nil {
 		return false, false
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	st, found := s.store.State(c.id)
+	st, found := c.host.store.State(c.id)
 	if found && uint64(st.Replica) == claim.ReplicaId {
 		c.removed = false
 	}
@@ -95,9 +102,9 @@ func (s *Shards) findReplica(c *localCopy, claim *metapb.ShardCopy) (found, isNe
 }
 
 // localDescriptors returns the descriptors of the local replicas that overlap a copy.
-func (s *Shards) localDescriptors(c *localCopy) (out []*metapb.RangeDescriptor) {
-	for _, other := range s.copiesInSpan(c) {
-		if view := s.store.View(other.id); view != nil {
+func (cu *cleanup) localDescriptors() (out []*metapb.RangeDescriptor) {
+	for _, other := range cu.registration.copiesInSpan() {
+		if view := cu.copy.host.store.View(other.id); view != nil {
 			out = append(out, view.Descriptor)
 		}
 	}
@@ -105,112 +112,120 @@ func (s *Shards) localDescriptors(c *localCopy) (out []*metapb.RangeDescriptor) 
 }
 
 // decide completes the facts, and carries out the decision.
-func (s *Shards) decide(ctx context.Context, c *localCopy, f *reshard.ClaimFacts) (step reshard.ClaimStep, err error) {
-	sources := s.sourcesOf(c, f.Origin())
-	err = withRecords(ctx, sources, func() error {
-		if c.record == nil { // the other source of a merge has cut both
+func (cu *cleanup) decide(ctx context.Context, f *reshard.ClaimFacts) (step reshard.ClaimStep, err error) {
+	sources := cu.sourcesOf(f.Origin())
+	err = withClaims(ctx, claimsOf(sources), func() error {
+		if cu.claim.stored() == nil { // the other source of a merge has cut both
 			step.Action = reshard.ReleaseCopy
 			return nil
 		}
-		if err := s.readSources(ctx, c, sources, f); err != nil {
+		if err := cu.readSources(ctx, sources, f); err != nil {
 			return err
 		}
 		step = reshard.DecideClaim(f)
-		s.updateOutdated(c, func(o *outdated) { o.step, o.basis = step, slices.Clone(f.Descriptors) })
+		cu.updateOutdated(func(o *outdated) { o.step, o.basis = step, slices.Clone(f.Descriptors) })
 		switch step.Action {
 		case reshard.CutCopy:
-			return s.cut(ctx, c, sources, f.Origin())
+			return cu.cut(ctx, sources, f.Origin())
 		case reshard.DropCopy:
-			return s.dropResults(ctx, c.group, f.Overlapping)
+			return cu.dropResults(ctx, f.Overlapping)
 		}
 		return nil
 	})
 	if err == nil && (step.Action == reshard.DropCopy || step.Action == reshard.ReleaseCopy) {
-		err = s.drop(ctx, c, step.Reason)
+		err = cu.drop(ctx, step.Reason)
 	}
 	return step, err
 }
 
-// sourcesOf returns the local sources of a cut in key order, or only c if origin is nil.
-func (s *Shards) sourcesOf(c *localCopy, origin *metapb.ShardCut) (out []*localCopy) {
+// sourcesOf returns the local sources of a cut in key order, or only cu if origin is nil.
+func (cu *cleanup) sourcesOf(origin *metapb.ShardCut) (out []*cleanup) {
 	if origin == nil {
-		return []*localCopy{c}
+		return []*cleanup{cu}
 	}
 	for _, p := range origin.From {
-		if shard.ID(p.Id) == c.shard {
-			out = append(out, c)
-		} else if other := s.owner(shardName{c.groupName, shard.ID(p.Id)}); other != nil {
-			out = append(out, other)
+		if shard.ID(p.Id) == cu.copy.shard {
+			out = append(out, cu)
+		} else if other := cu.registry.owner(shardName{cu.copy.groupName, shard.ID(p.Id)}); other != nil {
+			out = append(out, &other.cleanup)
 		}
 	}
 	return out
 }
 
-// readSources adds the local state to the facts. The recordLock of each source is held.
-func (s *Shards) readSources(ctx context.Context, c *localCopy, sources []*localCopy, f *reshard.ClaimFacts) error {
+// readSources adds the local state to the facts. The claim of each source is locked.
+func (cu *cleanup) readSources(ctx context.Context, sources []*cleanup, f *reshard.ClaimFacts) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	ids := agentwire.ConvertAll(sources, func(c *localCopy) shard.ID { return c.shard })
-	all, err := c.group.Storage.Status(ctx, ids...)
+	ids := agentwire.ConvertAll(sources, func(source *cleanup) shard.ID { return source.copy.shard })
+	all, err := cu.copy.group.Storage.Status(ctx, ids...)
 	if err != nil {
 		return err
 	}
-	f.Claim, f.Overlapping, f.Copies = c.record, s.overlapping(c), map[uint32]reshard.OutdatedCopy{}
+	f.Claim = cu.claim.stored()
+	f.Overlapping = cu.registration.overlapping()
+	f.Copies = map[uint32]reshard.OutdatedCopy{}
 	for _, source := range sources {
-		i := slices.IndexFunc(all, func(st shard.Status) bool { return st.ID == source.shard && !st.Held.Missing })
-		if i < 0 || source.record == nil {
+		i := slices.IndexFunc(all, func(st shard.Status) bool { return st.ID == source.copy.shard && !st.Held.Missing })
+		if i < 0 || source.claim.stored() == nil {
 			continue
 		}
-		source.mu.Lock()
-		f.Copies[uint32(source.shard)] = reshard.OutdatedCopy{
+		source.copy.mu.Lock()
+		f.Copies[uint32(source.copy.shard)] = reshard.OutdatedCopy{
 			Position: positionOf(all[i].Held.Position),
 			Whole:    all[i].Held.Whole,
 			InUse:    source.outdated == nil,
 		}
-		if source == c && c.outdated.cutErr != nil {
-			f.CutFailedFor = time.Since(c.outdated.cutFailedAt)
+		if source == cu && cu.outdated.cutErr != nil {
+			f.CutFailedFor = time.Since(cu.outdated.cutFailedAt)
 		}
-		source.mu.Unlock()
+		source.copy.mu.Unlock()
 	}
 	return nil
 }
 
 // cut replaces the sources of a cut by its results. Clients are waiting, so it syncs the node's store only once. The
-// recordLock of each source is held.
-func (s *Shards) cut(ctx context.Context, c *localCopy, sources []*localCopy, origin *metapb.ShardCut) error {
-	var results []*localCopy
+// claim of each source is locked.
+func (cu *cleanup) cut(ctx context.Context, sources []*cleanup, origin *metapb.ShardCut) error {
+	c := cu.copy
+	var results []*cleanup
 	for _, p := range origin.To {
-		results = append(results, s.add(&metapb.ShardCopy{
+		result := cu.registry.add(&metapb.ShardCopy{
 			RangeId: p.RangeId, Group: c.groupName, Shard: p.Id,
-			KeyspaceId: c.record.KeyspaceId, Start: p.Start, End: p.End, Generation: origin.Generation,
-		}))
+			KeyspaceId: cu.claim.stored().KeyspaceId, Start: p.Start, End: p.End, Generation: origin.Generation,
+		})
+		results = append(results, &result.cleanup)
 	}
 	// A result inherits the writes that its sources have acknowledged, and the replica ID of the left one.
-	replica := sources[0].record.ReplicaId
-	err := withRecords(ctx, results, func() error { return s.claimResults(results, replica, origin.Generation) })
+	replica := sources[0].claim.stored().ReplicaId
+	pending := claimsOf(results)
+	err := withClaims(ctx, pending, func() error {
+		return claimResults(c.host.store, pending, replica, origin.Generation)
+	})
 	if err == nil {
-		err = s.callCut(ctx, c, origin)
+		err = cu.callCut(ctx, origin)
 	}
 	if err != nil {
 		return err
 	}
 	for _, source := range sources {
 		// After a crash, the node finds that the storage lacks the source, and releases it again.
-		if err := s.release(source, false /* sync */); err != nil {
+		if err := source.claim.release(false /* sync */); err != nil {
 			return err
 		}
 	}
 	for _, result := range results {
-		s.notify(c.group, result.shard)
+		c.group.monitor.notify(result.copy.shard)
 	}
 	return nil
 }
 
-func (s *Shards) callCut(ctx context.Context, c *localCopy, origin *metapb.ShardCut) error {
+func (cu *cleanup) callCut(ctx context.Context, origin *metapb.ShardCut) error {
+	c := cu.copy
 	began, timeout := time.Now(), callTimeout
 	c.mu.Lock()
-	if c.outdated.cutErr != nil { // there is no way back, so a Cut that is slow on all nodes must complete eventually
-		timeout += began.Sub(c.outdated.cutFailedAt)
+	if cu.outdated.cutErr != nil { // there is no way back, so a Cut that is slow on all nodes must complete eventually
+		timeout += began.Sub(cu.outdated.cutFailedAt)
 	}
 	c.mu.Unlock()
 	call, cancel := context.WithTimeout(ctx, timeout)
@@ -225,33 +240,34 @@ func (s *Shards) callCut(ctx context.Context, c *localCopy, origin *metapb.Shard
 	}
 	err = fmt.Errorf("the storage cannot cut the copy: %s", reasonOf(err))
 	first := false
-	s.updateOutdated(c, func(o *outdated) {
+	cu.updateOutdated(func(o *outdated) {
 		first, o.cutErr = o.cutErr == nil, err
 		if first {
 			o.cutFailedAt = began
 		}
 	})
 	if first {
-		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: err.Error()})
+		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: err.Error()})
 	}
 	return err
 }
 
 // dropResults deletes what a failed Cut may have left. The results have had no other call, because their source
 // overlaps them. Their claims remain, in case a cancelled Cut still completes.
-func (s *Shards) dropResults(ctx context.Context, g *Group, results []*metapb.ShardCopy) error {
+func (cu *cleanup) dropResults(ctx context.Context, results []*metapb.ShardCopy) error {
 	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
 	defer cancel()
 	for _, r := range results {
-		c := s.owner(shardName{g.Name, shard.ID(r.Shard)})
-		if c == nil {
+		result := cu.registry.owner(shardName{cu.copy.groupName, shard.ID(r.Shard)})
+		if result == nil {
 			continue
 		}
-		err := c.withRecord(ctx, func() error {
-			if err := g.Storage.Drop(ctx, c.shard); err != nil || c.record == nil {
+		err := result.claim.withLock(ctx, func() error {
+			if err := cu.copy.group.Storage.Drop(ctx, result.shard); err != nil || result.claim.stored() == nil {
 				return err
 			}
-			return s.rewriteClaim(c, func(r *metapb.ShardCopy) { r.ReplicaId = 0 }) // the next copy is new, not lost
+			// The next copy is new, not lost.
+			return result.claim.rewrite(func(r *metapb.ShardCopy) { r.ReplicaId = 0 })
 		})
 		if err != nil {
 			return err
@@ -261,11 +277,14 @@ func (s *Shards) dropResults(ctx context.Context, g *Group, results []*metapb.Sh
 }
 
 // updateOutdated changes the state of an outdated copy, and wakes the calls of awaitCut.
-func (s *Shards) updateOutdated(c *localCopy, change func(*outdated)) {
+func (cu *cleanup) updateOutdated(change func(*outdated)) {
+	c := cu.copy
 	c.mu.Lock()
-	change(c.outdated)
+	change(cu.outdated)
 	c.mu.Unlock()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.spansOf(c.groupName).broadcast()
+	cu.registry.broadcast(c.groupName)
+}
+
+func claimsOf(copies []*cleanup) []*claim {
+	return agentwire.ConvertAll(copies, func(cu *cleanup) *claim { return cu.claim })
 }

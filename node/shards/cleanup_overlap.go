@@ -19,22 +19,20 @@ import (
 var errNotCut = errors.New("the node has no data of the shard")
 
 // awaitCut waits briefly until no other claim overlaps a copy. It fails at once if the overlap is known to last. The
-// caller must not hold c.recordLock, which a cut needs.
-func (s *Shards) awaitCut(ctx context.Context, c *localCopy) error {
-	if len(s.overlapping(c)) == 0 {
+// caller must not hold the claim's lock, which a cut needs.
+func (cu *cleanup) awaitCut(ctx context.Context) error {
+	if len(cu.registration.overlapping()) == 0 {
 		return nil
 	}
 	timeout := time.After(cutWait)
 	for first := true; ; first = false {
-		s.mu.Lock()
-		changed := s.spansOf(c.groupName).changed
-		s.mu.Unlock()
-		others := s.overlapping(c)
+		changed := cu.registry.spansChanged(cu.copy.groupName)
+		others := cu.registration.overlapping()
 		if len(others) == 0 {
 			return nil
 		}
 		for _, other := range others {
-			if err := s.lastingOverlap(c, other, first /* wake */); err != nil {
+			if err := cu.lastingOverlap(other, first /* wake */); err != nil {
 				return err
 			}
 		}
@@ -49,28 +47,29 @@ func (s *Shards) awaitCut(ctx context.Context, c *localCopy) error {
 }
 
 // lastingOverlap returns an error if the copy of another claim is not about to be cut. With wake, it makes that copy
-// decide again, because the call for c may show that c's shard has a leader now.
-func (s *Shards) lastingOverlap(c *localCopy, claim *metapb.ShardCopy, wake bool) error {
+// decide again, because the call for this copy may show that its shard has a leader now.
+func (cu *cleanup) lastingOverlap(claim *metapb.ShardCopy, wake bool) error {
+	c := cu.copy
 	if claim.KeyspaceId != c.part.KeyspaceId {
 		return errClaimed
 	}
-	other := s.owner(shardName{c.groupName, shard.ID(claim.Shard)})
+	other := cu.registry.owner(shardName{c.groupName, shard.ID(claim.Shard)})
 	if other == nil {
 		return nil
 	}
 	var state outdated
 	other.mu.Lock()
-	if other.outdated != nil {
-		state = *other.outdated
+	if other.cleanup.outdated != nil {
+		state = *other.cleanup.outdated
 	}
 	other.mu.Unlock()
 	if state.cutErr != nil {
 		return fmt.Errorf("%w: %w", overlapError(claim), state.cutErr)
 	}
 	if wake {
-		s.wake(other)
+		other.wake()
 	}
-	d := s.descriptorOf(c)
+	d := c.descriptor()
 	acceptsLoss := func(known *metapb.RangeDescriptor) bool {
 		return known.GetShard().GetAcceptLoss() && c.isShardOf(known)
 	}
@@ -78,7 +77,8 @@ func (s *Shards) lastingOverlap(c *localCopy, claim *metapb.ShardCopy, wake bool
 		return nil // the next decision may cut a copy that was kept so far
 	}
 	cannotCut := state.step.Action == reshard.KeepCopy || d != nil && !reshard.IsSource(claim, d)
-	if cannotCut && state.step.Reason != "" && claim.Generation < c.part.Generation && s.owner(c.shardName) == nil {
+	if cannotCut && state.step.Reason != "" && claim.Generation < c.part.Generation &&
+		cu.registry.owner(c.shardName) == nil {
 		return fmt.Errorf("%w, and keeps its copy of %s: %s", errNotCut, other.shardName, state.step.Reason)
 	}
 	return nil

@@ -2,17 +2,15 @@ package shards
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -20,88 +18,82 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// localCopy is the copy of a shard on this node. Its shard and its range never change.
+// localCopy is the copy of a shard on this node. Its shard and its range never change. It passes events to its
+// features, and gives each step to the feature that carries it out.
 type localCopy struct {
-	shardName
-	id      base.RangeID
-	part    *metapb.ShardCopy            // keyspace, span and first known generation; nil in a modulo group
-	span    shard.Span                   // that of part
-	slot    atomic.Uint32                // shard.Copy.Slot; valid while the copy is claimed
-	group   *Group                       // nil: this node has no storage for the group
-	serving atomic.Pointer[servingRight] // nil unless the copy leads
-	backups atomic.Pointer[backupRunner] // nil unless the copy leads, and has a repository or a schedule
-	woken   chan struct{}                // capacity 1: something has changed since the current step started
+	copyState
 
-	// recordLock guards record, and serializes Fence and Drop. It is a semaphore so that a wait for it can be
-	// cancelled.
-	recordLock *semaphore.Weighted
-	record     *metapb.ShardCopy // the stored claim (see claim.go); nil if the storage has no data of this range
+	// The features. Each uses the copyState, and only those features before it that newLocalCopy gives it.
+	registration registration
+	claim        claim
+	cleanup      cleanup
+	replacement  replacer
+	obstacles    obstacles
+	fencer       fencer
+	inSync       inSyncSet
+	handOver     handOver
+	cutter       cutter
+	policy       policySteps
+	backups      backups
+	succession   succession
 
-	postponed postponed // used only by the copy's steps
+	// onLeading is called after each successful Lead. It is set if the copy has a group.
+	onLeading func(*localCopy, *metapb.RangeDescriptor)
+}
 
-	stopOrder atomic.Pointer[stopOrder] // set until the copy starts to stop for a split or merge
-
-	mu         sync.Mutex
-	core       leadership.Copy
-	running    bool                    // a goroutine is executing Shards.run for this copy
-	removed    bool                    // the replica was removed: delete its data
-	retired    bool                    // its data is deleted, and a new replica gets a new localCopy
-	outdated   *outdated               // nil while the copy takes ordinary steps
-	waitReason string                  // why the latest step could not complete, or ""
-	status     shard.Status            // the latest status that the storage has reported
-	statusAt   time.Time               // when that status was requested
-	policy     *metapb.PlacementPolicy // the group's policy, as of the latest step
-	replacing  bool                    // a restore or an upgrade is under way, as of the latest step
-	started    bool                    // Follow or Lead has succeeded, and the storage has reported no failure since
-	// creating is set from the first call of Follow until a call succeeds or the storage restarts. During that time a
-	// missing copy is new, not lost.
-	creating      bool
-	paused        *bool // the value last passed to SetPaused; nil before the first call
-	failures      failures
-	handOver      handOver
-	preparation   *preparation                // the latest call of PrepareCut
-	peerObstacles map[base.ReplicaID]obstacle // why other copies could not take over (obstacles.go)
-	failover      raftgroup.Failover          // the failover that ended the latest epoch, if this replica took part
-
-	// These two fields are for checkObserversReached.
-	heardTerm  uint64 // the latest term from whose leader, on another node, this process has heard
-	handedOver bool   // such a leader has ended its epoch in a planned hand-over
-
-	// These two fields are cached, because the descriptor of a hibernated replica is only on disk.
-	hasLearner bool
-	withRoles  *metapb.RangeDescriptor // see descriptorWithRoles
-
-	// These fields are for a shard with an in-sync set (insync.go).
-	ledSet      *metapb.RangeDescriptor // the descriptor, if this replica has opened the present epoch
-	reviewTimer *time.Timer
-	cancelStop  context.CancelCauseFunc // ends the latest wait for Yield in a split or merge; may be nil
-	mayLeave    bool                    // the copy is a follower in the set, and min_copies does not need it
-	stopping    bool                    // the node or the database is shutting down
-	rebuilding  bool                    // the copy runs, but is not whole
-
-	// The remaining fields describe the current step.
-	action   leadership.Action
-	role     role
-	cancel   context.CancelFunc
-	obsolete bool // the storage has restarted since the step started
+// newLocalCopy returns the copy that a claim describes. The copy has no group yet.
+func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.ShardCopy) *localCopy {
+	c := &localCopy{}
+	c.copyState = copyState{
+		shardName: shardName{r.Group, shard.ID(r.Shard)},
+		id:        base.RangeID(r.RangeId),
+		woken:     make(chan struct{}, 1),
+		host:      h,
+		driver:    c,
+	}
+	if r.KeyspaceId != 0 {
+		c.part, c.span = r, agentwire.DecodeSpan(r)
+	} else {
+		c.slot.Store(r.Shard)
+	}
+	state := &c.copyState
+	c.registration = registration{registry: reg, copy: c}
+	c.claim = claim{copy: state, registry: reg, registration: &c.registration, recordLock: semaphore.NewWeighted(1)}
+	c.cleanup = cleanup{copy: state, registry: reg, registration: &c.registration, claim: &c.claim}
+	c.replacement = replacer{copy: state, claim: &c.claim}
+	c.obstacles = obstacles{copy: state, reporter: reporter}
+	c.fencer = fencer{
+		copy:        state,
+		claim:       &c.claim,
+		cleanup:     &c.cleanup,
+		replacement: &c.replacement,
+		obstacles:   &c.obstacles,
+	}
+	c.inSync = inSyncSet{copy: state}
+	c.handOver = handOver{copy: state, obstacles: &c.obstacles, fencer: &c.fencer}
+	c.cutter = cutter{copy: state, inSync: &c.inSync}
+	c.policy = policySteps{copy: state, inSync: &c.inSync, handOver: &c.handOver}
+	c.backups = backups{copy: state}
+	c.succession = succession{copy: state}
+	return c
 }
 
 // facts returns the input of the copy's state machine. c.mu is held.
-func (s *Shards) facts(c *localCopy, d *metapb.RangeDescriptor, replica base.ReplicaID, r role) leadership.Facts {
+func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r role) leadership.Facts {
 	f := leadership.Facts{
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
 		Elected: leadership.Elected{Replica: base.ReplicaID(c.status.Leader), Term: uint64(c.status.Term)},
 
-		StopForCut: c.stopOrder.Load() != nil,
-		Policy:     s.policyOf(d),
-		NeverLeads: s.neverLeads(d),
-		Now:        s.store.Now(),
+		StopForCut: c.cutter.hasOrder(),
+		Policy:     c.host.policyOf(d),
+		NeverLeads: c.host.neverLeads(d),
+		Now:        c.host.store.Now(),
 	}
 	if desc.HasInSyncSet(d) {
-		s.addSetFacts(c, &f)
+		c.inSync.addFacts(&f)
 	}
 	for _, other := range d.Replicas {
-		if r.leads && !s.store.SupportedBy(base.NodeID(other.NodeId)) {
+		if r.leads && !c.host.store.SupportedBy(base.NodeID(other.NodeId)) {
 			f.Down = append(f.Down, base.ReplicaID(other.ReplicaId))
 		}
 	}
@@ -116,25 +108,16 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	c.hasLearner = slices.ContainsFunc(ch.Descriptor.GetReplicas(), isLearner)
 	c.withRoles = descriptorWithRoles(ch.Descriptor)
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
-		c.handOver.target, c.ledSet = 0, nil
+		c.handOver.onLeadershipLost()
+		c.inSync.onLeadershipLost()
 		c.setServing(nil)
 	}
-	if ch.Leader != 0 && ch.Leader != ch.Replica {
-		c.heardTerm = ch.Term
-	}
-	if l := ch.Descriptor.GetShardLeader(); l.GetClosed() && l.Epoch == leadership.Epoch(ch.Descriptor, c.heardTerm) {
-		c.handedOver = true
-	}
-	if ch.Failover.Node != 0 {
-		c.failover = ch.Failover
-	} else if !c.role.leads && ch.Descriptor.GetShardLeader().GetEpoch() == leadership.Epoch(ch.Descriptor, ch.Term) {
-		c.failover = raftgroup.Failover{} // another copy has opened the next epoch
-	}
+	c.succession.onReplicaChanged(ch)
 	if c.action == leadership.Fence && roleOf(ch) == (role{term: c.role.term, leads: true}) {
 		c.role.leads = true // a candidate has won, and still needs the answer
 	}
-	c.interruptIfOutdated(ch.Descriptor)
-	c.interruptIfStopped(ch.Descriptor)
+	c.inSync.interruptIfOutdated(ch.Descriptor)
+	c.replacement.interruptIfStopped(ch.Descriptor)
 	if c.cancel != nil && (ch.Destroyed || c.role != roleOf(ch)) {
 		c.cancel()
 	}
@@ -142,7 +125,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 
 // onStatus acts on the differences between the status of a copy and its previous status. requestedAt is when the
 // storage was asked; an answer that was overtaken by a later one is ignored.
-func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) {
+func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	st.Bytes = max(st.Bytes, 0)
 	c.mu.Lock()
 	if c.retired || requestedAt.Before(c.statusAt) {
@@ -152,65 +135,71 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) 
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
 	failed := c.started && st.Failure != ""
 	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
-	c.status, c.statusAt, c.started = st, requestedAt, c.started && !failed
-	rebuilding := c.started && !st.Held.Whole
-	mustLeave := rebuilding && !c.rebuilding && c.mayLeave
-	c.rebuilding = rebuilding
-	s.bytes.Add(st.Bytes - old.Bytes)
-	s.updateBackups(c)
+	c.status, c.statusAt = st, requestedAt
+	c.started = c.started && !failed
+	mustLeave := c.inSync.onStatus()
+	c.host.bytes.Add(st.Bytes - old.Bytes)
+	c.backups.update()
 	c.mu.Unlock()
 	if failed {
-		s.onFailed(c, st.Failure)
+		c.onFailed(st.Failure)
 	}
 	if st.SetAside != "" && st.SetAside != old.SetAside {
-		s.recordEvent(c.shardName, &clusterpb.Event{
+		c.host.recordEvent(c.shardName, &clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_POSSIBLE_LOSS,
 			Message: "set aside: " + st.SetAside,
 		})
 	}
 	if st.Obstacle != old.Obstacle {
-		s.onObstacle(c)
+		c.obstacles.onOwnChanged()
 	}
 	if st.Leader != old.Leader || st.Term != old.Term || mustLeave {
-		s.wake(c)
+		c.wake()
 	}
 	if !leads {
 		return
 	}
-	s.review(c)
-	if l, ok := s.store.Lease(c.id); ok && !first && st.Requests > old.Requests {
+	c.inSync.review()
+	if l, ok := c.host.store.Lease(c.id); ok && !first && st.Requests > old.Requests {
 		l.CountRequests(c.id, st.Requests-old.Requests)
 	}
-	s.observer.OnShardSized(c.id, st.Bytes, st.CopyTime)
+	c.host.observer.OnShardSized(c.id, st.Bytes, st.CopyTime)
 	if !slices.Equal(caughtUp(&old), caughtUp(&st)) {
-		s.observer.OnShardChanged(c.id)
+		c.host.observer.OnShardChanged(c.id)
 	}
 }
 
 // onFailed handles a copy that could not lead, or has stopped in the background. A leader gives up its epoch, and a
 // follower starts again.
-func (s *Shards) onFailed(c *localCopy, reason string) {
+func (c *localCopy) onFailed(reason string) {
 	c.mu.Lock()
 	repeated := reasonOf(c.failures.cause) == reason && time.Since(c.failures.last) <= failureTTL
 	c.failures.add(errors.New(reason))
 	c.failures.retryAt = time.Now().Add(base.RetryBackoff.After(c.failures.count + 1))
 	c.mu.Unlock()
 	if !repeated {
-		s.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: reason})
+		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: reason})
 	}
 	c.onStorageEnded()
-	s.wake(c)
+	c.wake()
 }
 
 // onStorageEnded forgets what the storage was told, because the copy or its process has stopped.
 func (c *localCopy) onStorageEnded() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.obsolete, c.started, c.creating, c.status.Leader, c.paused = true, false, false, 0, nil
-	c.stopping, c.rebuilding, c.status.Followers, c.status.Archive = false, false, nil, nil
+	c.obsolete = true
+	c.started = false
+	c.paused = nil
+	c.status.Leader, c.status.Followers, c.status.Archive = 0, nil, nil
+	c.claim.endCreation()
+	c.inSync.onStorageEnded()
 	c.core.OnRestarted()
 	c.setServing(nil)
 	if c.cancel != nil {
 		c.cancel()
 	}
 }
+
+// onServingEnded ends the work that only a serving copy may do. c.mu may be held.
+func (c *localCopy) onServingEnded() { c.backups.stop() }

@@ -33,12 +33,12 @@ type GroupCounts struct {
 	ObserverLag                                      int64 // the most bytes that a connected observer has not received
 }
 
-// inspectCopy describes a copy. status is nil if the storage was not asked about the copy, or has not reported it.
-func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string) *clusterpb.CopyStatus {
+// inspect describes a copy. status is nil if the storage was not asked about the copy, or has not reported it.
+func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
 	latest, readAt, waiting := c.status, c.statusAt, c.waitReason
 	c.mu.Unlock()
-	out := &clusterpb.CopyStatus{NodeId: uint64(s.cfg.Node), Rate: s.store.Rate(c.id)}
+	out := &clusterpb.CopyStatus{NodeId: uint64(c.host.node), Rate: c.host.store.Rate(c.id)}
 	if status != nil && !status.Held.Missing {
 		latest = *status
 		position := status.Held.Position
@@ -56,14 +56,14 @@ func (s *Shards) inspectCopy(c *localCopy, status *shard.Status, problem string)
 		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
 		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
 	}
-	out.Database, out.Reshard = latest.Database, s.inspectAttempt(c)
-	c.inspectBackups(out, latest.Archive, readAt)
+	out.Database = latest.Database
+	c.backups.inspect(out, latest.Archive, readAt)
 	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
 	if v := c.serving.Load(); v != nil {
-		lease, ok := s.store.Lease(c.id) // not Shards.leads, which counts a request
+		lease, ok := c.host.store.Lease(c.id) // not c.leads, which counts a request
 		out.Serves = ok && lease.Term() == v.term
 	} else if latest.Leader != 0 { // elected by the database
-		l := s.descriptorOf(c).GetShardLeader()
+		l := c.descriptor().GetShardLeader()
 		out.Serves = problem == "" && l.GetNodeId() == out.NodeId && l.GetReplicaId() == latest.Leader
 	}
 	return out
@@ -89,17 +89,17 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 }
 
 // countRoles adds a shard to the counts, if this node leads its range.
-func (s *Shards) countRoles(n *GroupCounts, c *localCopy) {
+func (c *localCopy) countRoles(n *GroupCounts) {
 	c.mu.Lock()
 	d, status := c.withRoles, c.status
 	c.mu.Unlock()
 	if d == nil {
 		return
 	}
-	if st, _ := s.store.State(c.id); st.Role != raftgroup.Leader {
+	if st, _ := c.host.store.State(c.id); st.Role != raftgroup.Leader {
 		return
 	}
-	if witness, _ := policy.MisplacedWitness(d, s.nodes.Nodes()); witness != 0 {
+	if witness, _ := policy.MisplacedWitness(d, c.host.nodes.Nodes()); witness != 0 {
 		n.SharedZone++
 	}
 	if d.Shard.Upstream != "" {
@@ -111,23 +111,23 @@ func (s *Shards) countRoles(n *GroupCounts, c *localCopy) {
 	if slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool { return desc.OutOfSync(d, r) }) {
 		n.OutOfSync++
 	}
-	if base.NodeID(d.ShardLeader.GetNodeId()) == s.cfg.Node {
-		s.countFollowers(n, d, &status)
+	if base.NodeID(d.ShardLeader.GetNodeId()) == c.host.node {
+		c.countFollowers(n, d, &status)
 	}
 }
 
 // countFollowers adds what only the storage of a shard's leader knows.
-func (s *Shards) countFollowers(n *GroupCounts, d *metapb.RangeDescriptor, status *shard.Status) {
+func (c *localCopy) countFollowers(n *GroupCounts, d *metapb.RangeDescriptor, status *shard.Status) {
 	var acknowledging uint32
 	for _, r := range d.Replicas {
 		f, node := follower(status, r), base.NodeID(r.NodeId)
 		// A storage may list a follower that it cannot reach as lacking all data.
-		switch connected := f.CaughtUp || f.Replica != 0 && f.BytesLeft > 0 && s.store.SupportedBy(node); {
+		switch connected := f.CaughtUp || f.Replica != 0 && f.BytesLeft > 0 && c.host.store.SupportedBy(node); {
 		case r.Kind == desc.Observer && connected:
 			n.ObserverLag = max(n.ObserverLag, f.BytesLeft)
 		case r.Kind == desc.Observer:
 			n.DisconnectedObservers++
-		case node == s.cfg.Node, r.Sync != desc.Out && !f.Stalled && s.store.SupportedBy(node):
+		case node == c.host.node, r.Sync != desc.Out && !f.Stalled && c.host.store.SupportedBy(node):
 			acknowledging++
 		}
 	}

@@ -20,11 +20,11 @@ import (
 )
 
 // propose writes the leader of an epoch to the descriptor.
-func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leadership.Step) error {
 	l := step.Leader
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	l.Endpoint = s.endpoint(c.group, l.NodeId)
+	l.Endpoint = c.host.endpoint(c.group, l.NodeId)
 	if l.Endpoint == "" {
 		return unknownEndpoint(l.NodeId)
 	}
@@ -37,64 +37,66 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 	}
 	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: body}}
 	if !f.Leads { // the database has elected this copy
-		s.router.Learn(f.Descriptor)
+		c.host.router.Learn(f.Descriptor)
 		keyspace, key := base.KeyspaceID(f.Descriptor.KeyspaceId), desc.ShardKey(uint32(c.shard))
-		if _, err := s.router.Write(ctx, keyspace, key, cmd); err != nil {
+		if _, err := c.host.router.Write(ctx, keyspace, key, cmd); err != nil {
 			return err
 		}
 		select { // wait until the local replica has applied the command
 		case <-c.woken:
 		case <-ctx.Done():
 		}
-	} else if err := s.proposeInTerm(ctx, c, f.Term, cmd); err != nil {
+	} else if err := c.proposeInTerm(ctx, f.Term, cmd); err != nil {
 		return err
 	}
 	if !l.Closed {
-		s.recordLeader(c, f.Descriptor, l)
-		s.recordSetChange(c, step)
+		c.succession.recordLeader(f.Descriptor, l)
+		c.inSync.recordChange(step)
 	}
 	return nil
 }
 
 // follow makes the copy follow the leader that the descriptor names.
-func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) error {
-	defer c.releaseSlot()
+func (c *localCopy) follow(ctx context.Context, f leadership.Facts) error {
+	defer c.handOver.releaseSlot()
 	if err := c.backoffError(); err != nil {
 		return err
 	}
-	if err := s.callFollow(ctx, c, f); err != nil {
+	if err := c.callFollow(ctx, f); err != nil {
 		if ctx.Err() == nil {
 			c.updateUnlessRestarted(func() { c.failures.add(err) })
 		}
 		return err
 	}
 	c.updateUnlessRestarted(func() {
-		c.started, c.creating = true, false
+		c.started = true
+		c.claim.endCreation()
 		c.core.OnFollowing(leadership.CurrentEpoch(f.Descriptor))
 		c.core.OnMember(f.Descriptor.Generation)
 	})
-	s.notify(c.group, c.shard)
+	c.group.monitor.notify(c.shard)
 	return nil
 }
 
-func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Facts) error {
+func (c *localCopy) callFollow(ctx context.Context, f leadership.Facts) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if err := c.checkCapabilities(f.Descriptor); err != nil {
 		return err
 	}
-	if err := s.awaitCut(ctx, c); err != nil {
+	if err := c.cleanup.awaitCut(ctx); err != nil {
 		return err
 	}
 	epoch := leadership.CurrentEpoch(f.Descriptor)
-	if err := c.withRecord(ctx, func() error { return s.enterEpoch(ctx, c, f.Descriptor, epoch) }); err != nil {
-		return err
-	}
-	hadCopy, err := s.markMayAck(ctx, c, f.Replica)
+	err := c.claim.withLock(ctx, func() error { return c.replacement.enterEpoch(ctx, f.Descriptor, epoch) })
 	if err != nil {
 		return err
 	}
-	goal, err := s.desiredCopy(c, f)
+	hadCopy, err := c.claim.markMayAck(ctx, f.Replica)
+	if err != nil {
+		return err
+	}
+	goal, err := c.desiredCopy(f)
 	if err != nil {
 		return err
 	}
@@ -106,7 +108,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 		goal.Lost = len(all) == 0 || all[0].Held.Missing
 	}
 	if goal.Lost {
-		if err := s.checkUnclaimed(ctx, c); err != nil {
+		if err := c.claim.checkUnclaimed(ctx); err != nil {
 			return err
 		}
 	}
@@ -115,19 +117,19 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 	}
 	if goal.Lost {
 		c.updateUnlessRestarted(c.core.OnRecreated)
-		s.recordEvent(c.shardName, &clusterpb.Event{
+		c.host.recordEvent(c.shardName, &clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_COPY_LOST,
 			Message: "the storage no longer has the data, and copies it again",
 		})
 	}
-	return s.markRecovered(ctx, c, f.Descriptor)
+	return c.claim.markRecovered(ctx, f.Descriptor)
 }
 
 // lead opens the copy for clients. If the storage fails, the epoch ends, and another copy gets the chance to lead.
-func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) error {
-	goal, err := s.desiredCopy(c, f)
+func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
+	goal, err := c.desiredCopy(f)
 	if err == nil {
-		err = errors.Join(s.awaitSettings(ctx, c.group), s.checkObserversReached(c, f.Descriptor))
+		err = errors.Join(c.host.awaitSettings(ctx, c.group), c.succession.checkObserversReached(f.Descriptor))
 	}
 	if err != nil {
 		return err
@@ -135,32 +137,33 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	epoch := uint64(goal.Epoch)
 	call, cancel := context.WithCancel(ctx)
 	defer cancel()
-	s.wg.Go(func() {
+	c.host.wg.Go(func() {
 		defer cancel()
-		awaitStall(call, func() []shard.Follower { return s.readFollowers(call, c) })
+		awaitStall(call, func() []shard.Follower { return c.readFollowers(call) })
 	})
 	if err := c.group.Storage.Lead(call, goal); err != nil {
 		if ctx.Err() == nil {
-			s.onFailed(c, "cannot lead: "+reasonOf(err))
+			c.onFailed("cannot lead: " + reasonOf(err))
 		}
 		return err
 	}
 	// Mark the copy only after Lead has succeeded. Otherwise a copy that was never created would count as lost.
-	if _, err := s.markMayAck(ctx, c, f.Replica); err != nil {
+	if _, err := c.claim.markMayAck(ctx, f.Replica); err != nil {
 		return err
 	}
-	if err := s.markRecovered(ctx, c, f.Descriptor); err != nil {
+	if err := c.claim.markRecovered(ctx, f.Descriptor); err != nil {
 		return err
 	}
-	s.monitors[c.group].resizer.onLeading(c, f.Descriptor)
+	c.onLeading(c, f.Descriptor)
 	c.updateUnlessRestarted(func() {
-		c.started, c.creating = true, false
+		c.started = true
+		c.claim.endCreation()
 		c.core.OnLeading(epoch, goal.Generation)
 		if c.core.Serves(f) {
 			c.setServing(&servingRight{epoch: epoch, term: f.Term})
 		}
 	})
-	s.observer.OnShardChanged(c.id)
+	c.host.observer.OnShardChanged(c.id)
 	return nil
 }
 
@@ -186,36 +189,36 @@ func awaitStall(ctx context.Context, read func() []shard.Follower) {
 }
 
 // confirm tells the storage of the leading copy the shard's current members, and waits until the storage uses them.
-func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
-	goal, err := s.desiredCopy(c, f)
+func (c *localCopy) confirm(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	goal, err := c.desiredCopy(f)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if err := c.group.Storage.Confirm(ctx, goal); err != nil {
-		s.failOverIfForced(ctx, c, f, err)
+		c.handOver.failOverIfForced(ctx, f, err)
 		return fmt.Errorf("the storage has not confirmed the members: %s", reasonOf(err))
 	}
 	c.updateUnlessRestarted(func() { c.core.OnConfirmed(step.Epoch, goal.Generation) })
-	s.observer.OnShardChanged(c.id)
+	c.host.observer.OnShardChanged(c.id)
 	return nil
 }
 
 // confirmConversion is confirm with a short time limit, because no copy can be excused from writes during a conversion.
 // If it fails, the next step undoes the conversion.
-func (s *Shards) confirmConversion(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+func (c *localCopy) confirmConversion(ctx context.Context, f leadership.Facts, step leadership.Step) error {
 	ctx, cancel := context.WithTimeout(ctx, convertTimeout)
 	defer cancel()
-	if err := s.confirm(ctx, c, f, step); err != nil {
+	if err := c.confirm(ctx, f, step); err != nil {
 		c.updateUnlessRestarted(func() { c.core.OnConfirmFailed(step.Epoch, f.Descriptor.Generation) })
-		return c.postponeConversion(step.Epoch, policyRetry, err)
+		return c.policy.postponeConversion(step.Epoch, policyRetry, err)
 	}
 	return nil
 }
 
 // promote commits one step of making a learner or an observer a voter, after an accepted loss.
-func (s *Shards) promote(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+func (c *localCopy) promote(ctx context.Context, f leadership.Facts, step leadership.Step) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	cmd, change, err := apply.Change(f.Descriptor, step.Descriptor)
@@ -226,8 +229,8 @@ func (s *Shards) promote(ctx context.Context, c *localCopy, f leadership.Facts, 
 	if err != nil {
 		return err
 	}
-	s.cfg.Logger.Info("promoting a copy for a recovery", "shard", c.shardName, "reason", step.Reason)
-	_, err = s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Change: change, Term: f.Term})
+	c.host.logger.Info("promoting a copy for a recovery", "shard", c.shardName, "reason", step.Reason)
+	_, err = c.host.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Change: change, Term: f.Term})
 	return err
 }
 
@@ -253,21 +256,21 @@ func (c *localCopy) setPaused(ctx context.Context, paused bool) error {
 }
 
 // transfer transfers the leadership of the range, and waits for the change of role that cancels ctx.
-func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Step) {
-	s.cfg.Logger.Debug("transferring leadership", "shard", c.shardName, "to", step.To, "reason", step.Reason)
+func (c *localCopy) transfer(ctx context.Context, step leadership.Step) {
+	c.host.logger.Debug("transferring leadership", "shard", c.shardName, "to", step.To, "reason", step.Reason)
 	// The replica ignores the request while its lease is lent, and the next attempt would go to another voter. A loan
 	// that was revoked ends with the agent's next answer, or else at its deadline.
-	for c.serving.Load() == nil && s.store.LentUntil(c.id) > s.store.Now() {
+	for c.serving.Load() == nil && c.host.store.LentUntil(c.id) > c.host.store.Now() {
 		select {
 		case <-time.After(loanPoll):
 		case <-ctx.Done():
 			return
 		}
 	}
-	s.store.Transfer(c.id, step.To)
+	c.host.store.Transfer(c.id, step.To)
 	c.updateUnlessRestarted(func() { c.core.OnTransfer(step.Epoch) })
 	select {
 	case <-ctx.Done():
-	case <-time.After(transferRetry + transferRoundTrips*s.store.RoundTrip()):
+	case <-time.After(transferRetry + transferRoundTrips*c.host.store.RoundTrip()):
 	}
 }

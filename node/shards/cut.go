@@ -17,6 +17,16 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
+// cutter takes a copy's part in a split or merge, which an attempt directs. Every copy prepares the cut, and the leader
+// stops for it. After the commit the copy is outdated, and its cleanup cuts the data.
+type cutter struct {
+	copy   *copyState
+	inSync *inSyncSet
+
+	order       atomic.Pointer[stopOrder] // set until the copy starts to stop for a split or merge
+	preparation *preparation              // the latest call of PrepareCut; guarded by copy.mu
+}
+
 // preparation is a call of PrepareCut on this node, which may outlast many requests of the leader.
 type preparation struct {
 	attempt uint64
@@ -27,7 +37,8 @@ type preparation struct {
 
 // stopOrder asks a leading copy to stop for a cut, and to stay stopped until the attempt releases it.
 type stopOrder struct {
-	copy    *localCopy
+	copy    *copyState
+	cutter  *cutter                 // of that copy
 	source  *metapb.RangeDescriptor // the order is valid only for this generation
 	request reshard.Request
 	absent  reshard.Absences
@@ -41,10 +52,11 @@ type stopOrder struct {
 	position leadership.Position
 }
 
-// startPreparation returns the preparation for a request. It starts one, or postpones the expiry of the existing one.
-func (s *Shards) startPreparation(c *localCopy, req *nodepb.PrepareCutRequest) *preparation {
+// prepare returns the preparation for a request. It starts one, or postpones the expiry of the existing one.
+func (ct *cutter) prepare(req *nodepb.PrepareCutRequest) *preparation {
+	c := ct.copy
 	c.mu.Lock()
-	p := c.preparation
+	p := ct.preparation
 	if p != nil && p.attempt == req.Id {
 		c.mu.Unlock()
 		p.expiry.Reset(preparationTTL)
@@ -53,11 +65,11 @@ func (s *Shards) startPreparation(c *localCopy, req *nodepb.PrepareCutRequest) *
 	if p != nil {
 		p.expiry.Reset(0)
 	}
-	ctx, cancel := context.WithCancel(s.ctx)
+	ctx, cancel := context.WithCancel(c.host.ctx)
 	p = &preparation{attempt: req.Id, expiry: time.AfterFunc(preparationTTL, cancel), done: make(chan struct{})}
-	c.preparation = p
+	ct.preparation = p
 	c.mu.Unlock()
-	s.spawn(func() {
+	c.host.spawn(func() {
 		defer close(p.done)
 		splitter, err := c.splitter()
 		p.err = err
@@ -68,9 +80,22 @@ func (s *Shards) startPreparation(c *localCopy, req *nodepb.PrepareCutRequest) *
 	return p
 }
 
-// stopForCut is the step of a leading copy that obeys a stopOrder.
-func (s *Shards) stopForCut(ctx context.Context, c *localCopy, f leadership.Facts) {
-	o := c.stopOrder.Swap(nil)
+// orderStop asks the copy to stop in its next step.
+func (ct *cutter) orderStop(o *stopOrder) {
+	ct.order.Store(o)
+	ct.copy.wake()
+}
+
+// withdraw takes an order back. It returns false if the copy has started to obey it, or it was already withdrawn.
+func (ct *cutter) withdraw(o *stopOrder) bool { return ct.order.CompareAndSwap(o, nil) }
+
+// hasOrder reports whether an attempt waits for the copy to start stopping.
+func (ct *cutter) hasOrder() bool { return ct.order.Load() != nil }
+
+// stop is the step of a leading copy that obeys a stopOrder.
+func (ct *cutter) stop(ctx context.Context, f leadership.Facts) {
+	c := ct.copy
+	o := ct.order.Swap(nil)
 	if o == nil {
 		return
 	}
@@ -79,7 +104,7 @@ func (s *Shards) stopForCut(ctx context.Context, c *localCopy, f leadership.Fact
 		return
 	}
 	c.setServing(nil)
-	at, err := s.yieldToAll(ctx, c, o)
+	at, err := ct.yieldToAll(ctx, o)
 	if err == nil {
 		o.term, o.position = f.Term, *at
 	}
@@ -97,30 +122,28 @@ func (s *Shards) stopForCut(ctx context.Context, c *localCopy, f leadership.Fact
 
 // yieldToAll stops the storage, and returns the position that enough copies have reached. It gives up as soon as
 // a copy has to leave the in-sync set, because Yield may be waiting for that copy, and clients are waiting for Yield.
-func (s *Shards) yieldToAll(ctx context.Context, c *localCopy, o *stopOrder) (*leadership.Position, error) {
+func (ct *cutter) yieldToAll(ctx context.Context, o *stopOrder) (*leadership.Position, error) {
+	c := ct.copy
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	c.mu.Lock()
-	c.cancelStop = cancel
-	c.mu.Unlock()
-	s.review(c) // a copy may have failed since this step was chosen
+	ct.inSync.cancelOnFault(cancel)
 	type answer struct {
 		node base.NodeID
 		at   shard.Position
 		err  error
 	}
 	d := o.source
-	stop, answers := reshard.NewStop(o.request, d, o.absent, s.store.Now()), make(chan answer, len(d.Replicas))
+	stop, answers := reshard.NewStop(o.request, d, o.absent, c.host.store.Now()), make(chan answer, len(d.Replicas))
 	for _, n := range stop.Targets() {
-		s.wg.Go(func() {
-			to := s.member(c, d, desc.ReplicaOn(d, n))
+		c.host.wg.Go(func() {
+			to := c.member(d, desc.ReplicaOn(d, n))
 			at, err := c.group.Storage.Yield(ctx, c.shard, shard.Epoch(d.ShardLeader.Epoch), to)
 			answers <- answer{n, at, err}
 		})
 	}
 	for ctx.Err() == nil {
-		now := s.store.Now()
-		at, again, err := stop.Next(now, s.store.LentUntil(c.id))
+		now := c.host.store.Now()
+		at, again, err := stop.Next(now, c.host.store.LentUntil(c.id))
 		if at != nil || err != nil {
 			return at, err
 		}
@@ -144,9 +167,9 @@ func (s *Shards) yieldToAll(ctx context.Context, c *localCopy, o *stopOrder) (*l
 }
 
 // settle records that enough copies of a new shard have its data.
-func (s *Shards) settle(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+func (ct *cutter) settle(ctx context.Context, f leadership.Facts, step leadership.Step) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	body := &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{SettleEpoch: step.Epoch}}
-	return s.proposeInTerm(ctx, c, f.Term, &kvpb.Command{Body: body})
+	return ct.copy.proposeInTerm(ctx, f.Term, &kvpb.Command{Body: body})
 }

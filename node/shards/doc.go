@@ -4,28 +4,54 @@
 // meta/shards/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so
 // idle shards cost nothing.
 //
-//	copy.go      the loop of one copy; start here
-//	steps.go     follow, lead, propose
-//	fence.go     both sides of Fence
-//	handover.go  planned changes of the leader
-//	reshard.go   the leader's side of splits and merges
-//	insync.go    changes of the in-sync set
-//	obstacles.go which copies could not take over
-//	failover.go  how long to wait for an unresponsive leader
-//	policy.go    conversion to an in-sync set, and never_lead
-//	claim.go     which range owns the data of a shard, and its deletion
-//	outdated.go  cuts or drops a copy whose shard has split, merged or moved
-//	holders.go   asks whether other nodes hold the keys of such a copy
-//	overlap.go   keeps the copies of a partitioned group from overlapping
-//	recovery.go  before and after cairn recover
-//	replace.go   restores and upgrades
-//	monitor.go   reads the status of a storage, and paces its copying
-//	triggers.go  starts automatic splits and merges
-//	backups.go   takes backups; backups_request.go has the requests of operators
-//	status.go    answers for node/ranges and node/placement
-//	inspect.go   answers for operators
-//	configure.go settings and health, for node/configsync
-//	agent.go     a storage in another process
-//	dataless.go  groups whose shards have owners, but no data
-//	service.go   an owner in another process
+// # Structure
+//
+// Start reading at copy_loop.go. In the following lists, a part calls only the parts after it, except through the
+// interfaces driver and statusReader, and the functions registry.newCopy and localCopy.onLeading.
+//
+// These parts work with many copies:
+//
+//	shards.go          Shards, which connects the parts, and passes the node's events to the copies
+//	shards_peers.go    requests of other nodes
+//	shards_handover.go requests for another leader
+//	shards_status.go   answers for node/ranges, node/placement, node/configsync and cairn recover
+//	shards_inspect.go  answers for operators; shards_backups.go and shards_reshard.go have their requests
+//	agent.go           a storage in another process (package agentclient)
+//	service.go         an owner in another process, for a group whose shards have no data
+//	drain.go           moves the leaders away before a node or a storage stops
+//	monitor.go         reads the status of a storage, and paces its copying
+//	triggers.go        starts automatic splits and merges
+//	resharder.go       the leader's side of splits and merges; attempt*.go have the steps of one
+//
+// A localCopy is one copy:
+//
+//	copy_loop.go       chooses the next step, and retries it
+//	copy_steps.go      follow, lead, propose
+//	copy_inspect.go    describes the copy to operators
+//	copy.go            connects the features, and passes events to them
+//
+// Each feature of a copy is a struct, whose fields only its own files use:
+//
+//	succession.go      how the former leaders have ended
+//	backups.go         takes backups
+//	policy.go          conversion to an in-sync set, and never_lead
+//	cut.go             prepares and stops for a split or merge
+//	handover.go        planned changes of the leader
+//	insync.go          changes of the in-sync set
+//	fence.go           both sides of Fence
+//	obstacles*.go      which copies could not take over
+//	replacement.go     restores and upgrades
+//	cleanup*.go        cuts or drops a copy whose shard has split, merged or moved, and so ends overlaps
+//	claim*.go          which range owns the data of a shard
+//	registration.go    the copy's entry in the registry
+//
+// All of them build on these:
+//
+//	registry.go        finds copies by range, shard or span
+//	state*.go          what the features of a copy share; capability.go checks what its storage can do
+//	host*.go           the store, the index, the policies, and how long to wait for an unresponsive leader
+//	group.go           the storage of a shard group
+//
+// To add a feature, write a struct that holds its state and the features that it needs, and add it to newLocalCopy. If
+// it takes steps, add a leadership.Action, and a case to localCopy.carryOut.
 package shards

@@ -3,16 +3,20 @@ package shards
 import (
 	"context"
 	"time"
+
+	"github.com/cairndb/cairn/internal/agentwire"
 )
 
-func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
+// drain prepares copies for the stop of their node or storage. It hands over the shards that they lead, as far as other
+// copies can take over, and then takes them out of their in-sync sets. It calls copies again for each round.
+func drain(ctx context.Context, copies func() []*localCopy) {
 	for ctx.Err() == nil {
 		inProgress := false
 		for _, c := range copies() {
-			inProgress = s.startHandOver(ctx, c, nil /* filter */) || inProgress
+			inProgress = c.handOver.start(ctx, nil /* filter */) || inProgress
 		}
 		if !inProgress {
-			s.leaveSets(ctx, copies())
+			leaveSets(ctx, agentwire.ConvertAll(copies(), func(c *localCopy) *inSyncSet { return &c.inSync }))
 			return
 		}
 		select {

@@ -3,6 +3,8 @@ package shards
 import (
 	"errors"
 	"time"
+
+	"github.com/cairndb/cairn/node/shards/agentclient"
 )
 
 // failures counts the recent failures of a copy's storage.
@@ -27,7 +29,7 @@ func (f *failures) add(cause error) {
 // may keep starting and then failing in the background.
 func (f *failures) refusal(started bool) string {
 	failing := f.last.Sub(f.first)
-	if errors.Is(f.cause, errDetached) && (started || failing < agentRestartTime) {
+	if errors.Is(f.cause, agentclient.ErrDetached) && (started || failing < agentRestartTime) {
 		return ""
 	}
 	if f.count < refusalFailures || failing < refusalTime || time.Since(f.last) > refusalTime {

@@ -6,10 +6,12 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/cairndb/cairn/node/shards/agentclient"
 )
 
 func TestRestartOfAgentIsNoRefusal(t *testing.T) {
-	detached, full := fmt.Errorf("follow: %w", errDetached), errors.New("disk full")
+	detached, full := fmt.Errorf("follow: %w", agentclient.ErrDetached), errors.New("disk full")
 	for name, c := range map[string]struct {
 		cause   error
 		failing time.Duration

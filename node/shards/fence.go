@@ -17,6 +17,15 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
+// fencer has both sides of Fence: it asks the copies of a shard for a new leader, and it answers for the local copy.
+type fencer struct {
+	copy        *copyState
+	claim       *claim
+	cleanup     *cleanup
+	replacement *replacer
+	obstacles   *obstacles
+}
+
 var errLost = errors.New("the copy is lost")
 
 // fenceAnswer is the answer of one replica.
@@ -37,13 +46,14 @@ func (a fenceAnswer) problem(d *metapb.RangeDescriptor) string {
 	return ""
 }
 
-// fence makes several copies reject the former leader, and asks each how much data it holds. It returns when the
+// fenceAll makes several copies reject the former leader, and asks each how much data it holds. It returns when the
 // answers suffice to choose the next leader. If an operator has accepted the loss of copies, any majority may lack
-// writes, so fence waits for all replicas.
-func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+// writes, so fenceAll waits for all replicas.
+func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	c := fe.copy
 	answers := make(chan fenceAnswer, len(step.Replicas))
 	for _, id := range step.Replicas {
-		s.wg.Go(func() { answers <- s.fenceReplica(c, f, desc.Replica(f.Descriptor, id)) })
+		c.host.wg.Go(func() { answers <- fe.fenceReplica(f, desc.Replica(f.Descriptor, id)) })
 	}
 	next, pending := step, slices.Clone(step.Replicas)
 	isUp := func(id base.ReplicaID) bool { return !slices.Contains(f.Down, id) }
@@ -70,7 +80,7 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 					c.core.OnOwnFenceFailed(step.Epoch)
 				}
 				current := f
-				current.Now = s.store.Now() // a wait that begins with this answer must get its full time
+				current.Now = c.host.store.Now() // a wait that begins with this answer must get its full time
 				next, slow = c.core.Next(current), c.core.ChoiceIsSlow(f)
 			})
 		case <-grace:
@@ -99,17 +109,18 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 
 // fenceReplica fences one replica. The call is not cancelled with the current step, because the copy should refuse the
 // former leader in any case.
-func (s *Shards) fenceReplica(c *localCopy, f leadership.Facts, r *metapb.Replica) fenceAnswer {
-	ctx, cancel := context.WithTimeout(s.ctx, fenceTimeout)
+func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswer {
+	c := fe.copy
+	ctx, cancel := context.WithTimeout(c.host.ctx, fenceTimeout)
 	defer cancel()
 	req := &nodepb.FenceRequest{RangeId: uint64(c.id), ReplicaId: r.ReplicaId, Term: f.Term}
 	req.Lineage, req.Shard = f.Descriptor.Shard.Lineage.GetId(), f.Descriptor.Shard.Id
 	var resp *nodepb.FenceResponse
 	var err error
-	if to := base.NodeID(r.NodeId); to == s.cfg.Node {
-		resp, err = s.Fence(ctx, req)
-	} else if err = c.knownRefusal(f.Descriptor, r); err == nil {
-		resp, err = nodepb.NewShardsClient(s.router.Conn(to)).Fence(ctx, req)
+	if to := base.NodeID(r.NodeId); to == c.host.node {
+		resp, err = fe.answer(ctx, req)
+	} else if err = fe.obstacles.knownRefusal(f.Descriptor, r); err == nil {
+		resp, err = nodepb.NewShardsClient(c.host.router.Conn(to)).Fence(ctx, req)
 	}
 	if err != nil {
 		return fenceAnswer{replica: r, err: err}
@@ -125,20 +136,17 @@ func (s *Shards) fenceReplica(c *localCopy, f leadership.Facts, r *metapb.Replic
 	return fenceAnswer{r, held, held.Check(f.Descriptor)}
 }
 
-// Fence implements nodepb.ShardsServer.
-func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.FenceResponse, error) {
-	id, replica := base.RangeID(req.RangeId), base.ReplicaID(req.ReplicaId)
-	c := s.findCopy(id)
-	if c == nil {
-		return nil, fmt.Errorf("%s is not a shard of this node", id)
-	}
-	overlap := s.awaitCut(ctx, c)
-	if err := c.recordLock.Acquire(ctx, 1); err != nil {
+// answer fences the local copy for a new leader, and returns what the copy holds.
+func (fe *fencer) answer(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.FenceResponse, error) {
+	c := fe.copy
+	replica := base.ReplicaID(req.ReplicaId)
+	overlap := fe.cleanup.awaitCut(ctx)
+	if err := fe.claim.lock(ctx); err != nil {
 		return nil, err
 	}
-	defer c.recordLock.Release(1)
-	st, ok := s.store.State(id)
-	view := s.viewOf(c)
+	defer fe.claim.unlock()
+	st, ok := c.host.store.State(c.id)
+	view := c.view()
 	switch {
 	case !ok || view == nil || st.Replica != replica:
 		return nil, fmt.Errorf("replica %s is not on this node", replica)
@@ -150,23 +158,23 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
 	case view.Descriptor.Shard.Lineage.GetId() != req.Lineage: // the answer would describe other data
 		return nil, errNotMarked
-	case errors.Is(overlap, errNotCut) && c.record == nil:
+	case errors.Is(overlap, errNotCut) && fe.claim.stored() == nil:
 		// The copy has acknowledged nothing, and the replica's term keeps it from following a former leader later.
 		return &nodepb.FenceResponse{}, nil
 	case overlap != nil: // even if a loss is accepted, because the cut may produce the last copy of the data
 		return nil, overlap
 	}
-	if desc.ModeOf(view.Descriptor) == desc.ModeDataless && s.stopping.Load() {
+	if desc.ModeOf(view.Descriptor) == desc.ModeDataless && c.host.stopping.Load() {
 		return nil, errNodeStopping
 	}
 	var held shard.Held
 	err := c.checkCapabilities(view.Descriptor)
 	epoch := leadership.Epoch(view.Descriptor, req.Term)
 	if err == nil {
-		err = s.enterEpoch(ctx, c, view.Descriptor, epoch)
+		err = fe.replacement.enterEpoch(ctx, view.Descriptor, epoch)
 	}
 	if err == nil {
-		held, err = s.fenceStorage(ctx, c, replica, epoch)
+		held, err = fe.fenceStorage(ctx, replica, epoch)
 	}
 	if req.Lineage != 0 && held.Position == (shard.Position{}) { // restored or upgraded data does not start empty
 		held.Whole = false
@@ -189,18 +197,17 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 }
 
 // fenceStorage fences the local copy. It first claims the shard if the range has no claim yet, and keeps an existing
-// claim. c.recordLock is held.
-func (s *Shards) fenceStorage(
-	ctx context.Context, c *localCopy, replica base.ReplicaID, epoch uint64,
-) (shard.Held, error) {
-	if err := errors.Join(c.backoffError(), s.claim(c, c.record.GetReplicaId())); err != nil {
+// claim. The claim is locked.
+func (fe *fencer) fenceStorage(ctx context.Context, replica base.ReplicaID, epoch uint64) (shard.Held, error) {
+	c := fe.copy
+	if err := errors.Join(c.backoffError(), fe.claim.ensure(fe.claim.stored().GetReplicaId())); err != nil {
 		return shard.Held{}, err
 	}
 	held, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch))
 	switch {
 	case err != nil || !held.Missing:
 		return held, err
-	case c.mayHaveAcked(replica):
+	case fe.claim.mayHaveAcked(replica):
 		return held, errLost
 	}
 	return shard.Held{Whole: !held.CannotCreate}, nil // a new copy is empty, but has no gaps

@@ -1,13 +1,17 @@
 package shards
 
 import (
+	"context"
 	"fmt"
 	"math"
 	"net"
 	"slices"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -26,6 +30,23 @@ type Group struct {
 	Shards int
 	// Partition is that of the group that Shards describes.
 	Partition shard.Partition
+}
+
+// localGroup is a Group together with what its copies on this node share. Its fields do not change after New.
+type localGroup struct {
+	Group
+	agent   *agentclient.Client // the same as Storage if that is in another process, and otherwise nil
+	monitor statusReader
+
+	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
+}
+
+// statusReader reads the status of copies from their storage, and passes it to those copies. monitor implements it.
+type statusReader interface {
+	// read reads the status now. The caller must not hold the mu of a copy.
+	read(ctx context.Context, ids ...shard.ID) ([]shard.Status, error)
+	// notify requests a read in the background.
+	notify(shard.ID)
 }
 
 // CheckGroups returns the errors of a configuration.

@@ -3,12 +3,21 @@ package shards
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -21,6 +30,33 @@ type Observer interface {
 	OnShardBackingUp(id base.RangeID, running bool)
 }
 
+// host is what the node provides to all parts of this package. It knows no copy.
+type host struct {
+	// These fields do not change after Start.
+	node       base.NodeID
+	groups     []*localGroup
+	store      *store.Store
+	router     *router.Router
+	nodes      router.Nodes
+	events     *events.Log
+	logger     *slog.Logger
+	observer   Observer
+	configured <-chan struct{} // see Shards.LeadAfter
+	startedAt  time.Time
+
+	handOvers *semaphore.Weighted // see handOver.acquireSlot
+	policies  atomic.Pointer[[]*metapb.PolicyRecord]
+	bytes     atomic.Int64 // total size of all copies
+	stopping  atomic.Bool  // HandOverAll was called
+
+	ctx context.Context // ends in Stop
+	wg  sync.WaitGroup  // the goroutines for which Stop waits
+
+	// mu also guards the registry and the obstacleReporter. It is locked before the mu of a copy.
+	mu      sync.Mutex
+	running bool
+}
+
 // shardName identifies a shard for its storage and for users.
 type shardName struct {
 	groupName string
@@ -30,38 +66,38 @@ type shardName struct {
 func (n shardName) String() string { return fmt.Sprintf("%s/%d", n.groupName, n.shard) }
 
 // spawn runs f in a goroutine for which Stop waits. It returns false if the node has stopped.
-func (s *Shards) spawn(f func()) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.running {
-		s.wg.Go(f)
+func (h *host) spawn(f func()) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.running {
+		h.wg.Go(f)
 	}
-	return s.running
+	return h.running
 }
 
 // recordEvent records an event about a copy. It also logs the event if it indicates a problem.
-func (s *Shards) recordEvent(n shardName, e *clusterpb.Event) {
+func (h *host) recordEvent(n shardName, e *clusterpb.Event) {
 	switch e.Kind {
 	case clusterpb.Kind_KIND_LEADER_CHANGED, clusterpb.Kind_KIND_COPY_DELETED:
 	case clusterpb.Kind_KIND_SHARD_SPLIT, clusterpb.Kind_KIND_SHARD_MERGED:
-		s.cfg.Logger.Info("shard split or merged", "shard", n, "change", e.Message)
+		h.logger.Info("shard split or merged", "shard", n, "change", e.Message)
 	case clusterpb.Kind_KIND_BACKUP:
-		s.cfg.Logger.Info("backup of a shard", "shard", n, "state", e.Message)
+		h.logger.Info("backup of a shard", "shard", n, "state", e.Message)
 	case clusterpb.Kind_KIND_IN_SYNC_CHANGED:
-		s.cfg.Logger.Info("in-sync set changed", "shard", n, "reason", e.Message)
+		h.logger.Info("in-sync set changed", "shard", n, "reason", e.Message)
 	default:
-		s.cfg.Logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
+		h.logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
 	}
 	e.Group, e.Shard = n.groupName, new(uint32(n.shard))
-	s.cfg.Events.Record(e)
+	h.events.Record(e)
 }
 
 // endpoint returns where the storage of a group listens on a node, or "" if that is unknown.
-func (s *Shards) endpoint(g *Group, node uint64) string {
-	if base.NodeID(node) == s.cfg.Node {
+func (h *host) endpoint(g *localGroup, node uint64) string {
+	if base.NodeID(node) == h.node {
 		return g.Endpoint
 	}
-	for _, n := range s.nodes.Nodes() {
+	for _, n := range h.nodes.Nodes() {
 		for _, a := range n.Agents {
 			if n.NodeId == node && a.Group == g.Name {
 				return a.Endpoint
@@ -71,15 +107,15 @@ func (s *Shards) endpoint(g *Group, node uint64) string {
 	return ""
 }
 
-func (s *Shards) awaitSettings(ctx context.Context, g *Group) error {
-	if _, ok := g.Storage.(shard.Configurable); !ok || s.configured == nil {
+func (h *host) awaitSettings(ctx context.Context, g *localGroup) error {
+	if _, ok := g.Storage.(shard.Configurable); !ok || h.configured == nil {
 		return nil
 	}
-	if a, ok := g.Storage.(*agent); ok && a.lacksFeature(agentwire.FeatureConfigure) {
+	if a := g.agent; a != nil && a.LacksFeature(agentwire.FeatureConfigure) {
 		return nil
 	}
 	select {
-	case <-s.configured:
+	case <-h.configured:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
@@ -88,6 +124,6 @@ func (s *Shards) awaitSettings(ctx context.Context, g *Group) error {
 
 // hasOwners reports whether the node has a dataless group. Owners work without requests, so their shards are always in
 // use.
-func (s *Shards) hasOwners() bool {
-	return slices.ContainsFunc(s.cfg.Groups, func(g Group) bool { return g.IsDataless() })
+func (h *host) hasOwners() bool {
+	return slices.ContainsFunc(h.groups, func(g *localGroup) bool { return g.IsDataless() })
 }

@@ -21,18 +21,18 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// ShardAt reads the descriptor of the shard that owns a key, linearizably.
-func (s *Shards) ShardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error) {
+// shardAt reads the descriptor of the shard that owns a key, linearizably.
+func (h *host) shardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	return s.router.Descriptor(ctx, base.KeyspaceID(keyspace), key)
+	return h.router.Descriptor(ctx, base.KeyspaceID(keyspace), key)
 }
 
 // readOutcome returns the state of an attempt according to the ranges.
-func (s *Shards) readOutcome(ctx context.Context, st *clusterpb.Reshard) (*clusterpb.Reshard, error) {
+func (h *host) readOutcome(ctx context.Context, st *clusterpb.Reshard) (*clusterpb.Reshard, error) {
 	var current []*metapb.RangeDescriptor
 	for _, half := range reshard.Halves(st.Cut) {
-		d, err := s.ShardAt(ctx, st.KeyspaceId, half.GetStart())
+		d, err := h.shardAt(ctx, st.KeyspaceId, half.GetStart())
 		if err != nil {
 			return nil, err
 		}
@@ -51,23 +51,23 @@ func (s *Shards) readOutcome(ctx context.Context, st *clusterpb.Reshard) (*clust
 }
 
 // readIndex adds what the index knows about the span of a claim.
-func (s *Shards) readIndex(ctx context.Context, f *reshard.ClaimFacts) (err error) {
+func (h *host) readIndex(ctx context.Context, f *reshard.ClaimFacts) (err error) {
 	for key := f.Claim.Start; ; {
-		if key, err = s.readIndexPage(ctx, f, key); len(key) == 0 || !desc.EndAfter(f.Claim.End, key) {
+		if key, err = h.readIndexPage(ctx, f, key); len(key) == 0 || !desc.EndAfter(f.Claim.End, key) {
 			return err
 		}
 	}
 }
 
 // readIndexPage adds the descriptors from a key on, and returns the end of the last one.
-func (s *Shards) readIndexPage(ctx context.Context, f *reshard.ClaimFacts, key []byte) (next []byte, _ error) {
+func (h *host) readIndexPage(ctx context.Context, f *reshard.ClaimFacts, key []byte) (next []byte, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, indexTimeout)
 	defer cancel()
 	ks := base.KeyspaceID(f.Claim.KeyspaceId)
 	start, end := route.IndexSpan(ks, key)
-	resp, err := s.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPage})
+	resp, err := h.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPage})
 	if err == nil && len(resp.Kvs) == 0 {
-		f.GroupDropped, err = sysrecords.KeyspaceDropped(ctx, s.router, ks)
+		f.GroupDropped, err = sysrecords.KeyspaceDropped(ctx, h.router, ks)
 	}
 	if err != nil {
 		return nil, err
@@ -87,14 +87,14 @@ func (s *Shards) readIndexPage(ctx context.Context, f *reshard.ClaimFacts, key [
 // confirm that. A serving leader is not required, because the leader may be waiting for this node.
 
 // findHolders returns claims.ClaimFacts.Elsewhere for the given shards.
-func (s *Shards) findHolders(ctx context.Context, shards []*metapb.RangeDescriptor) map[uint32]leadership.Position {
+func (h *host) findHolders(ctx context.Context, shards []*metapb.RangeDescriptor) map[uint32]leadership.Position {
 	var mu sync.Mutex
 	found := map[uint32]leadership.Position{}
 	var calls errgroup.Group
 	calls.SetLimit(concurrentHolders)
 	for _, d := range shards {
 		calls.Go(func() error {
-			if at := s.askHolders(ctx, d); at != nil {
+			if at := h.askHolders(ctx, d); at != nil {
 				mu.Lock()
 				defer mu.Unlock()
 				found[d.Shard.Id] = leadership.PositionOf(at)
@@ -107,18 +107,18 @@ func (s *Shards) findHolders(ctx context.Context, shards []*metapb.RangeDescript
 }
 
 // askHolders returns the position of a whole copy on another node, or nil. It asks the shard's latest leader first.
-func (s *Shards) askHolders(ctx context.Context, d *metapb.RangeDescriptor) *metapb.ShardPosition {
+func (h *host) askHolders(ctx context.Context, d *metapb.RangeDescriptor) *metapb.ShardPosition {
 	req := &nodepb.ReadPositionRequest{RangeId: d.RangeId, Shard: d.Shard.Id}
 	nodes := desc.NodesOfKind(d, desc.Copy)
 	if i := slices.Index(nodes, d.ShardLeader.GetNodeId()); i > 0 {
 		nodes[0], nodes[i] = nodes[i], nodes[0]
 	}
 	for _, node := range nodes {
-		if base.NodeID(node) == s.cfg.Node {
+		if base.NodeID(node) == h.node {
 			continue
 		}
 		call, cancel := context.WithTimeout(ctx, statusTimeout)
-		resp, err := nodepb.NewShardsClient(s.router.Conn(base.NodeID(node))).ReadPosition(call, req)
+		resp, err := nodepb.NewShardsClient(h.router.Conn(base.NodeID(node))).ReadPosition(call, req)
 		cancel()
 		if err == nil {
 			return resp.Position

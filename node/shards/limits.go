@@ -118,11 +118,6 @@ const (
 	// handOverSlotTimeout is the longest time for which a hand-over delays others. A hand-over that takes longer is
 	// waiting for its storage, not for the CPU.
 	handOverSlotTimeout = 250 * time.Millisecond
-	// reconfigureTimeout limits the call that gives an agent its settings when it attaches. Its copies wait for the
-	// first attempt. shard.Configurable allows a call this much time.
-	reconfigureTimeout = 30 * time.Second
-	// reconfigureRetry is the pause before the next attempt, which may reload a server.
-	reconfigureRetry = time.Second
 	// concurrentBackups limits the backups of one storage. One backup can use up the bandwidth of a disk.
 	concurrentBackups = 1
 	// concurrentListings limits the calls of ListBackups to one storage, each of which may start a process.
@@ -132,8 +127,6 @@ const (
 	// backupEpochGrace is how long a leader waits for the end of its epoch before it counts a backup as failed. When a
 	// server crashes, its backup may fail before the storage reports the crash.
 	backupEpochGrace = 3 * time.Second
-	// agentMessageBytes limits an answer of an agent. The status of 100,000 copies fits.
-	agentMessageBytes = 64 << 20
 	// statusTimeout limits a question to the storage about its copies, which it should answer from memory.
 	statusTimeout = 2 * time.Second
 )

@@ -9,8 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/semaphore"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -24,12 +22,11 @@ import (
 // monitor reads the status of one storage's copies, and throttles the transfer of data to new copies. It reads a copy's
 // status when the storage asks for that, regularly while the copy is in use, and rarely otherwise.
 type monitor struct {
-	shards   *Shards
-	group    *Group
+	host     *host
+	registry *registry
+	group    *localGroup
 	resizer  *resizer
 	notified chan struct{} // wakes run; capacity 1
-
-	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 
 	// Only the goroutine of run uses these fields.
 	listedAll bool         // the storage has listed all its copies
@@ -58,23 +55,20 @@ type loadHistory struct {
 // rounded to zero.
 const leastRecordedRate = 0.5
 
-func newMonitor(s *Shards, g *Group) *monitor {
+func newMonitor(h *host, reg *registry, g *localGroup, z *resizer) *monitor {
 	return &monitor{
-		shards:   s,
+		host:     h,
+		registry: reg,
 		group:    g,
-		resizer:  newResizer(s),
+		resizer:  z,
 		notified: make(chan struct{}, 1),
 		stale:    make(map[shard.ID]bool),
 		copying:  make(map[shard.ID]int64),
-
-		backupSlots:  semaphore.NewWeighted(concurrentBackups),
-		listingSlots: semaphore.NewWeighted(concurrentListings),
 	}
 }
 
 // notify implements shard.Copy.Notify.
-func (s *Shards) notify(g *Group, id shard.ID) {
-	m := s.monitors[g]
+func (m *monitor) notify(id shard.ID) {
 	m.markStale(id)
 	signal(m.notified)
 }
@@ -96,7 +90,7 @@ func (m *monitor) run() {
 		case <-tick.C:
 			m.onTick(ticks%sweepTicks == 0)
 			ticks++
-		case <-m.shards.ctx.Done():
+		case <-m.host.ctx.Done():
 			return
 		}
 		m.readStale()
@@ -105,18 +99,18 @@ func (m *monitor) run() {
 
 func (m *monitor) onTick(sweep bool) {
 	var active []shard.ID
-	inUse := m.shards.hasOwners() // some shard on this node serves requests, in any group
-	rates := m.shards.store.Rates()
+	inUse := m.host.hasOwners() // some shard on this node serves requests, in any group
+	rates := m.host.store.Rates()
 	m.recordLoad(rates)
 	for id := range rates {
-		if c := m.shards.findCopy(id); c != nil {
+		if c := m.registry.find(id); c != nil {
 			inUse = true
 			if c.group == m.group {
 				active = append(active, c.shard)
 			}
 		}
 	}
-	m.shards.store.SetInUse(inUse)
+	m.host.store.SetInUse(inUse)
 	m.markStale(m.resizer.onTick()...)
 	m.pace(len(active) > 0, m.readCopying())
 	if !sweep {
@@ -126,15 +120,15 @@ func (m *monitor) onTick(sweep bool) {
 		m.reportUnclaimed()
 	}
 	if len(m.sweep) == 0 {
-		m.sweep = m.shards.copiesOfGroup(m.group)
+		m.sweep = m.registry.ofGroup(m.group)
 	}
 	n := min(len(m.sweep), sweepCopies)
 	for _, c := range m.sweep[:n] {
-		if m.shards.owner(c.shardName) != nil { // the storage knows nothing of a witness
+		if m.registry.owner(c.shardName) != nil { // the storage knows nothing of a witness
 			active = append(active, c.shard)
 		}
 	}
-	m.shards.refreshBans(m.group, m.sweep[:n])
+	m.refreshBans(m.sweep[:n])
 	m.sweep = m.sweep[n:]
 	m.markStale(active...)
 }
@@ -163,13 +157,13 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	if !ok {
 		return
 	}
-	ctx, cancel := context.WithTimeout(m.shards.ctx, statusTimeout)
+	ctx, cancel := context.WithTimeout(m.host.ctx, statusTimeout)
 	defer cancel()
 	var latency time.Duration
 	if inUse {
 		latency, _ = t.Latency(ctx) // after an error the latency is 0, and copying continues
 	}
-	policy := policy.Of(*m.shards.policies.Load(), 0 /* ks: the whole cluster */).GetCluster()
+	policy := policy.Of(*m.host.policies.Load(), 0 /* ks: the whole cluster */).GetCluster()
 	reason := m.pacer.Observe(latency, copying, policy)
 	m.mu.Lock()
 	m.pauseReason, m.latency = reason, latency
@@ -178,7 +172,7 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	if reason != "" {
 		limit = 0
 		if m.limit != 0 {
-			m.shards.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
+			m.host.logger.Info("copying paused", "group", m.group.Name, "reason", reason)
 		}
 	}
 	if m.agentIsNew.Swap(false) { // it may need the limit before it starts to copy
@@ -191,11 +185,11 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 
 // reportUnclaimed reports the copies that no range of this node has claimed.
 func (m *monitor) reportUnclaimed() {
-	all, err := m.read(m.shards.ctx)
+	all, err := m.read(m.host.ctx)
 	m.listedAll = err == nil
 	for i := range all {
-		if n := (shardName{m.group.Name, all[i].ID}); m.shards.owner(n) == nil && !all[i].Held.Missing {
-			m.shards.recordEvent(n, &clusterpb.Event{
+		if n := (shardName{m.group.Name, all[i].ID}); m.registry.owner(n) == nil && !all[i].Held.Missing {
+			m.host.recordEvent(n, &clusterpb.Event{
 				Kind:    clusterpb.Kind_KIND_COPY_UNKNOWN,
 				Message: "the storage has a copy that this node never requested; it is kept",
 			})
@@ -212,7 +206,7 @@ func (m *monitor) readStale() {
 	m.mu.Unlock()
 	for len(ids) > 0 {
 		n := min(len(ids), statusBatch)
-		if _, err := m.read(m.shards.ctx, ids[:n]...); err != nil {
+		if _, err := m.read(m.host.ctx, ids[:n]...); err != nil {
 			m.markStale(ids...) // for the next tick
 			return
 		}
@@ -231,9 +225,9 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	}
 	copying := map[shard.ID]int64{}
 	for i := range all {
-		if c := m.shards.owner(shardName{m.group.Name, all[i].ID}); c != nil {
-			m.shards.onStatus(c, all[i], requestedAt)
-			if m.shards.isCopying(c, &all[i]) {
+		if c := m.registry.owner(shardName{m.group.Name, all[i].ID}); c != nil {
+			c.onStatus(all[i], requestedAt)
+			if c.isCopying(&all[i]) {
 				copying[c.shard] = all[i].Bytes
 			}
 		}
@@ -251,11 +245,11 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 func (m *monitor) recordLoad(rates map[base.RangeID]float64) {
 	var samples []reshard.HeatSample
 	for id, rate := range rates {
-		c := m.shards.findCopy(id)
+		c := m.registry.find(id)
 		if rate < leastRecordedRate || c == nil || c.group != m.group || c.serving.Load() == nil {
 			continue
 		}
-		if d := m.shards.descriptorOf(c); desc.Partitioned(d) {
+		if d := c.descriptor(); desc.Partitioned(d) {
 			name := reshard.HeatShard{Keyspace: base.KeyspaceID(d.KeyspaceId), ID: desc.ShardNumber(d)}
 			samples = append(samples, reshard.HeatSample{HeatShard: name, Start: d.Start, End: d.End, Rate: rate})
 		} else if d != nil {
@@ -264,20 +258,20 @@ func (m *monitor) recordLoad(rates map[base.RangeID]float64) {
 	}
 	m.load.mu.Lock()
 	defer m.load.mu.Unlock()
-	m.load.Record(m.shards.store.Now(), samples)
+	m.load.Record(m.host.store.Now(), samples)
 }
 
 // refreshBans wakes the leaders among some copies of a group that uses never_lead. A node may have restarted with other
 // attributes, which changes neither the policy nor the descriptor.
-func (s *Shards) refreshBans(g *Group, copies []*localCopy) {
-	if !slices.ContainsFunc(*s.policies.Load(), func(r *metapb.PolicyRecord) bool {
-		return r.ShardGroup == g.Name && len(r.Placement.GetNeverLead()) > 0
+func (m *monitor) refreshBans(copies []*localCopy) {
+	if !slices.ContainsFunc(*m.host.policies.Load(), func(r *metapb.PolicyRecord) bool {
+		return r.ShardGroup == m.group.Name && len(r.Placement.GetNeverLead()) > 0
 	}) {
 		return
 	}
 	for _, c := range copies {
 		if c.serving.Load() != nil {
-			s.wake(c)
+			c.wake()
 		}
 	}
 }

@@ -15,9 +15,16 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file has the steps that a serving leader takes because of its group's policy: the conversion to an in-sync set,
-// and the hand-over from a node that never_lead excludes. A failed attempt at either delays clients, so it is repeated
-// only after a pause.
+// policySteps has the steps that a serving leader takes because of its group's policy: the conversion to an in-sync
+// set, and the hand-over from a node that never_lead excludes. A failed attempt at either delays clients, so it is
+// repeated only after a pause.
+type policySteps struct {
+	copy     *copyState
+	inSync   *inSyncSet
+	handOver *handOver
+
+	postponed postponed // used only by the copy's steps
+}
 
 // postponed is a step that must not be repeated yet.
 type postponed struct {
@@ -36,28 +43,29 @@ func (p postponed) check(step leadership.Step) error {
 }
 
 // startConversion makes writes wait for all voters, if all of them are ready for an in-sync set.
-func (s *Shards) startConversion(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
-	if err := c.postponed.check(step); err != nil {
+func (ps *policySteps) startConversion(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	if err := ps.postponed.check(step); err != nil {
 		return err
 	}
-	if err := s.checkConvertible(ctx, c, f.Descriptor); err != nil {
-		return c.postponeConversion(step.Epoch, convertRecheck, err)
+	if err := ps.checkConvertible(ctx, f.Descriptor); err != nil {
+		return ps.postponeConversion(step.Epoch, convertRecheck, err)
 	}
-	return s.changeCopies(ctx, c, f, step)
+	return ps.inSync.change(ctx, f, step)
 }
 
-func (c *localCopy) postponeConversion(epoch uint64, pause time.Duration, cause error) error {
+func (ps *policySteps) postponeConversion(epoch uint64, pause time.Duration, cause error) error {
 	reason := fmt.Errorf("%s: %w", leadership.ConversionWaits, cause)
-	c.postponed = postponed{epoch, leadership.Convert, time.Now().Add(pause), reason}
+	ps.postponed = postponed{epoch, leadership.Convert, time.Now().Add(pause), reason}
 	return reason
 }
 
 // checkConvertible returns an error unless all voters have caught up, and all copies can run with an in-sync set. An
 // observer that is down does not count, because nothing waits for observers.
-func (s *Shards) checkConvertible(ctx context.Context, c *localCopy, d *metapb.RangeDescriptor) error {
+func (ps *policySteps) checkConvertible(ctx context.Context, d *metapb.RangeDescriptor) error {
+	c := ps.copy
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	lagging, err := s.Lagging(ctx, d)
+	lagging, err := c.lagging(ctx, d)
 	if err != nil {
 		return err
 	}
@@ -65,10 +73,10 @@ func (s *Shards) checkConvertible(ctx context.Context, c *localCopy, d *metapb.R
 	for _, r := range d.Replicas {
 		node, lags := base.NodeID(r.NodeId), slices.Contains(lagging, base.ReplicaID(r.ReplicaId))
 		switch {
-		case node == s.cfg.Node:
+		case node == c.host.node:
 			err = c.require(shard.InSync)
 		case !lags:
-			_, err = nodepb.NewShardsClient(s.router.Conn(node)).RequireCapability(ctx, req)
+			_, err = nodepb.NewShardsClient(c.host.router.Conn(node)).RequireCapability(ctx, req)
 		case r.Kind != desc.Observer:
 			err = errors.New("the copy has not caught up")
 		}
@@ -80,14 +88,14 @@ func (s *Shards) checkConvertible(ctx context.Context, c *localCopy, d *metapb.R
 }
 
 // resign starts a hand-over to any copy that may take over.
-func (s *Shards) resign(ctx context.Context, c *localCopy, step leadership.Step) error {
-	if err := c.postponed.check(step); err != nil {
+func (ps *policySteps) resign(ctx context.Context, step leadership.Step) error {
+	if err := ps.postponed.check(step); err != nil {
 		return err
 	}
 	reason := errors.New(step.Reason)
-	if !s.startHandOver(ctx, c, nil /* filter */) {
+	if !ps.handOver.start(ctx, nil /* filter */) {
 		return reason
 	}
-	c.postponed = postponed{step.Epoch, step.Action, time.Now().Add(policyRetry), reason} // a success ends the epoch
+	ps.postponed = postponed{step.Epoch, step.Action, time.Now().Add(policyRetry), reason} // a success ends the epoch
 	return nil
 }

@@ -6,21 +6,46 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// reserve makes a copy the owner of its shard in memory, and returns the claim to store. c.recordLock is held.
-func (s *Shards) reserve(c *localCopy, replica, generation uint64) (*metapb.ShardCopy, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	owner, table := s.owners[c.shardName], s.spansOf(c.groupName)
+// registration is the entry of one copy in the registry. Through it, the copy becomes the owner of its shard, finds the
+// copies that overlap it, and finally leaves the registry.
+type registration struct {
+	registry *registry
+	copy     *localCopy // what the registry lists; only its copyState is used here
+}
+
+// isCurrent reports whether the copy's range stands for the copy's shard now.
+func (e *registration) isCurrent() bool { return e.registry.find(e.copy.id) == e.copy }
+
+// isOwner reports whether the copy has claimed its shard.
+func (e *registration) isOwner() bool { return e.registry.owner(e.copy.shardName) == e.copy }
+
+// restore is reserve for a claim that was stored before the node started. No other goroutine uses the registry yet.
+func (e *registration) restore(r *metapb.ShardCopy) {
+	c := e.copy
+	e.registry.owners[c.shardName] = c
+	if c.isPartitioned() {
+		c.slot.Store(r.Slot)
+		e.registry.spansOf(r.Group).Put(r)
+	}
+}
+
+// reserve makes a copy the owner of its shard in memory, and returns the claim to store. old is the stored claim, or
+// nil. The claim is locked.
+func (e *registration) reserve(old *metapb.ShardCopy, replica, generation uint64) (*metapb.ShardCopy, error) {
+	c := e.copy
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
+	owner, table := e.registry.owners[c.shardName], e.registry.spansOf(c.groupName)
 	switch {
-	case owner != c && (owner != nil || s.hasPredecessor(c)):
+	case owner != c && (owner != nil || e.hasPredecessor()):
 		return nil, errClaimed
-	case c.isPartitioned() && s.parts[partID{c.id, c.shard}] != c:
+	case c.isPartitioned() && e.registry.parts[partID{c.id, c.shard}] != c:
 		return nil, errOutdated
 	}
-	s.owners[c.shardName] = c
+	e.registry.owners[c.shardName] = c
 	r := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
-	r.Lineage, r.Replacement = c.record.GetLineage(), c.record.GetReplacement()
-	r.Recovery = c.record.GetRecovery()
+	r.Lineage, r.Replacement = old.GetLineage(), old.GetReplacement()
+	r.Recovery = old.GetRecovery()
 	if c.isPartitioned() {
 		if owner == nil {
 			c.slot.Store(table.FreeSlot())
@@ -33,12 +58,13 @@ func (s *Shards) reserve(c *localCopy, replica, generation uint64) (*metapb.Shar
 }
 
 // hasPredecessor reports whether the storage still holds any shard of a dropped group with the same name, and one of
-// the two groups is partitioned. Their keys and slots could then collide, whatever the IDs. s.mu is held.
-func (s *Shards) hasPredecessor(c *localCopy) bool {
-	if ks := s.spansOf(c.groupName).Keyspace(); ks != 0 || !c.isPartitioned() {
+// the two groups is partitioned. Their keys and slots could then collide, whatever the IDs. host.mu is held.
+func (e *registration) hasPredecessor() bool {
+	c := e.copy
+	if ks := e.registry.spansOf(c.groupName).Keyspace(); ks != 0 || !c.isPartitioned() {
 		return ks != c.part.GetKeyspaceId()
 	}
-	for n := range s.owners {
+	for n := range e.registry.owners {
 		if n.groupName == c.groupName {
 			return true
 		}
@@ -47,54 +73,61 @@ func (s *Shards) hasPredecessor(c *localCopy) bool {
 }
 
 // unreserve reverses reserve.
-func (s *Shards) unreserve(c *localCopy) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.owners[c.shardName] != c {
+func (e *registration) unreserve() {
+	c := e.copy
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
+	if e.registry.owners[c.shardName] != c {
 		return
 	}
-	delete(s.owners, c.shardName)
+	delete(e.registry.owners, c.shardName)
 	if c.isPartitioned() {
-		table := s.spansOf(c.groupName)
+		table := e.registry.spansOf(c.groupName)
 		table.Remove(c.part)
 		table.broadcast()
 	}
 }
 
-// retire forgets a copy that has no data any more, or resets it if its shard has a new replica. c.recordLock is held.
-func (s *Shards) retire(c *localCopy) {
-	s.unreserve(c)
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// retire forgets a copy that has no data any more, or resets it if its shard has a new replica. The claim is locked.
+func (e *registration) retire() {
+	c := e.copy
+	e.unreserve()
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.bytes.Add(-c.status.Bytes)
-	c.removed, c.started, c.core, c.status, c.failures = false, false, leadership.Copy{}, shard.Status{}, failures{}
-	if s.copies[c.id] == c {
-		if _, replaced := s.store.State(c.id); replaced {
+	c.host.bytes.Add(-c.status.Bytes)
+	c.removed, c.started = false, false
+	c.core = leadership.Copy{}
+	c.status = shard.Status{}
+	c.failures = failures{}
+	if e.registry.copies[c.id] == c {
+		if _, replaced := c.host.store.State(c.id); replaced {
 			return
 		}
-		delete(s.copies, c.id)
+		delete(e.registry.copies, c.id)
 	}
-	delete(s.parts, partID{c.id, c.shard})
+	delete(e.registry.parts, partID{c.id, c.shard})
 	c.retired = true
 }
 
 // overlapping returns the claims of other shards that overlap a copy.
-func (s *Shards) overlapping(c *localCopy) []*metapb.ShardCopy {
+func (e *registration) overlapping() []*metapb.ShardCopy {
+	c := e.copy
 	if !c.isPartitioned() {
 		return nil
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.spansOf(c.groupName).Overlapping(c.part)
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
+	return e.registry.spansOf(c.groupName).Overlapping(c.part)
 }
 
-// copiesInSpan returns the copies that overlap c, whether they are claimed or not.
-func (s *Shards) copiesInSpan(c *localCopy) (out []*localCopy) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, other := range s.parts {
+// copiesInSpan returns the copies that overlap the copy, whether they are claimed or not.
+func (e *registration) copiesInSpan() (out []*localCopy) {
+	c := e.copy
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
+	for _, other := range e.registry.parts {
 		if other.part.KeyspaceId == c.part.KeyspaceId && other.span.Overlaps(c.span) {
 			out = append(out, other)
 		}
@@ -103,10 +136,11 @@ func (s *Shards) copiesInSpan(c *localCopy) (out []*localCopy) {
 }
 
 // markUnclaimed tells checkUnclaimed about a copy that is kept although its claim is about to end.
-func (s *Shards) markUnclaimed(c *localCopy) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if p := s.spansOf(c.groupName); p.unclaimed != nil {
+func (e *registration) markUnclaimed() {
+	c := e.copy
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
+	if p := e.registry.spansOf(c.groupName); p.unclaimed != nil {
 		p.unclaimed = append(p.unclaimed, &shard.Status{ID: c.shard, Span: c.span})
 	}
 }

@@ -16,54 +16,71 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Reshard splits a shard that this node leads, or merges it with a neighbor, which first moves to the shard's nodes. It
+// resharder runs the splits and merges of the shards that this node leads, for operators and for the resizers.
+type resharder struct {
+	host     *host
+	registry *registry
+	ranges   Ranges // see Shards.ReshardWith
+	attempts attempts
+}
+
+func newResharder(h *host, reg *registry) *resharder {
+	return &resharder{
+		host:     h,
+		registry: reg,
+		attempts: attempts{byID: map[uint64]*attempt{}, byRange: map[base.RangeID]*attempt{}},
+	}
+}
+
+// reshard splits a shard that this node leads, or merges it with a neighbor, which first moves to the shard's nodes. It
 // returns when the change is committed or cancelled. The error wraps reshard.ErrNoKey if the storage proposes no key.
-func (s *Shards) Reshard(ctx context.Context, r reshard.Request) error {
+func (rs *resharder) reshard(ctx context.Context, r reshard.Request) error {
 	var home *localCopy
 	for _, d := range r.Sources {
-		if c := s.servingCopy(d); c != nil && (home == nil || s.Bytes(c.id) > s.Bytes(home.id)) {
+		c := rs.registry.servingCopy(d)
+		if c != nil && (home == nil || c.latestStatus().Bytes > home.latestStatus().Bytes) {
 			home = c
 		}
 	}
-	a, err := s.newAttempt(store.RandomID(), home, r)
+	a, err := rs.newAttempt(store.RandomID(), home, r)
 	if err == nil {
-		err = s.attempts.add(a)
+		err = rs.attempts.add(a)
 	}
 	if err != nil {
 		return fmt.Errorf("cannot %s: %w", r, err)
 	}
-	s.runAttempt(ctx, a)
+	rs.runAttempt(ctx, a)
 	return a.err
 }
 
-// Resharding reports whether this node is splitting or merging the shard of a range.
-func (s *Shards) Resharding(id base.RangeID) bool { return s.attempts.ofRange(id).isRunning() }
+// isResharding reports whether this node is splitting or merging the shard of a range.
+func (rs *resharder) isResharding(id base.RangeID) bool { return rs.attempts.ofRange(id).isRunning() }
 
-func (s *Shards) startAttempt(
+func (rs *resharder) startAttempt(
 	ctx context.Context, req *nodepb.StartReshardRequest, r reshard.Request, home *metapb.RangeDescriptor,
 ) (*attempt, error) {
-	a, err := s.newAttempt(req.Id, s.servingCopy(home), r)
+	a, err := rs.newAttempt(req.Id, rs.registry.servingCopy(home), r)
 	if err != nil {
-		if c := s.findCopy(base.RangeID(home.RangeId)); c != nil && uint32(c.shard) > desc.ShardNumber(home) {
+		if c := rs.registry.find(base.RangeID(home.RangeId)); c != nil && uint32(c.shard) > desc.ShardNumber(home) {
 			err = errors.New("another split or merge came first")
 		}
 		return nil, err
 	}
 	a.dryRun = req.DryRun
-	switch err := s.attempts.add(a); {
+	switch err := rs.attempts.add(a); {
 	case err != nil:
 		return nil, err
 	case a.dryRun:
 		a.status.State = reshard.Planned
 		close(a.planned)
-		return a, s.plan(ctx, a)
-	case !s.spawn(func() { s.runAttempt(s.ctx, a) }):
+		return a, a.plan(ctx)
+	case !rs.host.spawn(func() { rs.runAttempt(rs.host.ctx, a) }):
 		return nil, errNodeStopping
 	}
 	return a, nil
 }
 
-func (s *Shards) newAttempt(id uint64, home *localCopy, r reshard.Request) (*attempt, error) {
+func (rs *resharder) newAttempt(id uint64, home *localCopy, r reshard.Request) (*attempt, error) {
 	var right *servingRight
 	if home != nil {
 		right = home.serving.Load()
@@ -73,18 +90,21 @@ func (s *Shards) newAttempt(id uint64, home *localCopy, r reshard.Request) (*att
 	}
 	r.Sources = slices.Clone(r.Sources)
 	return &attempt{
-		id:      id,
-		home:    home,
-		epoch:   right.epoch,
-		request: r,
-		planned: make(chan struct{}),
-		ended:   make(chan struct{}),
+		host:     rs.host,
+		registry: rs.registry,
+		ranges:   rs.ranges,
+		id:       id,
+		home:     home,
+		epoch:    right.epoch,
+		request:  r,
+		planned:  make(chan struct{}),
+		ended:    make(chan struct{}),
 		status: &clusterpb.Reshard{
 			Id:                id,
 			Group:             home.groupName,
 			KeyspaceId:        r.Sources[0].KeyspaceId,
 			Shard:             uint32(home.shard),
-			NodeId:            uint64(s.cfg.Node),
+			NodeId:            uint64(rs.host.node),
 			Epoch:             right.epoch,
 			Cut:               r.Cut(),
 			State:             reshard.Running,
@@ -94,12 +114,12 @@ func (s *Shards) newAttempt(id uint64, home *localCopy, r reshard.Request) (*att
 }
 
 // runAttempt takes an attempt to its end, and reports the result.
-func (s *Shards) runAttempt(ctx context.Context, a *attempt) {
+func (rs *resharder) runAttempt(ctx context.Context, a *attempt) {
 	defer close(a.ended)
-	err := s.plan(ctx, a)
+	err := a.plan(ctx)
 	if err == nil {
 		close(a.planned)
-		err = s.carryOut(ctx, a)
+		err = a.carryOut(ctx)
 	}
 	if err != nil {
 		a.err = fmt.Errorf("cannot %s: %w", a.request, err)
@@ -108,7 +128,7 @@ func (s *Shards) runAttempt(ctx context.Context, a *attempt) {
 	parts := a.snapshot().Cut.From
 	switch {
 	case errors.Is(err, errOutcomeUnknown), a.request.Automatic && errors.Is(err, reshard.ErrNoKey):
-		s.attempts.remove(a)
+		rs.attempts.remove(a)
 		return
 	case err != nil:
 		a.update(func(st *clusterpb.Reshard) { st.State, st.Waiting, st.Refusal = reshard.Cancelled, "", err.Error() })
@@ -126,6 +146,6 @@ func (s *Shards) runAttempt(ctx context.Context, a *attempt) {
 			event.RelatedShards = append(event.RelatedShards, p.Id)
 		}
 	}
-	s.recordEvent(a.home.shardName, event)
-	time.AfterFunc(attemptTTL, func() { s.attempts.remove(a) })
+	rs.host.recordEvent(a.home.shardName, event)
+	time.AfterFunc(attemptTTL, func() { rs.attempts.remove(a) })
 }

@@ -26,10 +26,11 @@ import (
 type service struct {
 	shard.Storage
 	shard.Splitter
-	shards  *Shards
-	group   *Group
-	lender  *store.Lender
-	changed chan struct{} // capacity 1: ends the wait of a request
+	host     *host
+	registry *registry
+	group    *localGroup
+	lender   *store.Lender
+	changed  chan struct{} // capacity 1: ends the wait of a request
 
 	mu      sync.Mutex
 	session *serviceSession // nil while no process is attached
@@ -77,8 +78,8 @@ var (
 )
 
 // newService returns the service of a group. The store must not have started.
-func newService(s *Shards, g *Group) *service {
-	v := &service{shards: s, group: g, lender: s.store.NewLender(g.Name), changed: make(chan struct{}, 1)}
+func newService(h *host, reg *registry, g *localGroup) *service {
+	v := &service{host: h, registry: reg, group: g, lender: h.store.NewLender(g.Name), changed: make(chan struct{}, 1)}
 	v.Storage = shard.Owner(v.runTask)
 	v.Splitter = v.Storage.(shard.Splitter)
 	return v
@@ -119,7 +120,7 @@ func (v *service) unavailable() error {
 
 // runTask lends a shard to the process, and returns when the process has released it, or its session has ended.
 func (v *service) runTask(ctx context.Context, o shard.Ownership) error {
-	c := v.shards.owner(shardName{v.group.Name, o.ID})
+	c := v.registry.owner(shardName{v.group.Name, o.ID})
 	right := c.serving.Load()
 	if right == nil || right.epoch != uint64(o.Epoch) { // the epoch is already ending
 		<-ctx.Done()
@@ -139,7 +140,7 @@ func (v *service) runTask(ctx context.Context, o shard.Ownership) error {
 }
 
 func (v *service) poll(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
-	arrived := v.shards.store.Now()
+	arrived := v.host.store.Now()
 	session, wait, err := v.receive(req)
 	if err != nil {
 		return nil, err
@@ -170,7 +171,7 @@ func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait ti
 	}
 	session := v.session
 	session.cursor, wait = 0, time.Until(session.renewAt)
-	session.silence.Reset(leadership.LoanTimeout + v.shards.failoverAfter(v.group))
+	session.silence.Reset(leadership.LoanTimeout + v.host.failoverAfter(v.group))
 	for id, t := range session.tasks {
 		t.AddLoad(min(req.Load[id], maxServiceLoad))
 		if t.announced && req.Running[id] != uint64(t.Epoch) {
@@ -184,7 +185,7 @@ func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait ti
 		session.stopping = true
 		v.onAvailabilityChanged()
 		go func() {
-			v.shards.handOver(session.ctx, func() []*localCopy { return v.shards.copiesOfGroup(v.group) })
+			drain(session.ctx, func() []*localCopy { return v.registry.ofGroup(v.group) })
 			session.handedOver.Store(true)
 			signal(v.changed)
 		}()
@@ -243,7 +244,7 @@ func (v *service) release(t *task, failure string) {
 // attach starts a session. v.mu is held.
 func (v *service) attach() {
 	session := &serviceSession{tasks: map[uint32]*task{}, leased: map[uint32]uint64{}}
-	session.ctx, session.end = context.WithCancelCause(v.shards.ctx)
+	session.ctx, session.end = context.WithCancelCause(v.host.ctx)
 	session.silence = time.AfterFunc(leadership.LoanTimeout, func() { session.end(errServiceSilent) })
 	context.AfterFunc(session.ctx, v.detach)
 	v.session = session
@@ -264,21 +265,21 @@ func (v *service) detach() {
 		t.released <- cause
 	}
 	v.session = nil
-	if v.shards.ctx.Err() == nil {
+	if v.host.ctx.Err() == nil {
 		v.record(clusterpb.Kind_KIND_AGENT_DETACHED, cause.Error())
 		v.onAvailabilityChanged()
 	}
 }
 
 func (v *service) record(kind clusterpb.Kind, message string) {
-	v.shards.cfg.Logger.Info("session of a service changed", "group", v.group.Name, "reason", message)
-	v.shards.cfg.Events.Record(&clusterpb.Event{Kind: kind, Group: v.group.Name, Message: message})
+	v.host.logger.Info("session of a service changed", "group", v.group.Name, "reason", message)
+	v.host.events.Record(&clusterpb.Event{Kind: kind, Group: v.group.Name, Message: message})
 }
 
 // onAvailabilityChanged makes the copies report their obstacle, or its end, to the other nodes.
 func (v *service) onAvailabilityChanged() {
-	for _, c := range v.shards.copiesOfGroup(v.group) {
-		v.shards.notify(v.group, c.shard)
+	for _, c := range v.registry.ofGroup(v.group) {
+		v.group.monitor.notify(c.shard)
 	}
 }
 

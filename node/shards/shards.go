@@ -4,11 +4,8 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"maps"
 	"runtime"
 	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -22,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -38,117 +36,78 @@ type Config struct {
 // block.
 type Shards struct {
 	nodepb.UnimplementedShardsServer
-	cfg        Config
-	store      *store.Store
-	router     *router.Router
-	nodes      router.Nodes
-	observer   Observer
-	ranges     Ranges
-	attempts   attempts
-	configured <-chan struct{}     // see LeadAfter
-	monitors   map[*Group]*monitor // immutable
-	handOvers  *semaphore.Weighted
-	policies   atomic.Pointer[[]*metapb.PolicyRecord]
-	bytes      atomic.Int64  // total size of all copies
-	stopping   atomic.Bool   // HandOverAll was called
-	reviewsDue chan struct{} // wakes reviewSets; capacity 1
-
-	startedAt time.Time
-
-	ctx    context.Context
-	cancel context.CancelFunc
-	wg     sync.WaitGroup
-
-	mu      sync.Mutex
-	running bool
-	copies  map[base.RangeID]*localCopy // the copy of the shard that each range stands for now
-	parts   map[partID]*localCopy       // all copies of partitioned shards, including outdated ones
-	spans   map[string]*spans           // by the name of the group
-	owners  map[shardName]*localCopy    // the copies that have data in a storage (see claim)
-
-	obstructed      map[*localCopy]bool // copies whose obstacle, or its end, has to be reported; guarded by mu
-	obstacleChanged chan struct{}       // wakes reportObstacles; capacity 1
+	host       *host
+	registry   *registry
+	reporter   *obstacleReporter
+	resharder  *resharder
+	monitors   map[*localGroup]*monitor // immutable
+	reviewsDue chan struct{}            // wakes reviewSets; capacity 1
+	cancel     context.CancelFunc       // ends host.ctx
 }
 
 // New returns the shards of a node. Start runs them.
-func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards, error) {
+func New(cfg Config, st *store.Store, rt *router.Router, n router.Nodes) (*Shards, error) {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	cfg.Groups = slices.Clone(cfg.Groups)
-	for i := range cfg.Groups {
-		if g := &cfg.Groups[i]; g.Socket != "" {
-			a, err := newAgent(g, s)
-			if err != nil {
-				return nil, err
-			}
-			g.Storage = a
-		}
-	}
 	ctx, cancel := context.WithCancel(context.Background())
-	sh := &Shards{
-		cfg:             cfg,
-		store:           s,
-		router:          rt,
-		nodes:           n,
-		attempts:        attempts{byID: map[uint64]*attempt{}, byRange: map[base.RangeID]*attempt{}},
-		ctx:             ctx,
-		cancel:          cancel,
-		monitors:        make(map[*Group]*monitor),
-		handOvers:       semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
-		copies:          make(map[base.RangeID]*localCopy),
-		parts:           make(map[partID]*localCopy),
-		spans:           make(map[string]*spans),
-		owners:          make(map[shardName]*localCopy),
-		obstructed:      make(map[*localCopy]bool),
-		reviewsDue:      make(chan struct{}, 1),
-		obstacleChanged: make(chan struct{}, 1),
+	h := &host{
+		node:      cfg.Node,
+		store:     st,
+		router:    rt,
+		nodes:     n,
+		events:    cfg.Events,
+		logger:    cfg.Logger,
+		handOvers: semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
+		ctx:       ctx,
 	}
-	for i := range cfg.Groups {
-		if g := &cfg.Groups[i]; g.Storage == nil {
-			g.Storage = newService(sh, g)
+	s := &Shards{host: h, monitors: map[*localGroup]*monitor{}, reviewsDue: make(chan struct{}, 1), cancel: cancel}
+	s.registry = newRegistry(h, s.newCopy)
+	s.reporter = newObstacleReporter(h, s.registry)
+	s.resharder = newResharder(h, s.registry)
+	for _, g := range cfg.Groups {
+		if err := s.addGroup(g); err != nil {
+			cancel()
+			return nil, err
 		}
-		sh.monitors[&cfg.Groups[i]] = newMonitor(sh, &cfg.Groups[i])
 	}
-	sh.SetPolicies(nil)
-	return sh, sh.loadClaims()
+	s.SetPolicies(nil)
+	return s, s.loadClaims()
 }
 
 // Observe sets the observer. Call it before Start.
-func (s *Shards) Observe(o Observer) { s.observer = o }
+func (s *Shards) Observe(o Observer) { s.host.observer = o }
 
 // ReshardWith sets the part that changes ranges. Call it before Start.
-func (s *Shards) ReshardWith(r Ranges) { s.ranges = r }
+func (s *Shards) ReshardWith(r Ranges) { s.resharder.ranges = r }
 
 // LeadAfter keeps the copies of configurable storages from leading until a channel is closed. Call it before Start.
-func (s *Shards) LeadAfter(configured <-chan struct{}) { s.configured = configured }
+func (s *Shards) LeadAfter(configured <-chan struct{}) { s.host.configured = configured }
 
 // Start starts the copies of the local replicas, and deletes those whose replica was removed before the node stopped.
 // The store must have started.
 func (s *Shards) Start() {
-	s.startedAt = time.Now()
-	for _, v := range s.store.Views() {
+	s.host.startedAt = time.Now()
+	for _, v := range s.host.store.Views() {
 		s.getOrCreateCopy(v.Descriptor)
 	}
-	s.mu.Lock()
-	s.running = s.ctx.Err() == nil
-	parts := slices.Collect(maps.Values(s.parts))
-	s.mu.Unlock()
-	for _, c := range s.allCopies() {
+	parts := s.registry.start()
+	for _, c := range s.registry.all() {
 		c.mu.Lock()
-		c.removed = c.removed || !s.store.Has(c.id)
+		c.removed = c.removed || !s.host.store.Has(c.id)
 		c.mu.Unlock()
-		s.wake(c)
+		c.wake()
 	}
 	for _, c := range parts {
-		s.wake(c)
+		c.wake()
 	}
-	s.wg.Go(s.reportObstacles)
-	s.wg.Go(s.reviewSets)
-	for i := range s.cfg.Groups {
-		s.wg.Go(s.monitors[&s.cfg.Groups[i]].run)
-		if a, ok := s.cfg.Groups[i].Storage.(*agent); ok {
-			s.wg.Go(func() { a.run(s) })
+	s.host.wg.Go(s.reporter.run)
+	s.host.wg.Go(s.reviewSets)
+	for _, g := range s.host.groups {
+		s.host.wg.Go(s.monitors[g].run)
+		if g.agent != nil {
+			copies := &agentCopies{host: s.host, registry: s.registry, group: g, monitor: s.monitors[g]}
+			s.host.wg.Go(func() { g.agent.Run(s.host.ctx, copies) })
 		}
 	}
 }
@@ -156,16 +115,9 @@ func (s *Shards) Start() {
 // Stop stops all work. Calls of the storage are cancelled. No copy in this process leads afterwards, and the copies of
 // an agent stop leading when their loan of the lease expires.
 func (s *Shards) Stop() {
-	s.mu.Lock()
-	s.running = false
-	for _, c := range s.copies {
-		c.mu.Lock() // no backupRunner starts afterwards
-		c.setServing(nil)
-		c.mu.Unlock()
-	}
-	s.mu.Unlock()
+	s.registry.stop()
 	s.cancel()
-	s.wg.Wait()
+	s.host.wg.Wait()
 }
 
 // StopOwners cancels the functions of the shards that the node could not hand over, and waits for them. It returns an
@@ -174,7 +126,7 @@ func (s *Shards) StopOwners(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, ownerStopTimeout)
 	defer cancel()
 	var all errgroup.Group
-	for _, c := range s.allCopies() {
+	for _, c := range s.registry.all() {
 		if c.group == nil || c.group.Socket != "" || !c.group.IsDataless() {
 			continue
 		}
@@ -190,20 +142,20 @@ func (s *Shards) StopOwners(ctx context.Context) error {
 
 // OnReplicaChanged implements store.ReplicaObserver.
 func (s *Shards) OnReplicaChanged(ch raftgroup.StateChange) {
-	c := s.findCopy(ch.Range)
+	c := s.registry.find(ch.Range)
 	if !ch.Destroyed && (c == nil || ch.Descriptor != nil && !c.isShardOf(ch.Descriptor)) {
 		c = s.getOrCreateCopy(ch.Descriptor)
 	}
 	if c != nil {
 		c.onReplicaChanged(&ch)
-		s.wake(c)
+		c.wake()
 	}
 }
 
 // OnApplied implements store.ApplyObserver. A new leader may be waiting for an entry (leadership.Standing).
 func (s *Shards) OnApplied(a store.Applied) {
-	if c := s.findCopy(a.Range); c != nil {
-		s.wake(c)
+	if c := s.registry.find(a.Range); c != nil {
+		c.wake()
 	}
 }
 
@@ -214,8 +166,8 @@ func (s *Shards) OnSilenceChanged() { signal(s.reviewsDue) }
 // failover_after depends on the kind of storage, so this package computes the setting for all keyspaces. The records
 // must not be modified afterwards.
 func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
-	previous := s.policies.Swap(&records)
-	s.applyFailoverAfter()
+	previous := s.host.policies.Swap(&records)
+	s.host.applyFailoverAfter()
 	signal(s.reviewsDue)
 	for _, r := range records {
 		if r.ShardGroup != "" && r.Generation != policy.Of(*previous, base.KeyspaceID(r.KeyspaceId)).GetGeneration() {
@@ -226,8 +178,8 @@ func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
 
 // Own answers one request of a service in another process. It waits until there is news, or the lease needs renewal.
 func (s *Shards) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error) {
-	for i := range s.cfg.Groups {
-		if v, ok := s.cfg.Groups[i].Storage.(*service); ok && v.group.Name == req.Group {
+	for _, g := range s.host.groups {
+		if v, ok := g.Storage.(*service); ok && g.Name == req.Group {
 			return v.poll(ctx, req)
 		}
 	}
@@ -238,15 +190,50 @@ func (s *Shards) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb
 	}
 }
 
-func (s *Shards) loadClaims() error {
-	records, err := s.store.ShardCopies()
-	for _, r := range records {
-		c := s.add(r)
-		c.record, s.owners[c.shardName] = r, c
-		if c.isPartitioned() {
-			c.slot.Store(r.Slot)
-			s.spansOf(r.Group).Put(r)
+// addGroup sets up the storage and the monitor of a group. The store must not have started.
+func (s *Shards) addGroup(cfg Group) (err error) {
+	g := &localGroup{
+		Group:        cfg,
+		backupSlots:  semaphore.NewWeighted(concurrentBackups),
+		listingSlots: semaphore.NewWeighted(concurrentListings),
+	}
+	switch {
+	case g.Socket != "":
+		g.agent, err = agentclient.New(agentclient.Config{
+			Node:   s.host.node,
+			Group:  g.Name,
+			Socket: g.Socket,
+			Store:  s.host.store,
+			Events: s.host.events,
+			Logger: s.host.logger,
+		})
+		if err != nil {
+			return err
 		}
+		g.Storage = g.agent
+	case g.Storage == nil:
+		g.Storage = newService(s.host, s.registry, g)
+	}
+	s.monitors[g] = newMonitor(s.host, s.registry, g, newResizer(s.host, s.registry, s.resharder))
+	g.monitor = s.monitors[g]
+	s.host.groups = append(s.host.groups, g)
+	return nil
+}
+
+// newCopy returns the copy that a claim describes, with the storage of its group if the node has one.
+func (s *Shards) newCopy(r *metapb.ShardCopy) *localCopy {
+	c := newLocalCopy(s.host, s.registry, s.reporter, r)
+	if i := slices.IndexFunc(s.host.groups, func(g *localGroup) bool { return g.Name == r.Group }); i >= 0 {
+		c.group = s.host.groups[i]
+		c.onLeading = s.monitors[c.group].resizer.onLeading
+	}
+	return c
+}
+
+func (s *Shards) loadClaims() error {
+	records, err := s.host.store.ShardCopies()
+	for _, r := range records {
+		s.registry.add(r).claim.load(r)
 	}
 	return err
 }
@@ -260,30 +247,22 @@ func (s *Shards) getOrCreateCopy(d *metapb.RangeDescriptor) *localCopy {
 	}
 	r := &metapb.ShardCopy{RangeId: d.RangeId, Group: d.Shard.Group, Shard: desc.ShardNumber(d)}
 	if !desc.Partitioned(d) {
-		return s.add(r)
+		return s.registry.add(r)
 	}
 	r.KeyspaceId, r.Start, r.End, r.Generation = d.KeyspaceId, d.Start, d.End, d.Generation
-	s.mu.Lock()
-	former := s.copies[base.RangeID(d.RangeId)]
-	if former != nil && !former.isShardOf(d) && d.Generation < former.part.Generation {
-		s.mu.Unlock()
-		return nil
-	}
-	c := s.addLocked(r)
-	s.copies[c.id] = c
-	s.mu.Unlock()
+	c, former := s.registry.addCurrent(r)
 	if former != nil && former != c {
 		former.onReplicaChanged(&raftgroup.StateChange{Destroyed: true})
-		s.wake(former)
+		former.wake()
 	}
 	return c
 }
 
 // wakeLeaders lets the leaders of a group act on its new policy.
 func (s *Shards) wakeLeaders(group string) {
-	for _, c := range s.allCopies() {
+	for _, c := range s.registry.all() {
 		if c.groupName == group && c.serving.Load() != nil {
-			s.wake(c)
+			c.wake()
 		}
 	}
 }
@@ -293,11 +272,11 @@ func (s *Shards) reviewSets() {
 	for {
 		select {
 		case <-s.reviewsDue:
-		case <-s.ctx.Done():
+		case <-s.host.ctx.Done():
 			return
 		}
-		for _, c := range s.allCopies() {
-			s.review(c)
+		for _, c := range s.registry.all() {
+			c.inSync.review()
 		}
 	}
 }

@@ -45,9 +45,18 @@ func (s *Shards) RequestBackup(
 		return nil, refuse(fmt.Sprint("has no repository for backups on ", base.NodeID(st.Copies[i].NodeId)),
 			configureRepository)
 	}
-	leader := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.Copies[i].NodeId)))
+	leader := nodepb.NewShardsClient(s.host.router.Conn(base.NodeID(st.Copies[i].NodeId)))
 	resp, err := leader.BackUp(ctx, &nodepb.BackUpRequest{RangeId: st.Descriptor_.RangeId, Request: req})
 	return resp.GetResponse(), err
+}
+
+// BackUp implements nodepb.ShardsServer.
+func (s *Shards) BackUp(ctx context.Context, req *nodepb.BackUpRequest) (*nodepb.BackUpResponse, error) {
+	c := s.registry.find(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, status.Error(codes.Unavailable, reasonOf(errNoStorage))
+	}
+	return c.backups.request(ctx, req.Request)
 }
 
 // FindBackups returns the backups of a shard, oldest first. It asks the leader, or else the other copies in turn.
@@ -63,7 +72,7 @@ func (s *Shards) FindBackups(ctx context.Context, st *clusterpb.ShardStatus) ([]
 		}
 		node := base.NodeID(c.NodeId)
 		req := &nodepb.ListBackupsRequest{RangeId: st.Descriptor_.RangeId}
-		resp, err := nodepb.NewShardsClient(s.router.Conn(node)).ListBackups(ctx, req)
+		resp, err := nodepb.NewShardsClient(s.host.router.Conn(node)).ListBackups(ctx, req)
 		if err == nil {
 			backup.Sort(resp.Backups)
 			return resp.Backups, nil
@@ -89,6 +98,10 @@ func (s *Shards) FindBackups(ctx context.Context, st *clusterpb.ShardStatus) ([]
 
 // ListBackups implements nodepb.ShardsServer.
 func (s *Shards) ListBackups(ctx context.Context, req *nodepb.ListBackupsRequest) (*nodepb.ListBackupsResponse, error) {
-	backups, err := s.listBackups(ctx, s.findCopy(base.RangeID(req.RangeId)))
+	c := s.registry.find(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, errNoStorage
+	}
+	backups, err := c.backups.list(ctx)
 	return &nodepb.ListBackupsResponse{Backups: backups}, err
 }

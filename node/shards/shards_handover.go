@@ -2,15 +2,12 @@ package shards
 
 import (
 	"context"
-	"maps"
 	"slices"
-	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -18,22 +15,25 @@ import (
 // everything. It does not wait for the result. It returns false if the range does not stand for a shard. The leader
 // continues if the hand-over does not succeed in time. Callers repeat the request until the leader has changed.
 func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
-	return s.requestHandOver(id, to, false /* forced */)
+	c := s.registry.find(id)
+	return c != nil && c.handOver.request(to, false /* forced */)
 }
 
 // ForceHandOver is like HandOver, but ignores obstacles. The storage can still refuse, but see failOverIfForced.
 func (s *Shards) ForceHandOver(id base.RangeID, to base.ReplicaID) {
-	s.requestHandOver(id, to, true /* forced */)
+	if c := s.registry.find(id); c != nil {
+		c.handOver.request(to, true /* forced */)
+	}
 }
 
 // PreparesHandOver reports whether the storage of a shard gets a call before its leader stops for a hand-over.
 func (s *Shards) PreparesHandOver(id base.RangeID) bool {
-	c := s.findCopy(id)
+	c := s.registry.find(id)
 	if c == nil || c.group == nil {
 		return false
 	}
-	if a, ok := c.group.Storage.(*agent); ok {
-		return !a.lacksFeature(agentwire.FeatureSupervise)
+	if a := c.group.agent; a != nil {
+		return !a.LacksFeature(agentwire.FeatureSupervise)
 	}
 	_, ok := c.group.Storage.(shard.Supervisor)
 	return ok
@@ -42,8 +42,8 @@ func (s *Shards) PreparesHandOver(id base.RangeID) bool {
 // HandOverAll transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
 // copy that could take over, or when ctx ends. The node is about to stop, so its copies also leave their in-sync sets.
 func (s *Shards) HandOverAll(ctx context.Context) {
-	s.stopping.Store(true)
-	s.handOver(ctx, s.allCopies)
+	s.host.stopping.Store(true)
+	drain(ctx, s.registry.all)
 }
 
 // HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a
@@ -53,8 +53,12 @@ func (s *Shards) HandOverForRestart(
 	ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool,
 ) {
 	for _, id := range ids {
-		if c := s.owner(shardName{group, id}); c != nil {
-			s.startHandOver(ctx, c, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
+		owner := s.registry.owner(shardName{group, id})
+		if owner == nil {
+			continue
+		}
+		if c := s.registry.find(owner.id); c != nil { // differs from owner if the shard has just split or merged
+			c.handOver.start(ctx, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
 				return restartSuccessors(candidates, others, preferred)
 			})
 		}
@@ -76,33 +80,16 @@ func restartSuccessors(
 
 // Obstacles returns why other replicas of a shard that this node leads must not take over now. It sends no message.
 func (s *Shards) Obstacles(d *metapb.RangeDescriptor) map[base.ReplicaID]string {
-	c, own := s.findCopy(base.RangeID(d.GetRangeId())), desc.ReplicaOn(d, s.cfg.Node)
-	if c == nil || own == nil {
+	c := s.registry.find(base.RangeID(d.GetRangeId()))
+	if c == nil {
 		return nil
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	maps.DeleteFunc(c.peerObstacles, func(_ base.ReplicaID, o obstacle) bool { return time.Now().After(o.until) })
-	if len(c.peerObstacles) == 0 && c.status.Obstacle == "" && !hasBans(d) {
-		return nil
-	}
-	f := s.facts(c, d, base.ReplicaID(own.ReplicaId), role{leads: true})
-	for _, r := range d.Replicas { // a copy that is not connected to this leader would not follow the next one
-		connected := func(x shard.Follower) bool { return x.Replica == r.ReplicaId }
-		if r != own && !slices.ContainsFunc(c.status.Followers, connected) {
-			f.Down = append(f.Down, base.ReplicaID(r.ReplicaId))
-		}
-	}
-	reasons := map[base.ReplicaID]string{f.Replica: c.status.Obstacle}
-	for id, o := range c.peerObstacles {
-		reasons[id] = o.reason
-	}
-	return leadership.Obstacles(f, reasons)
+	return c.obstacles.collect(d)
 }
 
 // Obstacle returns why a node's copy of a shard that this node leads must not take over now, or "".
 func (s *Shards) Obstacle(id base.RangeID, to base.NodeID) string {
-	view := s.store.View(id)
+	view := s.host.store.View(id)
 	if view == nil {
 		return ""
 	}

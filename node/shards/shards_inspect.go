@@ -17,12 +17,11 @@ func (s *Shards) Inspect(
 	ctx context.Context, req *clusterpb.ListShardsRequest,
 ) (agents []*clusterpb.AgentStatus, shards []*clusterpb.ShardStatus) {
 	selected := s.selectCopies(req)
-	for i := range s.cfg.Groups {
-		g := &s.cfg.Groups[i]
+	for _, g := range s.host.groups {
 		if req.Group != "" && req.Group != g.Name {
 			continue
 		}
-		a := &clusterpb.AgentStatus{NodeId: uint64(s.cfg.Node), Group: g.Name, Endpoint: g.Endpoint}
+		a := &clusterpb.AgentStatus{NodeId: uint64(s.host.node), Group: g.Name, Endpoint: g.Endpoint}
 		requested, err := readStatus(ctx, g, selected)
 		if err != nil {
 			a.Problem = reasonOf(err)
@@ -31,12 +30,12 @@ func (s *Shards) Inspect(
 		}
 		var counts GroupCounts
 		var warnings []*clusterpb.Warning
-		for _, c := range s.copiesOfGroup(g) {
-			s.countRoles(&counts, c)
-			if !s.store.Has(c.id) || s.kindOf(c) == desc.Witness {
+		for _, c := range s.registry.ofGroup(g) {
+			c.countRoles(&counts)
+			if !s.host.store.Has(c.id) || c.kind() == desc.Witness {
 				continue
 			}
-			st := s.inspectCopy(c, requested[c.shard], a.Problem)
+			st := c.inspect(requested[c.shard], a.Problem)
 			a.Copies, a.Bytes, a.Rate = a.Copies+1, a.Bytes+st.Bytes, a.Rate+st.Rate
 			counts.Backups.Add(st)
 			warnings = append(warnings, c.warnings(requested[c.shard])...)
@@ -44,10 +43,11 @@ func (s *Shards) Inspect(
 				a.Leaders++
 			}
 			if selected[c] {
+				st.Reshard = s.resharder.attempts.inspect(c.id, c.shard)
 				st.Triggers, st.Hot = s.monitors[g].resizer.explain(c.shard)
 				shards = append(shards, &clusterpb.ShardStatus{
 					Shard:       uint32(c.shard),
-					Descriptor_: s.descriptorOf(c),
+					Descriptor_: c.descriptor(),
 					Copies:      []*clusterpb.CopyStatus{st},
 				})
 			}
@@ -82,12 +82,14 @@ func limitWarnings(group string, all []*clusterpb.Warning) []*clusterpb.Warning 
 
 // inspectWitnesses describes the node's witnesses of the requested shards. The node needs no agent for their groups.
 func (s *Shards) inspectWitnesses(selected map[*localCopy]bool) (out []*clusterpb.ShardStatus) {
-	for _, c := range s.allCopies() {
-		if selected[c] && s.kindOf(c) == desc.Witness {
+	for _, c := range s.registry.all() {
+		if selected[c] && c.kind() == desc.Witness {
+			st := c.inspect(nil /* status */, "" /* problem */)
+			st.Reshard = s.resharder.attempts.inspect(c.id, c.shard)
 			out = append(out, &clusterpb.ShardStatus{
 				Shard:       uint32(c.shard),
-				Descriptor_: s.descriptorOf(c),
-				Copies:      []*clusterpb.CopyStatus{s.inspectCopy(c, nil /* status */, "" /* problem */)},
+				Descriptor_: c.descriptor(),
+				Copies:      []*clusterpb.CopyStatus{st},
 			})
 		}
 	}
@@ -98,16 +100,16 @@ func (s *Shards) inspectWitnesses(selected map[*localCopy]bool) (out []*clusterp
 // may reach beyond req.First + req.Limit.
 func (s *Shards) selectCopies(req *clusterpb.ListShardsRequest) map[*localCopy]bool {
 	groups := map[string][]*localCopy{}
-	for _, c := range s.allCopies() {
+	for _, c := range s.registry.all() {
 		if req.Limit > 0 && (req.Group == "" || req.Group == c.groupName) && uint32(c.shard) >= req.First &&
-			s.findCopy(c.id) == c && s.store.Has(c.id) {
+			s.registry.find(c.id) == c && s.host.store.Has(c.id) {
 			groups[c.groupName] = append(groups[c.groupName], c)
 		}
 	}
 	selected := map[*localCopy]bool{}
 	for _, copies := range groups {
 		slices.SortFunc(copies, func(a, b *localCopy) int { return cmp.Compare(a.shard, b.shard) })
-		hasGaps := req.Limit > 1 && desc.Partitioned(s.descriptorOf(copies[0]))
+		hasGaps := req.Limit > 1 && desc.Partitioned(copies[0].descriptor())
 		for i, c := range copies {
 			if uint32(c.shard)-req.First < req.Limit || hasGaps && i < int(req.Limit) {
 				selected[c] = true
@@ -119,14 +121,14 @@ func (s *Shards) selectCopies(req *clusterpb.ListShardsRequest) map[*localCopy]b
 
 // Copying returns the progress of the new copies of the shards that this node leads.
 func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
-	for _, c := range s.allCopies() {
+	for _, c := range s.registry.all() {
 		c.mu.Lock()
 		hasLearner := c.hasLearner
 		c.mu.Unlock()
 		if !hasLearner {
 			continue
 		}
-		if d := s.descriptorOf(c); d != nil {
+		if d := c.descriptor(); d != nil {
 			if sent, _ := s.TransferProgress(d); sent > 0 {
 				out = append(out, &clusterpb.ShardCopying{Descriptor_: d, BytesSent: sent})
 			}
@@ -137,7 +139,7 @@ func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
 
 // readStatus asks the storage about its selected copies. It asks about at least one shard, to find out whether the
 // storage answers.
-func readStatus(ctx context.Context, g *Group, selected map[*localCopy]bool) (map[shard.ID]*shard.Status, error) {
+func readStatus(ctx context.Context, g *localGroup, selected map[*localCopy]bool) (map[shard.ID]*shard.Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	var ids []shard.ID
@@ -161,29 +163,27 @@ func readStatus(ctx context.Context, g *Group, selected map[*localCopy]bool) (ma
 // Counts returns the counts of the groups for which this node has storage. It visits every copy, but does not call the
 // storage.
 func (s *Shards) Counts() (out []GroupCounts) {
-	for i := range s.cfg.Groups {
-		g := &s.cfg.Groups[i]
-		a, remote := g.Storage.(*agent)
-		n := GroupCounts{Group: g.Name, Attached: !remote || a.session.Load() != nil}
+	for _, g := range s.host.groups {
+		n := GroupCounts{Group: g.Name, Attached: g.agent == nil || g.agent.Attached()}
 		if v, ok := g.Storage.(*service); ok {
 			n.Attached = v.unavailable() == nil
 		}
-		for _, c := range s.copiesOfGroup(g) {
-			s.countRoles(&n, c)
-			if !s.store.Has(c.id) || s.kindOf(c) == desc.Witness {
+		for _, c := range s.registry.ofGroup(g) {
+			c.countRoles(&n)
+			if !s.host.store.Has(c.id) || c.kind() == desc.Witness {
 				continue
 			}
-			st := s.inspectCopy(c, nil /* status */, "" /* problem */)
+			st := c.inspect(nil /* status */, "" /* problem */)
 			n.Copies, n.Bytes, n.Rate = n.Copies+1, n.Bytes+st.Bytes, n.Rate+st.Rate
 			n.Backups.Add(st)
 			if st.Serves && n.Attached {
 				n.Leaders++
 			}
-			latest := s.latestStatus(c.id)
+			latest := s.registry.latestStatus(c.id)
 			if latest.Failure != "" {
 				n.Failed++
 			}
-			if (latest.AtRisk || latest.Obstacle != "") && s.kindOf(c) != desc.Observer {
+			if (latest.AtRisk || latest.Obstacle != "") && c.kind() != desc.Observer {
 				n.AtRisk++
 			}
 		}

@@ -26,7 +26,7 @@ func TestCopyingIncludesHibernatedRanges(t *testing.T) {
 			}
 			n.Observers.Replicas = []store.ReplicaObserver{s}
 		})
-		s.add(&metapb.ShardCopy{RangeId: uint64(id), Group: "orders"}).status = shard.Status{
+		s.registry.add(&metapb.ShardCopy{RangeId: uint64(id), Group: "orders"}).status = shard.Status{
 			Bytes:     100,
 			Followers: []shard.Follower{{Replica: 2, BytesLeft: 60}},
 		}
@@ -38,7 +38,7 @@ func TestCopyingIncludesHibernatedRanges(t *testing.T) {
 			},
 		})
 		time.Sleep(3 * store.HibernateAfter)
-		if st, _ := s.store.State(id); st.Descriptor != nil {
+		if st, _ := s.host.store.State(id); st.Descriptor != nil {
 			t.Fatal("the range has not hibernated")
 		}
 		if got := s.Copying(); len(got) != 1 || got[0].BytesSent != 40 {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
@@ -13,11 +12,22 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
+// This file passes the requests of other nodes to the local copy of their shard.
+
+// Fence implements nodepb.ShardsServer.
+func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.FenceResponse, error) {
+	c := s.registry.find(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
+	}
+	return c.fencer.answer(ctx, req)
+}
+
 // RequireCapability implements nodepb.ShardsServer.
 func (s *Shards) RequireCapability(
 	_ context.Context, req *nodepb.RequireCapabilityRequest,
 ) (*nodepb.RequireCapabilityResponse, error) {
-	c := s.findCopy(base.RangeID(req.RangeId))
+	c := s.registry.find(base.RangeID(req.RangeId))
 	if c == nil {
 		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
 	}
@@ -26,14 +36,11 @@ func (s *Shards) RequireCapability(
 
 // LeaveSet implements nodepb.ShardsServer.
 func (s *Shards) LeaveSet(_ context.Context, req *nodepb.LeaveSetRequest) (*nodepb.LeaveSetResponse, error) {
-	c := s.findCopy(base.RangeID(req.RangeId))
+	c := s.registry.find(base.RangeID(req.RangeId))
 	if c == nil {
 		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
 	}
-	c.mu.Lock()
-	c.core.OnLeaveRequested(base.ReplicaID(req.ReplicaId), req.Reason, s.store.Now())
-	c.mu.Unlock()
-	s.review(c)
+	c.inSync.onLeaveRequested(base.ReplicaID(req.ReplicaId), req.Reason)
 	return &nodepb.LeaveSetResponse{}, nil
 }
 
@@ -42,22 +49,8 @@ func (s *Shards) ReportObstacles(
 	_ context.Context, req *nodepb.ReportObstaclesRequest,
 ) (*nodepb.ReportObstaclesResponse, error) {
 	for _, o := range req.Obstacles {
-		c, id := s.findCopy(base.RangeID(o.RangeId)), base.ReplicaID(o.ReplicaId)
-		if c == nil {
-			continue
-		}
-		c.mu.Lock()
-		changed := c.peerObstacles[id].reason != o.Reason && c.role.leads
-		if c.peerObstacles == nil {
-			c.peerObstacles = map[base.ReplicaID]obstacle{}
-		}
-		c.peerObstacles[id] = obstacle{o.Reason, time.Now().Add(obstacleTTL)}
-		if o.Reason == "" {
-			delete(c.peerObstacles, id)
-		}
-		c.mu.Unlock()
-		if changed {
-			s.observer.OnShardChanged(c.id)
+		if c := s.registry.find(base.RangeID(o.RangeId)); c != nil {
+			c.obstacles.onReport(base.ReplicaID(o.ReplicaId), o.Reason)
 		}
 	}
 	return &nodepb.ReportObstaclesResponse{}, nil
@@ -68,15 +61,16 @@ func (s *Shards) ReportObstacles(
 func (s *Shards) ReadPosition(
 	ctx context.Context, req *nodepb.ReadPositionRequest,
 ) (*nodepb.ReadPositionResponse, error) {
-	c := s.findCopy(base.RangeID(req.RangeId))
-	if c == nil || c.shard != shard.ID(req.Shard) || c.group == nil || !s.store.Has(c.id) || len(s.overlapping(c)) > 0 {
+	c := s.registry.find(base.RangeID(req.RangeId))
+	if c == nil || c.shard != shard.ID(req.Shard) || c.group == nil || !s.host.store.Has(c.id) ||
+		len(c.registration.overlapping()) > 0 {
 		return nil, fmt.Errorf("shard %d has no copy on this node", req.Shard)
 	}
 	all, err := c.group.Storage.Status(ctx, c.shard)
 	if err != nil {
 		return nil, err
 	}
-	if len(all) == 0 || all[0].Held.Missing || !all[0].Held.Whole || s.owner(c.shardName) != c {
+	if len(all) == 0 || all[0].Held.Missing || !all[0].Held.Whole || !c.registration.isOwner() {
 		return nil, fmt.Errorf("the copy of %s is not whole", c.shardName)
 	}
 	return &nodepb.ReadPositionResponse{Position: positionOf(all[0].Held.Position).Proto()}, nil
@@ -84,15 +78,15 @@ func (s *Shards) ReadPosition(
 
 // Replace implements nodepb.ShardsServer.
 func (s *Shards) Replace(ctx context.Context, req *nodepb.ReplaceRequest) (*nodepb.ReplaceResponse, error) {
-	c := s.findCopy(base.RangeID(req.RangeId))
+	c := s.registry.find(base.RangeID(req.RangeId))
 	if c == nil || req.Replacement == nil {
 		return nil, errors.New("the node has no replica of the shard")
 	}
-	takeStep := s.callReplace
+	takeStep := c.replacement.takeStep
 	if req.Replacement.Step == replacement.Finish {
-		takeStep = s.finishReplacement
+		takeStep = c.replacement.finish
 	}
-	p, err := takeStep(ctx, c, req)
+	p, err := takeStep(ctx, req)
 	if errors.Is(err, errNoReplacer) {
 		p.Failure = err.Error()
 	} else if err != nil {

@@ -18,7 +18,6 @@ import (
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/shard"
 )
 
 // This file has both sides of the operators' requests for splits and merges, which any node passes to the leader.
@@ -55,12 +54,12 @@ func (s *Shards) RequestReshard(
 		DryRun:  dryRun,
 	}
 	var resp *nodepb.StartReshardResponse
-	s.router.Learn(home)
+	s.host.router.Learn(home)
 	start := func(ctx context.Context, l router.Leader) (err error) {
 		resp, err = nodepb.NewShardsClient(l.Conn).StartReshard(ctx, req)
 		return err
 	}
-	err := s.router.OnLeader(ctx, base.KeyspaceID(home.KeyspaceId), home.Start, start)
+	err := s.host.router.OnLeader(ctx, base.KeyspaceID(home.KeyspaceId), home.Start, start)
 	return resp.GetReshard(), err
 }
 
@@ -73,13 +72,13 @@ func (s *Shards) StartReshard(
 		return nil, errMalformedCut
 	}
 	r := reshard.Request{Sources: req.Sources, Key: req.Key, Reason: "requested by an operator"}
-	a := s.attempts.withID(req.Id)
+	a := s.resharder.attempts.withID(req.Id)
 	if a == nil {
-		err := s.router.CheckLeads(base.RangeID(req.RangeId))
+		err := s.host.router.CheckLeads(base.RangeID(req.RangeId))
 		if err != nil {
 			return nil, err
 		}
-		if a, err = s.startAttempt(ctx, req, r, req.Sources[home]); err != nil {
+		if a, err = s.resharder.startAttempt(ctx, req, r, req.Sources[home]); err != nil {
 			return nil, refuseReshard(r, err)
 		}
 	}
@@ -112,8 +111,8 @@ func (s *Shards) AwaitReshard(ctx context.Context, st *clusterpb.Reshard) (*clus
 	}
 	// The caller may name any node, and the transport keeps state for each one that it was asked to reach.
 	isRunner := func(n *metapb.NodeRecord) bool { return n.NodeId == st.NodeId }
-	if st.State == reshard.Running && slices.ContainsFunc(s.nodes.Nodes(), isRunner) {
-		node := nodepb.NewShardsClient(s.router.Conn(base.NodeID(st.NodeId)))
+	if st.State == reshard.Running && slices.ContainsFunc(s.host.nodes.Nodes(), isRunner) {
+		node := nodepb.NewShardsClient(s.host.router.Conn(base.NodeID(st.NodeId)))
 		resp, err := node.PollReshard(ctx, &nodepb.PollReshardRequest{Id: st.Id})
 		if err == nil && resp.Reshard != nil {
 			st = resp.Reshard
@@ -125,7 +124,7 @@ func (s *Shards) AwaitReshard(ctx context.Context, st *clusterpb.Reshard) (*clus
 	ctx, cancel := context.WithTimeout(ctx, reshardLongPoll)
 	defer cancel()
 	for (st.State == reshard.Running || st.State == reshard.Committed) && sleep(ctx, reshardPoll) {
-		switch next, err := s.readOutcome(ctx, st); {
+		switch next, err := s.host.readOutcome(ctx, st); {
 		case err == nil:
 			st = next
 		case errors.Is(err, reshard.ErrForgotten), status.Code(err) == codes.NotFound:
@@ -137,14 +136,14 @@ func (s *Shards) AwaitReshard(ctx context.Context, st *clusterpb.Reshard) (*clus
 
 // PollReshard implements nodepb.ShardsServer.
 func (s *Shards) PollReshard(ctx context.Context, req *nodepb.PollReshardRequest) (*nodepb.PollReshardResponse, error) {
-	if a := s.attempts.withID(req.Id); a != nil {
+	if a := s.resharder.attempts.withID(req.Id); a != nil {
 		select {
 		case <-a.ended:
 		case <-time.After(reshardLongPoll):
 		case <-ctx.Done():
 		}
 	}
-	return &nodepb.PollReshardResponse{Reshard: s.attempts.withID(req.Id).snapshot()}, nil
+	return &nodepb.PollReshardResponse{Reshard: s.resharder.attempts.withID(req.Id).snapshot()}, nil
 }
 
 // PrepareCut implements nodepb.ShardsServer.
@@ -159,7 +158,7 @@ func (s *Shards) PrepareCut(ctx context.Context, req *nodepb.PrepareCutRequest) 
 			return nil, err
 		}
 	}
-	p := s.startPreparation(c, req)
+	p := c.cutter.prepare(req)
 	select {
 	case <-p.done:
 		resp := &nodepb.PrepareCutResponse{Done: true}
@@ -178,8 +177,8 @@ func (s *Shards) PrepareCut(ctx context.Context, req *nodepb.PrepareCutRequest) 
 // with the cut that has created it.
 func (s *Shards) awaitSource(ctx context.Context, id base.RangeID, shardID uint32) (*localCopy, error) {
 	for deadline := time.Now().Add(reshardLongPoll); ; {
-		if c := s.findCopy(id); c != nil && uint32(c.shard) == shardID {
-			return c, s.awaitCut(ctx, c)
+		if c := s.registry.find(id); c != nil && uint32(c.shard) == shardID {
+			return c, c.cleanup.awaitCut(ctx)
 		}
 		if time.Now().After(deadline) || !sleep(ctx, reshardPoll) {
 			return nil, fmt.Errorf("shard %d is not on this node", shardID)
@@ -189,13 +188,15 @@ func (s *Shards) awaitSource(ctx context.Context, id base.RangeID, shardID uint3
 
 // OfferMerge implements nodepb.ShardsServer.
 func (s *Shards) OfferMerge(ctx context.Context, req *nodepb.OfferMergeRequest) (*nodepb.OfferMergeResponse, error) {
-	var d *metapb.RangeDescriptor
-	err := errLeaderChanged
-	if c := s.owner(shardName{req.Group, shard.ID(req.Shard)}); c != nil && c.serving.Load() != nil {
-		d, err = s.monitors[c.group].resizer.accept(ctx, c, req)
+	for _, g := range s.host.groups {
+		if g.Name == req.Group {
+			return s.monitors[g].resizer.answerOffer(ctx, req)
+		}
 	}
-	if err != nil {
-		return nil, status.Error(codes.FailedPrecondition, reasonOf(err))
-	}
-	return &nodepb.OfferMergeResponse{Descriptor_: d}, nil
+	return nil, status.Error(codes.FailedPrecondition, reasonOf(errLeaderChanged))
+}
+
+// ShardAt reads the descriptor of the shard that owns a key, linearizably.
+func (s *Shards) ShardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error) {
+	return s.host.shardAt(ctx, keyspace, key)
 }

@@ -18,7 +18,7 @@ func (n knownNodes) Nodes() []*metapb.NodeRecord { return n }
 func TestAwaitReshardCallsNoUnknownNode(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	s := &Shards{nodes: knownNodes{{NodeId: 1}}}
+	s := &Shards{host: &host{nodes: knownNodes{{NodeId: 1}}}}
 	got, err := s.AwaitReshard(ctx, &clusterpb.Reshard{
 		NodeId:     99,
 		KeyspaceId: uint64(base.KeyspaceID(base.FirstFreeID).AsManaged()),

@@ -3,7 +3,6 @@ package shards
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -23,7 +22,7 @@ import (
 // replica may change now.
 func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
 	const notReady = "the shard's leader is not ready"
-	c := s.findCopy(st.Range)
+	c := s.registry.find(st.Range)
 	if c == nil {
 		return nil, notReady
 	}
@@ -31,7 +30,7 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 		return nil, "copies do not move while the shard follows a foreign primary (see cairn shard promote)"
 	}
 	c.mu.Lock()
-	f := s.facts(c, st.Descriptor, st.Replica, role{term: st.Term, leads: true})
+	f := c.facts(st.Descriptor, st.Replica, role{term: st.Term, leads: true})
 	confirmed, waiting := c.core.Confirmed(f), c.waitReason
 	if desc.HasInSyncSet(st.Descriptor) { // Lead or Confirm may be waiting for the very copy that has to be replaced
 		confirmed = c.core.Opened(f)
@@ -58,33 +57,17 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 
 // Lagging asks the storage which followers of a shard have not caught up. This node must lead the shard.
 // If the shard has an in-sync set, a copy also lags until it is in sync. A witness never lags.
-func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []base.ReplicaID, err error) {
-	c := s.findCopy(base.RangeID(d.RangeId))
-	if c == nil || c.group == nil {
+func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) ([]base.ReplicaID, error) {
+	c := s.registry.find(base.RangeID(d.RangeId))
+	if c == nil {
 		return nil, errNoStorage
 	}
-	all, err := s.monitors[c.group].read(ctx, c.shard)
-	if err != nil {
-		return nil, err
-	}
-	at := slices.IndexFunc(all, func(st shard.Status) bool { return st.ID == c.shard })
-	if at < 0 {
-		return nil, errors.New("the storage has no copy")
-	}
-	for _, r := range d.Replicas {
-		if base.NodeID(r.NodeId) == s.cfg.Node || r.Kind == desc.Witness {
-			continue
-		}
-		if !follower(&all[at], r).CaughtUp || desc.HasInSyncSet(d) && r.Kind == desc.Copy && r.Sync != desc.InSync {
-			out = append(out, base.ReplicaID(r.ReplicaId))
-		}
-	}
-	return out, nil
+	return c.lagging(ctx, d)
 }
 
 // Refusal returns the reason why the storage refuses the copy of a range, or "". It records a refusal as an event.
 func (s *Shards) Refusal(id base.RangeID) string {
-	c := s.findCopy(id)
+	c := s.registry.find(id)
 	if c == nil {
 		return ""
 	}
@@ -92,7 +75,7 @@ func (s *Shards) Refusal(id base.RangeID) string {
 	reason := c.failures.refusal(c.started)
 	c.mu.Unlock()
 	if reason != "" {
-		s.recordEvent(c.shardName, &clusterpb.Event{
+		s.host.recordEvent(c.shardName, &clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_REFUSED,
 			Message: "the storage refuses a new copy: " + reason,
 		})
@@ -101,11 +84,11 @@ func (s *Shards) Refusal(id base.RangeID) string {
 }
 
 // Bytes returns the size of a local copy, as of its latest status.
-func (s *Shards) Bytes(id base.RangeID) int64 { return s.latestStatus(id).Bytes }
+func (s *Shards) Bytes(id base.RangeID) int64 { return s.registry.latestStatus(id).Bytes }
 
 // TransferProgress returns how many bytes of a shard's data this node has sent to the shard's learners.
 func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64) {
-	st := s.latestStatus(base.RangeID(d.RangeId))
+	st := s.registry.latestStatus(base.RangeID(d.RangeId))
 	for _, r := range d.Replicas {
 		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
 			left := min(max(follower(&st, r).BytesLeft, 0), st.Bytes)
@@ -117,7 +100,7 @@ func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64
 
 // AddLoad implements membership.Database.
 func (s *Shards) AddLoad(l *metapb.NodeLoad) {
-	l.Bytes += uint64(s.bytes.Load())
+	l.Bytes += uint64(s.host.bytes.Load())
 	for _, m := range s.monitors {
 		m.mu.Lock()
 		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.pauseReason)
@@ -131,20 +114,20 @@ func (s *Shards) RecentLoad(q *clusterpb.LoadQuery) (bands []*clusterpb.LoadBand
 	period := cmp.Or(time.Duration(q.Seconds)*time.Second, reshard.HeatRetention)
 	for _, m := range s.monitors {
 		m.load.mu.Lock()
-		bands = append(bands, m.load.Bands(s.store.Now(), base.KeyspaceID(q.KeyspaceId), period, int(q.Limit))...)
+		bands = append(bands, m.load.Bands(s.host.store.Now(), base.KeyspaceID(q.KeyspaceId), period, int(q.Limit))...)
 		m.load.mu.Unlock()
 	}
 	for _, b := range bands {
-		b.NodeId = uint64(s.cfg.Node)
+		b.NodeId = uint64(s.host.node)
 	}
 	return bands
 }
 
 // Configurable returns the groups whose storage may take settings.
 func (s *Shards) Configurable() (groups []Group) {
-	for _, g := range s.cfg.Groups {
+	for _, g := range s.host.groups {
 		if _, ok := g.Storage.(shard.Configurable); ok {
-			groups = append(groups, g)
+			groups = append(groups, g.Group)
 		}
 	}
 	return groups
@@ -152,13 +135,13 @@ func (s *Shards) Configurable() (groups []Group) {
 
 // Problem returns why a storage of this node is not healthy, or "".
 func (s *Shards) Problem() (problem string) {
-	for _, g := range s.cfg.Groups {
-		if a, ok := g.Storage.(*agent); ok && a.session.Load() == nil {
+	for _, g := range s.host.groups {
+		if a := g.agent; a != nil && !a.Attached() {
 			return fmt.Sprintf("the storage agent of %s is not attached", g.Name)
 		}
 	}
-	for _, c := range s.allCopies() {
-		if failure := s.latestStatus(c.id).Failure; failure != "" {
+	for _, c := range s.registry.all() {
+		if failure := s.registry.latestStatus(c.id).Failure; failure != "" {
 			problem = max(problem, fmt.Sprintf("%s: %s", c.shardName, failure)) // max makes the choice deterministic
 		}
 	}
@@ -168,7 +151,7 @@ func (s *Shards) Problem() (problem string) {
 // SurveyCopies adds the positions of this node's copies to a survey. It leaves out those of a storage that does not
 // answer.
 func (s *Shards) SurveyCopies(ctx context.Context, survey *clusterpb.Survey) {
-	held := map[*Group]map[shard.ID]shard.Held{}
+	held := map[*localGroup]map[shard.ID]shard.Held{}
 	for g, m := range s.monitors {
 		if all, err := m.read(ctx); err == nil {
 			held[g] = make(map[shard.ID]shard.Held, len(all))
@@ -178,12 +161,12 @@ func (s *Shards) SurveyCopies(ctx context.Context, survey *clusterpb.Survey) {
 		}
 	}
 	for _, r := range survey.Replicas {
-		c := s.findCopy(base.RangeID(r.Descriptor_.RangeId))
+		c := s.registry.find(base.RangeID(r.Descriptor_.RangeId))
 		if c == nil || held[c.group] == nil {
 			continue
 		}
 		h := held[c.group][c.shard]
-		if l := r.Descriptor_.Shard.GetLineage(); l != nil && !c.hasSwitched(ctx, l) { // h describes former data
+		if l := r.Descriptor_.Shard.GetLineage(); l != nil && !c.claim.hasSwitched(ctx, l) { // h describes former data
 			h = shard.Held{Whole: slices.Contains(l.Prepared, r.ReplicaId)}
 		}
 		if whole := h.Whole && !h.Missing; !whole || h.Position != (shard.Position{}) { // else it is still starting

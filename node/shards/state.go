@@ -3,12 +3,14 @@ package shards
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -17,6 +19,53 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
+
+// copyState is the part of a localCopy that all its features share: its identity, its state machine, the latest status
+// from its storage, and the current step. It knows none of the features.
+type copyState struct {
+	shardName
+	id      base.RangeID
+	part    *metapb.ShardCopy            // keyspace, span and first known generation; nil in a modulo group
+	span    shard.Span                   // that of part
+	slot    atomic.Uint32                // shard.Copy.Slot; valid while the copy is claimed
+	group   *localGroup                  // nil: this node has no storage for the group
+	serving atomic.Pointer[servingRight] // nil unless the copy leads
+	woken   chan struct{}                // capacity 1: something has changed since the current step started
+	host    *host
+	driver  driver
+
+	// mu guards the fields below, and most fields of the features.
+	mu         sync.Mutex
+	core       leadership.Copy
+	running    bool         // a goroutine is executing driver.run
+	removed    bool         // the replica was removed: delete its data
+	retired    bool         // its data is deleted, and a new replica gets a new localCopy
+	waitReason string       // why the latest step could not complete, or ""
+	status     shard.Status // the latest status that the storage has reported
+	statusAt   time.Time    // when that status was requested
+	started    bool         // Follow or Lead has succeeded, and the storage has reported no failure since
+	paused     *bool        // the value last passed to SetPaused; nil before the first call
+	failures   failures
+
+	// These two fields are cached, because the descriptor of a hibernated replica is only on disk.
+	hasLearner bool
+	withRoles  *metapb.RangeDescriptor // see descriptorWithRoles
+
+	// The remaining fields describe the current step.
+	action   leadership.Action
+	role     role
+	cancel   context.CancelFunc
+	obsolete bool // the storage has restarted since the step started
+}
+
+// driver has the only calls that lead from a part of a copy to the whole, because they involve other features.
+// localCopy implements and documents them.
+type driver interface {
+	run()
+	facts(*metapb.RangeDescriptor, base.ReplicaID, role) leadership.Facts
+	onFailed(reason string)
+	onServingEnded()
+}
 
 // role is the state of the replica that a step depends on.
 type role struct {
@@ -34,41 +83,41 @@ type servingRight struct {
 	lease atomic.Pointer[store.Lease]
 }
 
-func (c *localCopy) isPartitioned() bool { return c.part != nil }
+func (c *copyState) isPartitioned() bool { return c.part != nil }
 
 // isShardOf reports whether a descriptor of the copy's range names the copy's shard.
-func (c *localCopy) isShardOf(d *metapb.RangeDescriptor) bool {
+func (c *copyState) isShardOf(d *metapb.RangeDescriptor) bool {
 	return shard.ID(desc.ShardNumber(d)) == c.shard
 }
 
-// viewOf returns the state of a copy's replica, or nil if the replica is gone or stands for another shard.
-func (s *Shards) viewOf(c *localCopy) *apply.View {
-	if view := s.store.View(c.id); view != nil && c.isShardOf(view.Descriptor) {
+// view returns the state of a copy's replica, or nil if the replica is gone or stands for another shard.
+func (c *copyState) view() *apply.View {
+	if view := c.host.store.View(c.id); view != nil && c.isShardOf(view.Descriptor) {
 		return view
 	}
 	return nil
 }
 
-// descriptorOf returns the descriptor of a copy's range, or nil if the replica is gone. For a hibernated replica it
+// descriptor returns the descriptor of a copy's range, or nil if the replica is gone. For a hibernated replica it
 // reads the disk, so a summary of many shards must not call it.
-func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
-	if view := s.viewOf(c); view != nil {
+func (c *copyState) descriptor() *metapb.RangeDescriptor {
+	if view := c.view(); view != nil {
 		return view.Descriptor
 	}
 	return nil
 }
 
-func (s *Shards) kindOf(c *localCopy) metapb.ReplicaKind {
+func (c *copyState) kind() metapb.ReplicaKind {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return desc.ReplicaOn(c.withRoles, s.cfg.Node).GetKind()
+	return desc.ReplicaOn(c.withRoles, c.host.node).GetKind()
 }
 
 // wake makes a copy take its next steps, if it has any.
-func (s *Shards) wake(c *localCopy) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.running {
+func (c *copyState) wake() {
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
+	if !c.host.running {
 		return
 	}
 	c.mu.Lock()
@@ -78,12 +127,12 @@ func (s *Shards) wake(c *localCopy) {
 		return
 	}
 	c.running = true
-	s.wg.Go(func() { s.run(c) })
+	c.host.wg.Go(c.driver.run)
 }
 
 // updateUnlessRestarted records the result of the current step under c.mu, unless the storage has restarted since the
 // step started.
-func (c *localCopy) updateUnlessRestarted(f func()) {
+func (c *copyState) updateUnlessRestarted(f func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.obsolete {
@@ -92,12 +141,12 @@ func (c *localCopy) updateUnlessRestarted(f func()) {
 }
 
 // awaitsVoters reports whether the current step waits for the acknowledgements of the voters. c.mu is held.
-func (c *localCopy) awaitsVoters() bool {
+func (c *copyState) awaitsVoters() bool {
 	return c.action == leadership.Lead || c.action == leadership.Confirm
 }
 
 // backoffError returns the last failure while it is too early to use the copy again.
-func (c *localCopy) backoffError() error {
+func (c *copyState) backoffError() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Now().Before(c.failures.retryAt) {
@@ -107,18 +156,18 @@ func (c *localCopy) backoffError() error {
 }
 
 // proposeInTerm commits a command, provided that the local replica still leads the range in the given term.
-func (s *Shards) proposeInTerm(ctx context.Context, c *localCopy, term uint64, cmd *kvpb.Command) error {
+func (c *copyState) proposeInTerm(ctx context.Context, term uint64, cmd *kvpb.Command) error {
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		return err
 	}
-	_, err = s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Term: term})
+	_, err = c.host.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Term: term})
 	return err
 }
 
 // leads implements shard.Copy.Leads.
-func (s *Shards) leads(c *localCopy, epoch uint64) bool {
-	l := s.lease(c, epoch)
+func (c *copyState) leads(epoch uint64) bool {
+	l := c.lease(epoch)
 	if l != nil {
 		l.CountRequests(c.id, 1)
 	}
@@ -126,14 +175,14 @@ func (s *Shards) leads(c *localCopy, epoch uint64) bool {
 }
 
 // lease returns the lease under which a copy may serve at an epoch now, or nil.
-func (s *Shards) lease(c *localCopy, epoch uint64) *store.Lease {
+func (c *copyState) lease(epoch uint64) *store.Lease {
 	v := c.serving.Load()
 	if v == nil || v.epoch != epoch {
 		return nil
 	}
 	l := v.lease.Load()
 	if l == nil || !l.Valid() {
-		current, ok := s.store.Lease(c.id)
+		current, ok := c.host.store.Lease(c.id)
 		if !ok || current.Term() != v.term {
 			return nil
 		}
@@ -145,25 +194,25 @@ func (s *Shards) lease(c *localCopy, epoch uint64) *store.Lease {
 
 // setServing sets the right of a copy to serve clients, or revokes the right if v is nil. If the storage is an agent,
 // it also grants or revokes the agent's loan of the range's lease.
-func (c *localCopy) setServing(v *servingRight) {
+func (c *copyState) setServing(v *servingRight) {
 	if c.serving.Swap(v) == v {
 		return
 	}
 	if v == nil {
-		c.stopBackups()
+		c.driver.onServingEnded()
 	}
-	if a, ok := c.group.Storage.(*agent); ok && v == nil {
-		a.lender.Revoke(c.id)
-	} else if ok {
-		a.lender.Grant(c.id, leadership.Right{Shard: c.slot.Load(), Epoch: v.epoch, Term: v.term})
+	if a := c.group.agent; a != nil && v == nil {
+		a.Lender().Revoke(c.id)
+	} else if a != nil {
+		a.Lender().Grant(c.id, leadership.Right{Shard: c.slot.Load(), Epoch: v.epoch, Term: v.term})
 	}
 }
 
 // flushLoans must precede the Drop or Cut that frees a copy's slot. Otherwise the next copy in that slot could find a
 // right there that the node has revoked, but not yet recalled.
-func (c *localCopy) flushLoans(ctx context.Context) {
-	if a, ok := c.group.Storage.(*agent); ok && c.isPartitioned() && a.session.Load() != nil {
-		a.awaitLend(ctx)
+func (c *copyState) flushLoans(ctx context.Context) {
+	if a := c.group.agent; a != nil && c.isPartitioned() && a.Attached() {
+		a.AwaitLend(ctx)
 	}
 }
 

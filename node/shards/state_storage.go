@@ -2,6 +2,7 @@ package shards
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -13,8 +14,10 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
+// This file translates between a copy and its storage: what the storage should run, and what it reports.
+
 // desiredCopy translates the range's descriptor into the shard.Copy that the storage should run.
-func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, error) {
+func (c *copyState) desiredCopy(f leadership.Facts) (shard.Copy, error) {
 	d, leader := f.Descriptor, f.Descriptor.ShardLeader
 	goal := shard.Copy{
 		Group:         c.groupName,
@@ -30,16 +33,16 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 		GroupID:       d.KeyspaceId,
 		Async:         desc.ModeOf(d) == desc.ModeAsync,
 		All:           desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
-		Notify:        func() { s.notify(c.group, c.shard) },
-		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
-		HasLease:      func() bool { return s.lease(c, leader.GetEpoch()) != nil },
-		FailoverAfter: func() time.Duration { return s.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
+		Notify:        func() { c.group.monitor.notify(c.shard) },
+		Leads:         func() bool { return c.leads(leader.GetEpoch()) },
+		HasLease:      func() bool { return c.lease(leader.GetEpoch()) != nil },
+		FailoverAfter: func() time.Duration { return c.host.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
 	}
 	for _, r := range d.Replicas {
 		if r.Kind == desc.Witness {
 			continue
 		}
-		m := s.member(c, d, r)
+		m := c.member(d, r)
 		if m.Replica == leader.GetReplicaId() {
 			m.Endpoint = leader.Endpoint
 			goal.Leader = m
@@ -53,12 +56,12 @@ func (s *Shards) desiredCopy(c *localCopy, f leadership.Facts) (shard.Copy, erro
 	return goal, nil
 }
 
-func (s *Shards) member(c *localCopy, d *metapb.RangeDescriptor, r *metapb.Replica) shard.Member {
+func (c *copyState) member(d *metapb.RangeDescriptor, r *metapb.Replica) shard.Member {
 	inNew, inOld := desc.Votes(r.Role)
 	return shard.Member{
 		Replica:  r.ReplicaId,
 		Node:     r.NodeId,
-		Endpoint: s.endpoint(c.group, r.NodeId),
+		Endpoint: c.host.endpoint(c.group, r.NodeId),
 		Voter:    desc.Acknowledges(d, r),
 		Joining:  inNew && !inOld && !desc.HasInSyncSet(d),
 		Leaving:  inOld && !inNew && !desc.HasInSyncSet(d),
@@ -66,21 +69,51 @@ func (s *Shards) member(c *localCopy, d *metapb.RangeDescriptor, r *metapb.Repli
 	}
 }
 
-func (c *localCopy) hasStatusSince(t time.Time) bool {
+// lagging implements Shards.Lagging.
+func (c *copyState) lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []base.ReplicaID, err error) {
+	if c.group == nil {
+		return nil, errNoStorage
+	}
+	all, err := c.group.monitor.read(ctx, c.shard)
+	if err != nil {
+		return nil, err
+	}
+	at := slices.IndexFunc(all, func(st shard.Status) bool { return st.ID == c.shard })
+	if at < 0 {
+		return nil, errors.New("the storage has no copy")
+	}
+	for _, r := range d.Replicas {
+		if base.NodeID(r.NodeId) == c.host.node || r.Kind == desc.Witness {
+			continue
+		}
+		if !follower(&all[at], r).CaughtUp || desc.HasInSyncSet(d) && r.Kind == desc.Copy && r.Sync != desc.InSync {
+			out = append(out, base.ReplicaID(r.ReplicaId))
+		}
+	}
+	return out, nil
+}
+
+func (c *copyState) latestStatus() shard.Status {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.status
+}
+
+func (c *copyState) hasStatusSince(t time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return !c.statusAt.Before(t)
 }
 
 // readFollowers returns what the storage reports about the followers of a copy now.
-func (s *Shards) readFollowers(ctx context.Context, c *localCopy) []shard.Follower {
-	_, _ = s.monitors[c.group].read(ctx, c.shard) // a storage that does not answer shows no progress
-	return s.latestStatus(c.id).Followers
+func (c *copyState) readFollowers(ctx context.Context) []shard.Follower {
+	_, _ = c.group.monitor.read(ctx, c.shard) // a storage that does not answer shows no progress
+	return c.latestStatus().Followers
 }
 
 // isCopying reports whether a copy sends or receives existing data.
-func (s *Shards) isCopying(c *localCopy, st *shard.Status) bool {
-	replica, _ := s.store.State(c.id)
+func (c *copyState) isCopying(st *shard.Status) bool {
+	replica, _ := c.host.store.State(c.id)
 	c.mu.Lock()
 	isNew := replica.Role == raftgroup.Learner && c.hasLearner // an observer remains a learner
 	c.mu.Unlock()

@@ -14,12 +14,41 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
+// succession remembers how the former leaders of a shard have ended. That explains a new leader to the operator, and
+// decides whether a node that has just started may lead at once.
+type succession struct {
+	copy *copyState // its mu guards the other fields
+
+	failover raftgroup.Failover // the failover that ended the latest epoch, if this replica took part
+
+	// These two fields are for checkObserversReached.
+	heardTerm  uint64 // the latest term from whose leader, on another node, this process has heard
+	handedOver bool   // such a leader has ended its epoch in a planned hand-over
+}
+
+// onReplicaChanged records what a change of the replica shows about the shard's leaders. copy.mu is held.
+func (su *succession) onReplicaChanged(ch *raftgroup.StateChange) {
+	d, last := ch.Descriptor, ch.Descriptor.GetShardLeader()
+	if ch.Leader != 0 && ch.Leader != ch.Replica {
+		su.heardTerm = ch.Term
+	}
+	if last.GetClosed() && last.Epoch == leadership.Epoch(d, su.heardTerm) {
+		su.handedOver = true
+	}
+	if ch.Failover.Node != 0 {
+		su.failover = ch.Failover
+	} else if !su.copy.role.leads && last.GetEpoch() == leadership.Epoch(d, ch.Term) {
+		su.failover = raftgroup.Failover{} // another copy has opened the next epoch
+	}
+}
+
 // recordLeader records a new epoch, and the writes that it may have lost. The given descriptor still has the previous
 // epoch.
-func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
+func (su *succession) recordLeader(before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
+	c := su.copy
 	c.mu.Lock()
-	failover := c.failover
-	c.failover = raftgroup.Failover{}
+	failover := su.failover
+	su.failover = raftgroup.Failover{}
 	c.mu.Unlock()
 	previous, cause := before.ShardLeader, ""
 	switch {
@@ -42,14 +71,14 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = fmt.Sprintf("failover: the copy on %s has stopped leading; the events of that node have the reason",
 			base.NodeID(previous.NodeId))
 	}
-	s.recordEvent(c.shardName, &clusterpb.Event{
+	c.host.recordEvent(c.shardName, &clusterpb.Event{
 		Kind:       clusterpb.Kind_KIND_LEADER_CHANGED,
 		Epoch:      l.Epoch,
 		PeerNodeId: previous.GetNodeId(),
 		Message:    cause,
 	})
 	if loss := leadership.PossibleLoss(before, l); loss != "" {
-		s.recordEvent(c.shardName, &clusterpb.Event{
+		c.host.recordEvent(c.shardName, &clusterpb.Event{
 			Kind:       clusterpb.Kind_KIND_POSSIBLE_LOSS,
 			Epoch:      l.Epoch,
 			PeerNodeId: previous.GetNodeId(),
@@ -64,15 +93,17 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 //
 // A hand-over from a running leader needs no check, because that leader has passed it. So an observer that is down does
 // not interrupt the shard during a rolling restart.
-func (s *Shards) checkObserversReached(c *localCopy, d *metapb.RangeDescriptor) error {
+func (su *succession) checkObserversReached(d *metapb.RangeDescriptor) error {
+	c := su.copy
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.handedOver {
+	if su.handedOver {
 		return nil
 	}
+	justStarted := time.Since(c.host.startedAt) < observerContactWait
 	for _, r := range d.Replicas {
 		node := base.NodeID(r.NodeId)
-		if r.Kind == desc.Observer && time.Since(s.startedAt) < observerContactWait && !s.store.SupportedBy(node) {
+		if r.Kind == desc.Observer && justStarted && !c.host.store.SupportedBy(node) {
 			return fmt.Errorf("the node has just started, and has not reached the observer on %s", node)
 		}
 	}

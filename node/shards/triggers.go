@@ -8,6 +8,9 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -25,7 +28,9 @@ import (
 // decides when they are due. A node runs one split and one merge of a group at a time, so that a lowered limit does not
 // pause all shards at once.
 type resizer struct {
-	shards *Shards
+	host      *host
+	registry  *registry
+	resharder *resharder
 
 	mu                 sync.Mutex
 	led                map[shard.ID]*ledShard
@@ -43,8 +48,14 @@ type ledShard struct {
 	reportedHot bool
 }
 
-func newResizer(s *Shards) *resizer {
-	return &resizer{shards: s, led: make(map[shard.ID]*ledShard), done: make(map[reshard.TriggerAction]uint64)}
+func newResizer(h *host, reg *registry, rs *resharder) *resizer {
+	return &resizer{
+		host:      h,
+		registry:  reg,
+		resharder: rs,
+		led:       make(map[shard.ID]*ledShard),
+		done:      make(map[reshard.TriggerAction]uint64),
+	}
 }
 
 // onLeading starts to measure a shard after Lead has returned, unless the epoch is the same as before.
@@ -66,8 +77,8 @@ func (z *resizer) onLeading(c *localCopy, d *metapb.RangeDescriptor) {
 	}
 	l.opened, l.openedAt, l.servedAt = d, time.Now(), time.Now()
 	l.core.OnLeading()
-	z.shards.store.RestartLoad(c.id)
-	z.shards.notify(c.group, c.shard) // the size of a new shard is unknown, and that of a follower may be old
+	z.host.store.RestartLoad(c.id)
+	c.group.monitor.notify(c.shard) // the size of a new shard is unknown, and that of a follower may be old
 }
 
 // onTick measures the shards, and starts the most urgent split and merge. It returns the shards that are in use, whose
@@ -81,7 +92,7 @@ func (z *resizer) onTick() (active []shard.ID) {
 	z.mu.Lock()
 	defer z.mu.Unlock()
 	for id, l := range z.led {
-		p := z.shards.policyOf(l.opened)
+		p := z.host.policyOf(l.opened)
 		if l.copy.serving.Load() == nil {
 			if time.Since(l.servedAt) > resizerMemory {
 				delete(z.led, id)
@@ -112,12 +123,12 @@ func (z *resizer) onTick() (active []shard.ID) {
 }
 
 func (z *resizer) facts(l *ledShard, p *metapb.PlacementPolicy) reshard.TriggerFacts {
-	s := z.shards
-	f := reshard.TriggerFacts{Now: s.store.Now(), Limits: policy.SplitLimitsOf(p), Bytes: s.Bytes(l.copy.id)}
-	f.Load, f.LatestLoad = s.store.RecentRates(l.copy.id)
+	f := reshard.TriggerFacts{Now: z.host.store.Now(), Limits: policy.SplitLimitsOf(p)}
+	f.Bytes = z.registry.latestStatus(l.copy.id).Bytes
+	f.Load, f.LatestLoad = z.host.store.RecentRates(l.copy.id)
 	for _, part := range l.opened.Shard.Origin.GetTo() {
 		if other := z.serving(shard.ID(part.Id)); other != nil && other != l {
-			f.SiblingLoad, f.HasSibling = s.store.Rate(other.copy.id), true
+			f.SiblingLoad, f.HasSibling = z.host.store.Rate(other.copy.id), true
 		}
 	}
 	return f
@@ -133,7 +144,7 @@ func (z *resizer) serving(id shard.ID) *ledShard {
 
 func (z *resizer) reportHot(l *ledShard) {
 	if l.core.Hot() && !l.reportedHot {
-		z.shards.recordEvent(l.copy.shardName,
+		z.host.recordEvent(l.copy.shardName,
 			&clusterpb.Event{Kind: clusterpb.Kind_KIND_HOT_SHARD, Message: l.core.Explain()})
 	}
 	l.reportedHot = l.core.Hot()
@@ -150,8 +161,8 @@ func (z *resizer) start(l *ledShard, a reshard.TriggerAction, running *bool) {
 	if a == reshard.MergeCold {
 		attempt = z.merge
 	}
-	z.shards.wg.Go(func() {
-		ctx, cancel := context.WithTimeout(z.shards.ctx, base.RequestTimeout)
+	z.host.wg.Go(func() {
+		ctx, cancel := context.WithTimeout(z.host.ctx, base.RequestTimeout)
 		defer cancel()
 		outcome := reshard.TriggerBlocked
 		d, err := z.checkReady(ctx, l.copy)
@@ -162,7 +173,7 @@ func (z *resizer) start(l *ledShard, a reshard.TriggerAction, running *bool) {
 		z.mu.Lock()
 		defer z.mu.Unlock()
 		*running = false
-		l.core.End(z.shards.store.Now(), outcome, reasonOf(err))
+		l.core.End(z.host.store.Now(), outcome, reasonOf(err))
 		if outcome == reshard.TriggerDone {
 			z.done[a]++
 		}
@@ -172,22 +183,21 @@ func (z *resizer) start(l *ledShard, a reshard.TriggerAction, running *bool) {
 // checkReady returns the descriptor of a shard that this node leads, or the reason why the shard should not split or
 // merge now. A voter that lags would miss the cut, and would have to receive all data again.
 func (z *resizer) checkReady(ctx context.Context, c *localCopy) (*metapb.RangeDescriptor, error) {
-	s := z.shards
-	d := s.descriptorOf(c)
+	d := c.descriptor()
 	switch {
-	case d == nil || s.servingCopy(d) != c:
+	case d == nil || z.registry.servingCopy(d) != c:
 		return nil, errLeaderChanged
-	case s.Resharding(c.id):
+	case z.resharder.isResharding(c.id):
 		return nil, errResharding
 	}
 	if err := desc.CheckReshard(d); err != nil {
 		return nil, err
 	}
-	lagging, err := s.Lagging(ctx, d)
+	lagging, err := c.lagging(ctx, d)
 	for _, r := range d.Replicas {
 		node := base.NodeID(r.NodeId)
-		if r.Kind == desc.Copy && node != s.cfg.Node && desc.ModeOf(d) != desc.ModeDataless &&
-			(slices.Contains(lagging, base.ReplicaID(r.ReplicaId)) || !s.store.SupportedBy(node)) {
+		if r.Kind == desc.Copy && node != z.host.node && desc.ModeOf(d) != desc.ModeDataless &&
+			(slices.Contains(lagging, base.ReplicaID(r.ReplicaId)) || !z.host.store.SupportedBy(node)) {
 			return nil, fmt.Errorf("the copy on %s has not caught up", node)
 		}
 	}
@@ -196,16 +206,17 @@ func (z *resizer) checkReady(ctx context.Context, c *localCopy) (*metapb.RangeDe
 
 // split splits the source of a request. ctx limits only the checks before the split.
 func (z *resizer) split(ctx context.Context, req reshard.Request) (reshard.TriggerResult, error) {
-	s, d := z.shards, req.Sources[0]
+	d := req.Sources[0]
 	start, end := route.IndexSpan(base.KeyspaceID(d.KeyspaceId), nil /* key */)
-	all, err := s.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true})
+	count := &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true}
+	all, err := z.host.router.Range(ctx, base.KeyspaceMeta, count)
 	if err != nil {
 		return reshard.TriggerDeclined, fmt.Errorf("cannot count the shards: %w", err)
 	}
-	if limit := policy.SplitLimitsOf(s.policyOf(d)).MaxShards; all.Count >= int64(limit) {
+	if limit := policy.SplitLimitsOf(z.host.policyOf(d)).MaxShards; all.Count >= int64(limit) {
 		return reshard.TriggerDeclined, fmt.Errorf("the group has reached max_shards=%d", limit)
 	}
-	return reshard.TriggerResultOf(d, s.Reshard(s.ctx, req))
+	return reshard.TriggerResultOf(d, z.resharder.reshard(z.host.ctx, req))
 }
 
 // merge merges the source of a request with a neighbor that accepts. ctx limits only the offers.
@@ -222,14 +233,13 @@ func (z *resizer) merge(ctx context.Context, req reshard.Request) (reshard.Trigg
 		return reshard.TriggerDeclined, fmt.Errorf("left neighbor: %s; right neighbor: %s",
 			reasonOf(leftErr), reasonOf(rightErr))
 	}
-	return reshard.TriggerResultOf(d, z.shards.Reshard(z.shards.ctx, req))
+	return reshard.TriggerResultOf(d, z.resharder.reshard(z.host.ctx, req))
 }
 
 // offer offers a merge to one neighbor of a shard, and returns the neighbor's descriptor if it accepts.
 func (z *resizer) offer(
 	ctx context.Context, d *metapb.RangeDescriptor, fromLeft bool,
 ) (*metapb.RangeDescriptor, error) {
-	s := z.shards
 	other, err := z.findNeighbor(ctx, d, fromLeft)
 	if err != nil {
 		return nil, err
@@ -238,21 +248,21 @@ func (z *resizer) offer(
 	if !fromLeft {
 		left, right = other, d
 	}
-	group := policy.Of(*s.policies.Load(), base.KeyspaceID(d.KeyspaceId))
+	group := policy.Of(*z.host.policies.Load(), base.KeyspaceID(d.KeyspaceId))
 	if err := reshard.CheckBoundary(left, right, group); err != nil {
 		return nil, err
 	}
 	req := &nodepb.OfferMergeRequest{
 		Group:    d.Shard.Group,
 		Shard:    desc.ShardNumber(other),
-		Bytes:    s.Bytes(base.RangeID(d.RangeId)),
+		Bytes:    z.registry.latestStatus(base.RangeID(d.RangeId)).Bytes,
 		FromLeft: fromLeft,
 	}
 	var resp *nodepb.OfferMergeResponse
-	if node := base.NodeID(other.ShardLeader.GetNodeId()); node == s.cfg.Node {
-		resp, err = s.OfferMerge(ctx, req)
+	if node := base.NodeID(other.ShardLeader.GetNodeId()); node == z.host.node {
+		resp, err = z.answerOffer(ctx, req)
 	} else {
-		resp, err = nodepb.NewShardsClient(s.router.Conn(node)).OfferMerge(ctx, req)
+		resp, err = nodepb.NewShardsClient(z.host.router.Conn(node)).OfferMerge(ctx, req)
 	}
 	return resp.GetDescriptor_(), err
 }
@@ -270,7 +280,7 @@ func (z *resizer) findNeighbor(
 	if len(boundary) == 0 {
 		return nil, errors.New("there is none")
 	}
-	resp, err := z.shards.router.Range(ctx, base.KeyspaceMeta, entry)
+	resp, err := z.host.router.Range(ctx, base.KeyspaceMeta, entry)
 	if err != nil {
 		return nil, err
 	}
@@ -278,6 +288,19 @@ func (z *resizer) findNeighbor(
 		return nil, errors.New("the index does not list it yet")
 	}
 	return desc.Decode(resp.Kvs[0].Value)
+}
+
+// answerOffer is the neighbor's side of offer.
+func (z *resizer) answerOffer(ctx context.Context, req *nodepb.OfferMergeRequest) (*nodepb.OfferMergeResponse, error) {
+	var d *metapb.RangeDescriptor
+	err := errLeaderChanged
+	if c := z.registry.owner(shardName{req.Group, shard.ID(req.Shard)}); c != nil && c.serving.Load() != nil {
+		d, err = z.accept(ctx, c, req)
+	}
+	if err != nil {
+		return nil, status.Error(codes.FailedPrecondition, reasonOf(err))
+	}
+	return &nodepb.OfferMergeResponse{Descriptor_: d}, nil
 }
 
 func (z *resizer) accept(

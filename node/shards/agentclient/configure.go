@@ -1,4 +1,4 @@
-package shards
+package agentclient
 
 import (
 	"context"
@@ -17,7 +17,7 @@ import (
 )
 
 // Configure implements shard.Configurable. An agent that is not attached gets the settings when it attaches.
-func (a *agent) Configure(ctx context.Context, c shard.Config) error {
+func (a *Client) Configure(ctx context.Context, c shard.Config) error {
 	// reconfigure may hold the lock until the deadline of this call has passed. The agent then counts as busy, not
 	// failed.
 	waited := !a.configuring.TryAcquire(1)
@@ -26,7 +26,7 @@ func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 	}
 	defer a.configuring.Release(1)
 	a.config = agentwire.EncodeConfig(c)
-	if a.lacksFeature(agentwire.FeatureConfigure) {
+	if a.LacksFeature(agentwire.FeatureConfigure) {
 		return errors.ErrUnsupported
 	}
 	session := a.session.Load()
@@ -42,8 +42,8 @@ func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 }
 
 // Verify implements shard.Configurable.
-func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
-	if a.lacksFeature(agentwire.FeatureConfigure) {
+func (a *Client) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
+	if a.LacksFeature(agentwire.FeatureConfigure) {
 		return shard.Verification{}, errors.ErrUnsupported
 	}
 	if !a.configuring.TryAcquire(1) { // the agent gets one call at a time
@@ -59,24 +59,24 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 
 // activateSession makes a new session the current one, and gives the agent its settings again, because it may have
 // restarted. Copies do not lead meanwhile.
-func (a *agent) activateSession(s *Shards, current *session) {
+func (a *Client) activateSession(current *session) {
 	_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 	defer a.configuring.Release(1)
 	if config := a.config; config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
 		retry, err := a.reconfigure(current)
 		if err != nil { // the error is not logged, because its text may contain secrets
-			s.cfg.Logger.Warn("cannot configure the storage agent again",
-				"group", a.group.Name, "version", config.Version, "retry", retry)
+			a.cfg.Logger.Warn("cannot configure the storage agent again",
+				"group", a.cfg.Group, "version", config.Version, "retry", retry)
 		}
 		if retry { // in the background, because a database may be busy until its copies have roles
-			s.wg.Go(func() { a.retryConfigure(s, current, config) })
+			a.wg.Go(func() { a.retryConfigure(current, config) })
 		}
 	}
 	a.session.Store(current)
 }
 
 // reconfigure repeats the last call of Configure in a session. The caller holds a.configuring.
-func (a *agent) reconfigure(current *session) (retry bool, err error) {
+func (a *Client) reconfigure(current *session) (retry bool, err error) {
 	ctx, cancel := context.WithTimeout(current.outgoing(current.ctx), reconfigureTimeout)
 	defer cancel()
 	_, err = a.client.Configure(ctx, &agentpb.ConfigureRequest{Config: a.config}, beforeSession{})
@@ -85,7 +85,7 @@ func (a *agent) reconfigure(current *session) (retry bool, err error) {
 
 // retryConfigure sends the configuration again until the agent accepts or refuses it, the session ends, or Configure
 // replaces it.
-func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Config) {
+func (a *Client) retryConfigure(current *session, config *agentpb.Config) {
 	var err error
 	for retry := true; retry; {
 		select {
@@ -101,8 +101,8 @@ func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Conf
 		a.configuring.Release(1)
 	}
 	if err != nil && current.ctx.Err() == nil {
-		s.cfg.Logger.Warn("cannot configure the storage agent again",
-			"group", a.group.Name, "version", config.Version, "retry", false)
+		a.cfg.Logger.Warn("cannot configure the storage agent again",
+			"group", a.cfg.Group, "version", config.Version, "retry", false)
 	}
 }
 

@@ -1,4 +1,4 @@
-package shards
+package agentclient
 
 import (
 	"context"
@@ -17,36 +17,37 @@ import (
 
 // This file sends the calls of shard.Storage to an agent.
 
-var errDetached = errors.New("the storage agent is not attached")
+// ErrDetached is the error of a call while the agent has no session.
+var ErrDetached = errors.New("the storage agent is not attached")
 
 // Fence implements shard.Storage.
-func (a *agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+func (a *Client) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
 	resp, err := a.client.Fence(ctx, &agentpb.FenceRequest{Shard: uint32(id), Epoch: uint64(e)})
 	return agentwire.DecodeHeld(resp.GetHeld()), err
 }
 
 // Follow implements shard.Storage.
-func (a *agent) Follow(ctx context.Context, c shard.Copy) error {
+func (a *Client) Follow(ctx context.Context, c shard.Copy) error {
 	_, err := a.client.Follow(ctx, &agentpb.FollowRequest{Copy: agentwire.EncodeCopy(c)})
 	return err
 }
 
 // Lead implements shard.Storage.
-func (a *agent) Lead(ctx context.Context, c shard.Copy) error {
+func (a *Client) Lead(ctx context.Context, c shard.Copy) error {
 	_, err := a.client.Lead(ctx, &agentpb.LeadRequest{Copy: agentwire.EncodeCopy(c)})
 	return err
 }
 
 // Confirm implements shard.Storage.
-func (a *agent) Confirm(ctx context.Context, c shard.Copy) error {
+func (a *Client) Confirm(ctx context.Context, c shard.Copy) error {
 	_, err := a.client.Confirm(ctx, &agentpb.ConfirmRequest{Copy: agentwire.EncodeCopy(c)})
 	return err
 }
 
 // Yield implements shard.Storage. The caller has revoked the loan of the range's lease to the agent. Yield first waits
 // until a call of Lend has told the agent so, because a lent lease blocks the transfer of leadership.
-func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
-	a.awaitLend(ctx)
+func (a *Client) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
+	a.AwaitLend(ctx)
 	resp, err := a.client.Yield(ctx, &agentpb.YieldRequest{
 		Shard: uint32(id),
 		Epoch: uint64(e),
@@ -56,13 +57,13 @@ func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.
 }
 
 // Drop implements shard.Storage.
-func (a *agent) Drop(ctx context.Context, id shard.ID) error {
+func (a *Client) Drop(ctx context.Context, id shard.ID) error {
 	_, err := a.client.Drop(ctx, &agentpb.DropRequest{Shard: uint32(id)})
 	return err
 }
 
 // Status implements shard.Storage.
-func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+func (a *Client) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
 	resp, err := a.client.Status(ctx, &agentpb.StatusRequest{
 		Shards: agentwire.ConvertAll(ids, func(id shard.ID) uint32 { return uint32(id) }),
 	})
@@ -70,8 +71,8 @@ func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 }
 
 // Latency implements shard.Throttler.
-func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
-	if a.lacksFeature(agentwire.FeatureThrottle) {
+func (a *Client) Latency(ctx context.Context) (time.Duration, error) {
+	if a.LacksFeature(agentwire.FeatureThrottle) {
 		return 0, errors.ErrUnsupported
 	}
 	resp, err := a.client.Latency(ctx, &agentpb.LatencyRequest{})
@@ -79,8 +80,8 @@ func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
 }
 
 // LimitCopying implements shard.Throttler.
-func (a *agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
-	if a.lacksFeature(agentwire.FeatureThrottle) {
+func (a *Client) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
+	if a.LacksFeature(agentwire.FeatureThrottle) {
 		return errors.ErrUnsupported
 	}
 	_, err := a.client.LimitCopying(ctx, &agentpb.LimitCopyingRequest{BytesPerSecond: bytesPerSecond})
@@ -88,8 +89,8 @@ func (a *agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
 }
 
 // PrepareYield implements shard.Supervisor.
-func (a *agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
-	if a.lacksFeature(agentwire.FeatureSupervise) {
+func (a *Client) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
+	if a.LacksFeature(agentwire.FeatureSupervise) {
 		return nil
 	}
 	_, err := a.client.PrepareYield(ctx, &agentpb.PrepareYieldRequest{
@@ -101,8 +102,8 @@ func (a *agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 }
 
 // SetPaused implements shard.Supervisor.
-func (a *agent) SetPaused(ctx context.Context, id shard.ID, paused bool) error {
-	if a.lacksFeature(agentwire.FeatureSupervise) {
+func (a *Client) SetPaused(ctx context.Context, id shard.ID, paused bool) error {
+	if a.LacksFeature(agentwire.FeatureSupervise) {
 		return nil
 	}
 	_, err := a.client.SetPaused(ctx, &agentpb.SetPausedRequest{Shard: uint32(id), Paused: paused})
@@ -110,7 +111,7 @@ func (a *agent) SetPaused(ctx context.Context, id shard.ID, paused bool) error {
 }
 
 // BackUp implements shard.Archiver.
-func (a *agent) BackUp(ctx context.Context, id shard.ID, e shard.Epoch, incremental bool) error {
+func (a *Client) BackUp(ctx context.Context, id shard.ID, e shard.Epoch, incremental bool) error {
 	_, err := a.client.BackUp(ctx, &agentpb.BackUpRequest{
 		Shard:       uint32(id),
 		Epoch:       uint64(e),
@@ -120,62 +121,62 @@ func (a *agent) BackUp(ctx context.Context, id shard.ID, e shard.Epoch, incremen
 }
 
 // ListBackups implements shard.Archiver.
-func (a *agent) ListBackups(ctx context.Context, id shard.ID) ([]shard.Backup, error) {
+func (a *Client) ListBackups(ctx context.Context, id shard.ID) ([]shard.Backup, error) {
 	resp, err := a.client.ListBackups(ctx, &agentpb.ListBackupsRequest{Shard: uint32(id)})
 	return agentwire.ConvertAll(resp.GetBackups(), agentwire.DecodeBackup), err
 }
 
 // Replace implements shard.Replacer.
-func (a *agent) Replace(ctx context.Context, r shard.Replacement) (shard.Progress, error) {
+func (a *Client) Replace(ctx context.Context, r shard.Replacement) (shard.Progress, error) {
 	resp, err := a.client.Replace(ctx, agentwire.EncodeReplacement(r))
 	return agentwire.DecodeProgress(resp.GetProgress()), err
 }
 
 // Discard implements shard.Replacer.
-func (a *agent) Discard(ctx context.Context, id shard.ID, replacement uint64) error {
+func (a *Client) Discard(ctx context.Context, id shard.ID, replacement uint64) error {
 	_, err := a.client.Discard(ctx, &agentpb.DiscardRequest{Shard: uint32(id), Replacement: replacement})
 	return err
 }
 
 // Switch implements shard.Replacer.
-func (a *agent) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.Lineage) error {
+func (a *Client) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.Lineage) error {
 	req := &agentpb.SwitchRequest{Shard: uint32(id), Epoch: uint64(e), Lineage: l.ID, Prepared: l.Prepared}
 	_, err := a.client.Switch(ctx, req)
 	return err
 }
 
 // SplitKey implements shard.Splitter.
-func (a *agent) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte, error) {
+func (a *Client) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte, error) {
 	resp, err := a.client.SplitKey(ctx, &agentpb.SplitKeyRequest{Shard: uint32(id), ByLoad: byLoad})
 	return resp.GetKey(), err
 }
 
 // PrepareCut implements shard.Splitter.
-func (a *agent) PrepareCut(ctx context.Context, c shard.Cut) error {
+func (a *Client) PrepareCut(ctx context.Context, c shard.Cut) error {
 	_, err := a.client.PrepareCut(ctx, &agentpb.PrepareCutRequest{Cut: agentwire.EncodeCut(c)})
 	return err
 }
 
 // Cut implements shard.Splitter.
-func (a *agent) Cut(ctx context.Context, c shard.Cut) error {
+func (a *Client) Cut(ctx context.Context, c shard.Cut) error {
 	_, err := a.client.Cut(ctx, &agentpb.CutRequest{Cut: agentwire.EncodeCut(c)})
 	return err
 }
 
 // Supports implements shard.Capable. It answers for the attached agent, and returns false if there is none.
-func (a *agent) Supports(c shard.Capability) bool {
+func (a *Client) Supports(c shard.Capability) bool {
 	s := a.session.Load()
 	return s != nil && slices.Contains(s.features, string(c))
 }
 
-// lacksFeature reports whether the agent is attached, and does not support a feature.
-func (a *agent) lacksFeature(feature string) bool {
+// LacksFeature reports whether the agent is attached, and does not support a feature.
+func (a *Client) LacksFeature(feature string) bool {
 	s := a.session.Load()
 	return s != nil && !slices.Contains(s.features, feature)
 }
 
 // inSession is a gRPC interceptor that makes a call in the current session, and cancels it when the session ends.
-func (a *agent) inSession(
+func (a *Client) inSession(
 	ctx context.Context,
 	method string,
 	req, resp any,
@@ -188,7 +189,7 @@ func (a *agent) inSession(
 	}
 	s := a.session.Load()
 	if s == nil {
-		return errDetached
+		return ErrDetached
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -1,4 +1,4 @@
-package shards
+package agentclient
 
 import (
 	"context"
@@ -46,19 +46,18 @@ func (a *scriptedAgent) Configure(
 
 // attachAgain publishes a session, which lasts an hour, of an agent that had settings. It returns when the node has
 // nothing more to do in it.
-func attachAgain(t *testing.T, client *scriptedAgent, published func(*agent)) {
+func attachAgain(t *testing.T, client *scriptedAgent, published func(*Client)) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
-	s := &Shards{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}
-	a := &agent{
-		group:       &Group{},
+	a := &Client{
+		cfg:         Config{Logger: slog.New(slog.DiscardHandler)},
 		client:      client,
 		config:      &agentpb.Config{Version: 1},
 		configuring: semaphore.NewWeighted(1),
 	}
-	a.activateSession(s, &session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
+	a.activateSession(&session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
 	published(a)
-	s.wg.Wait()
+	a.wg.Wait()
 }
 
 func TestAttachedAgentGetsSettingsWhenItIsReady(t *testing.T) {
@@ -69,7 +68,7 @@ func TestAttachedAgentGetsSettingsWhenItIsReady(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			client := &scriptedAgent{answers: answers}
-			attachAgain(t, client, func(*agent) {})
+			attachAgain(t, client, func(*Client) {})
 			if client.calls != len(answers) {
 				t.Errorf("%s: got %d calls, want %d", name, client.calls, len(answers))
 			}
@@ -80,7 +79,7 @@ func TestAttachedAgentGetsSettingsWhenItIsReady(t *testing.T) {
 func TestNewVersionEndsRetriesOfAttachedAgent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client := &scriptedAgent{answers: []answer{{0, codes.Unavailable}}}
-		attachAgain(t, client, func(a *agent) {
+		attachAgain(t, client, func(a *Client) {
 			if err := a.Configure(t.Context(), shard.Config{Version: 2}); !errors.Is(err, shard.ErrBusy) {
 				t.Errorf("got error %v, want ErrBusy", err)
 			}
@@ -95,7 +94,7 @@ func TestRetryOfAttachedAgentDelaysOtherCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		attachAgain(t, &scriptedAgent{
 			answers: []answer{{0, codes.Unavailable}, {20 * time.Second, codes.OK}},
-		}, func(a *agent) {
+		}, func(a *Client) {
 			time.Sleep(2 * reconfigureRetry)
 			if _, err := a.Verify(t.Context(), shard.Config{Version: 1}); err == nil {
 				t.Error("Verify during Configure: got no error")
@@ -121,7 +120,7 @@ func TestTimeoutBehindRetryIsBusy(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			attachAgain(t, &scriptedAgent{
 				answers: []answer{{0, codes.Unavailable}, {c.retry, codes.OK}, c.call},
-			}, func(a *agent) {
+			}, func(a *Client) {
 				time.Sleep(2 * reconfigureRetry)
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)
 				defer cancel()

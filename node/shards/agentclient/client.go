@@ -1,9 +1,14 @@
-package shards
+// Package agentclient lets a node use a storage in another process as if it were a shard.Storage in its own.
+//
+// A Client keeps a session with the storage agent, lends it the leases of the shards that it may serve, and gives it
+// its settings again after a restart. Package shard/agent is the other end of the connection.
+package agentclient
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -13,6 +18,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -20,19 +26,49 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
 )
 
-// agent is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket.
+// Config configures a Client.
+type Config struct {
+	Node   base.NodeID
+	Group  string       // the name of the shard group
+	Socket string       // the path of the agent's Unix socket
+	Store  *store.Store // lends the leases of its ranges
+	Events *events.Log  // nil: events are discarded
+	Logger *slog.Logger // must not be nil
+}
+
+// Copies is the node's side of the copies that an agent stores. Only HandOver may block.
+type Copies interface {
+	// OnAttaching is called when an agent has answered, before it gets any call of the new session.
+	OnAttaching()
+	// OnAttached is called when the Client starts to pass calls to the agent.
+	OnAttached()
+	// OnDetached is called when the session has ended. The database may have forgotten what it was told.
+	OnDetached()
+	// Notify is called when the status of a copy has changed.
+	Notify(shard.ID)
+	// CountRequests adds requests of the database's clients to the load of a shard.
+	CountRequests(id shard.ID, requests uint64)
+	// HandOver moves the leaders away, because the database is shutting down. It returns when the database may stop.
+	HandOver(context.Context)
+	// FailoverAfter returns the policy failover_after that is in force for the group.
+	FailoverAfter() time.Duration
+}
+
+// Client is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket.
 // docs/how-to/agents.md describes the protocol, and meta/shards/leadership decides what the agent may serve.
-type agent struct {
-	group   *Group
+type Client struct {
+	cfg     Config
 	lender  *store.Lender
 	conn    *grpc.ClientConn
 	client  agentpb.AgentClient
 	session atomic.Pointer[session] // nil while detached
 	flush   chan chan struct{}      // requests a call of Lend; the channel that is sent is closed after the answer
+	wg      sync.WaitGroup          // the goroutines for which Run waits
 
 	supervises atomic.Bool // the agent of the latest session has agentwire.FeatureSupervise
 
@@ -49,28 +85,37 @@ type session struct {
 	features []string // the optional features that the agent supports
 }
 
-// newAgent returns the agent of a group. The store must not have started.
-func newAgent(g *Group, s *store.Store) (a *agent, err error) {
-	a = &agent{
-		group:       g,
-		lender:      s.NewLender(g.Name),
+// New returns the client of a group's agent. Run attaches it. The store must not have started.
+func New(cfg Config) (a *Client, err error) {
+	a = &Client{
+		cfg:         cfg,
+		lender:      cfg.Store.NewLender(cfg.Group),
 		flush:       make(chan chan struct{}),
 		configuring: semaphore.NewWeighted(1),
 	}
 	retry := backoff.Config{BaseDelay: base.RetryMin, Multiplier: 2, Jitter: 0.2, MaxDelay: base.RetryMax}
-	a.conn, err = dial.Direct("unix:"+g.Socket,
+	a.conn, err = dial.Direct("unix:"+cfg.Socket,
 		grpc.WithUnaryInterceptor(a.inSession),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageBytes)),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: leadership.LoanTimeout}))
 	if err != nil {
-		return nil, fmt.Errorf("storage agent of %s: %w", g.Name, err)
+		return nil, fmt.Errorf("storage agent of %s: %w", cfg.Group, err)
 	}
 	a.client = agentpb.NewAgentClient(a.conn)
 	return a, nil
 }
 
-// awaitLend waits until a new call of Lend has returned, or ctx ends.
-func (a *agent) awaitLend(ctx context.Context) {
+// Attached reports whether the agent has a session now.
+func (a *Client) Attached() bool { return a.session.Load() != nil }
+
+// Supervises reports whether the agent of the latest session is a shard.Supervisor, even if that session has ended.
+func (a *Client) Supervises() bool { return a.supervises.Load() }
+
+// Lender returns the lender through which the node grants and revokes the agent's rights to serve.
+func (a *Client) Lender() *store.Lender { return a.lender }
+
+// AwaitLend waits until a new call of Lend has returned, or ctx ends.
+func (a *Client) AwaitLend(ctx context.Context) {
 	flushed := make(chan struct{})
 	select {
 	case a.flush <- flushed:
@@ -79,40 +124,41 @@ func (a *agent) awaitLend(ctx context.Context) {
 	}
 }
 
-// run keeps the agent attached until the node stops.
-func (a *agent) run(s *Shards) {
+// Run keeps the agent attached until ctx ends. It returns when all its calls of copies have returned.
+func (a *Client) Run(ctx context.Context, copies Copies) {
+	defer a.wg.Wait()
 	defer a.conn.Close()
 	silenceTimer := time.AfterFunc(leadership.LoanTimeout, func() {
-		a.reportNotAttached(s, clusterpb.Kind_KIND_AGENT_DETACHED, noAnswer(leadership.LoanTimeout))
+		a.reportNotAttached(ctx, clusterpb.Kind_KIND_AGENT_DETACHED, noAnswer(leadership.LoanTimeout))
 	})
-	for refusal := ""; s.ctx.Err() == nil; {
+	for refusal := ""; ctx.Err() == nil; {
 		notBefore := time.After(base.RetryMax)
-		next, err := a.attach(s)
+		next, err := a.attach(ctx)
 		silenceTimer.Stop()
 		if err == nil {
 			refusal = ""
-			a.reportNotAttached(s, clusterpb.Kind_KIND_AGENT_DETACHED, a.serve(s, next))
+			a.reportNotAttached(ctx, clusterpb.Kind_KIND_AGENT_DETACHED, a.serve(ctx, copies, next))
 		} else if err.Error() != refusal {
 			refusal = err.Error()
-			a.reportNotAttached(s, clusterpb.Kind_KIND_REFUSED, err)
+			a.reportNotAttached(ctx, clusterpb.Kind_KIND_REFUSED, err)
 		}
 		select {
 		case <-notBefore:
-		case <-s.ctx.Done():
+		case <-ctx.Done():
 		}
 	}
 	silenceTimer.Stop()
 }
 
 // attach waits until the agent answers, and checks that it is compatible.
-func (a *agent) attach(s *Shards) (*session, error) {
-	for state := a.conn.GetState(); state != connectivity.Ready && s.ctx.Err() == nil; state = a.conn.GetState() {
+func (a *Client) attach(ctx context.Context) (*session, error) {
+	for state := a.conn.GetState(); state != connectivity.Ready && ctx.Err() == nil; state = a.conn.GetState() {
 		a.conn.Connect() // connect first: the shorter Attach takes, the stricter the check of the agent's clock below
-		a.conn.WaitForStateChange(s.ctx, state)
+		a.conn.WaitForStateChange(ctx, state)
 	}
 	sent := uint64(store.Now())
-	resp, err := a.client.Attach(s.ctx, &agentpb.AttachRequest{
-		NodeId: uint64(s.cfg.Node), Session: sent, Group: a.group.Name, Versions: []uint32{agentwire.Version},
+	resp, err := a.client.Attach(ctx, &agentpb.AttachRequest{
+		NodeId: uint64(a.cfg.Node), Session: sent, Group: a.cfg.Group, Versions: []uint32{agentwire.Version},
 		Features: []string{
 			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure, agentwire.FeatureBackup,
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
@@ -134,50 +180,48 @@ func (a *agent) attach(s *Shards) (*session, error) {
 
 // serve runs a session, and returns the reason for its end. When the session ends, the agent's copies stop leading and
 // need a new epoch, because the database may have restarted.
-func (a *agent) serve(s *Shards, current *session) error {
-	ctx, end := context.WithCancelCause(s.ctx)
+func (a *Client) serve(ctx context.Context, copies Copies, current *session) error {
+	ctx, end := context.WithCancelCause(ctx)
 	current.ctx = ctx
 	a.supervises.Store(slices.Contains(current.features, agentwire.FeatureSupervise))
-	s.applyFailoverAfter()
-	s.forgetUnclaimed(a.group)
+	copies.OnAttaching()
 	a.lender.OnAttached()
-	a.activateSession(s, current)
-	s.monitors[a.group].agentIsNew.Store(true)
-	s.cfg.Logger.Info("storage agent attached", "group", a.group.Name)
-	s.cfg.Events.Record(&clusterpb.Event{
+	a.activateSession(current)
+	a.cfg.Logger.Info("storage agent attached", "group", a.cfg.Group)
+	a.cfg.Events.Record(&clusterpb.Event{
 		Kind:    clusterpb.Kind_KIND_AGENT_ATTACHED,
-		Group:   a.group.Name,
-		Message: a.group.Socket,
+		Group:   a.cfg.Group,
+		Message: a.cfg.Socket,
 	})
-	s.wakeGroup(a.group, false /* storageEnded */)
-	s.wg.Go(func() { end(a.watch(current.outgoing(ctx), s)) })
-	end(a.renew(ctx, s))
+	copies.OnAttached()
+	a.wg.Go(func() { end(a.watch(current.outgoing(ctx), copies)) })
+	end(a.renew(ctx, copies))
 	a.session.Store(nil)
 	a.lender.OnDetached()
-	s.wakeGroup(a.group, true /* storageEnded */)
+	copies.OnDetached()
 	return context.Cause(ctx)
 }
 
 // watch passes on the agent's notifications. It also notices a closed connection at once.
-func (a *agent) watch(ctx context.Context, s *Shards) error {
+func (a *Client) watch(ctx context.Context, copies Copies) error {
 	stream, err := a.client.Watch(ctx, &agentpb.WatchRequest{})
 	for err == nil {
 		var resp *agentpb.WatchResponse
 		resp, err = stream.Recv()
 		for _, id := range resp.GetShards() {
-			s.notify(a.group, shard.ID(id))
+			copies.Notify(shard.ID(id))
 		}
 	}
 	return err
 }
 
 // renew keeps the agent's loans of leases alive: it sends one Lend request after another, until a request fails.
-func (a *agent) renew(ctx context.Context, s *Shards) error {
+func (a *Client) renew(ctx context.Context, copies Copies) error {
 	var handedOver atomic.Bool
 	handOver := sync.OnceFunc(func() {
-		s.cfg.Logger.Info("the database is stopping; handing over its shards", "group", a.group.Name)
-		s.wg.Go(func() {
-			s.handOver(ctx, func() []*localCopy { return s.copiesOfGroup(a.group) })
+		a.cfg.Logger.Info("the database is stopping; handing over its shards", "group", a.cfg.Group)
+		a.wg.Go(func() {
+			copies.HandOver(ctx)
 			handedOver.Store(true)
 		})
 	})
@@ -186,7 +230,7 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 		req, renewIn := a.lender.Next()
 		req.HandedOver = handedOver.Load()
 		renew := time.After(renewIn)
-		stopping, err := a.lend(ctx, s, req)
+		stopping, err := a.lend(ctx, copies, req)
 		if flushed != nil {
 			close(flushed)
 			flushed = nil
@@ -209,15 +253,15 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 
 // lend sends one request of the lender, and counts the client requests that the agent reports in its answer. The result
 // stopping reports that the database is shutting down.
-func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (stopping bool, err error) {
-	failoverAfter := s.failoverAfter(a.group)
+func (a *Client) lend(ctx context.Context, copies Copies, req *agentpb.LendRequest) (stopping bool, err error) {
+	failoverAfter := copies.FailoverAfter()
 	req.FailoverAfter = uint64(failoverAfter)
 	ctx, cancel := context.WithTimeout(ctx, leadership.LoanTimeout+failoverAfter)
 	defer cancel()
 	// Convert the deadline from the store's clock to the time since boot, which the agent uses. A pause between the two
 	// readings only shortens the loan.
 	sinceBoot := store.Now()
-	remaining := base.Instant(req.Until) - s.store.Now()
+	remaining := base.Instant(req.Until) - a.cfg.Store.Now()
 	req.Until = uint64(max(0, sinceBoot+remaining))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {
@@ -227,24 +271,25 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 	}
 	a.lender.OnAnswered()
 	for _, load := range resp.Loads {
-		if c := s.owner(shardName{a.group.Name, shard.ID(load.Shard)}); c != nil {
-			if l, ok := s.store.Lease(c.id); ok {
-				l.CountRequests(c.id, load.Requests)
-			}
-		}
+		copies.CountRequests(shard.ID(load.Shard), load.Requests)
 	}
 	return resp.Stopping, nil
 }
 
 // reportNotAttached records why the agent is not attached.
-func (a *agent) reportNotAttached(s *Shards, kind clusterpb.Kind, err error) {
-	if s.ctx.Err() == nil {
-		s.cfg.Logger.Warn("storage agent is not attached",
-			"group", a.group.Name, "socket", a.group.Socket, "reason", reasonOf(err))
-		s.cfg.Events.Record(&clusterpb.Event{
+func (a *Client) reportNotAttached(ctx context.Context, kind clusterpb.Kind, err error) {
+	if ctx.Err() == nil {
+		a.cfg.Logger.Warn("storage agent is not attached",
+			"group", a.cfg.Group, "socket", a.cfg.Socket, "reason", reasonOf(err))
+		a.cfg.Events.Record(&clusterpb.Event{
 			Kind:    kind,
-			Group:   a.group.Name,
-			Message: a.group.Socket + ": " + reasonOf(err),
+			Group:   a.cfg.Group,
+			Message: a.cfg.Socket + ": " + reasonOf(err),
 		})
 	}
 }
+
+func noAnswer(limit time.Duration) error { return fmt.Errorf("no answer within %s", limit) }
+
+// reasonOf returns the text of an error without its gRPC status code.
+func reasonOf(err error) string { return status.Convert(err).Message() }

@@ -1,0 +1,14 @@
+package agentclient
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// reconfigureTimeout limits the call that gives an agent its settings when it attaches. Its copies wait for the
+	// first attempt. shard.Configurable allows a call this much time.
+	reconfigureTimeout = 30 * time.Second
+	// reconfigureRetry is the pause before the next attempt, which may reload a server.
+	reconfigureRetry = time.Second
+	// messageBytes limits an answer of an agent. The status of 100,000 copies fits.
+	messageBytes = 64 << 20
+)
