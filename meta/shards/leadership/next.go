@@ -8,9 +8,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// nextInPhases returns the next step. It finds the phase that the copy is in, and each case relies on the earlier ones being
+// Next returns the next step. It finds the phase that the copy is in, and each case relies on the earlier ones being
 // false. Within a term, the copy of the range's leader takes over, then leads, and finally hands over.
-func (c *Copy) nextInPhases(f Facts) Step {
+func (c *Copy) Next(f Facts) Step {
 	c.observe(f)
 	if step := c.Review(f); step.Action != Idle {
 		return step
