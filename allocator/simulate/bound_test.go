@@ -25,10 +25,7 @@ func TestBoundIsNotAboveMoves(t *testing.T) {
 			t.Fatal(err)
 		}
 		s.assignNodeIDs()
-		c, err := newCluster(s, allocator.Decide)
-		if err != nil {
-			t.Fatal(err)
-		}
+		c := newCluster(s, allocator.Decide)
 		placement := func(what string) (out [][]int32) {
 			for range c.groups {
 				all := make([]int32, nodes)
@@ -73,10 +70,7 @@ func TestBoundCountsNecessaryMoves(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.assignNodeIDs()
-	c, err := newCluster(s, allocator.Decide)
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := newCluster(s, allocator.Decide)
 	before := [][]int32{{0, 1, 2}}
 	c.nodes[0].State, c.nodes[0].alive = allocator.Failed, false
 	c.change(0, func(g *group) { g.replicas, g.leader = []int32{3, 1, 2}, -1 })

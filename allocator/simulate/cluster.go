@@ -1,7 +1,6 @@
 package simulate
 
 import (
-	"fmt"
 	"slices"
 	"time"
 
@@ -92,17 +91,15 @@ type cluster struct {
 	violations, unavailable, underReplicated int // numbers of ranges that have each flag
 
 	counters
-	phases         []*phase
-	samples        []Sample
-	sampleInterval time.Duration // interval between two samples
-	worst          Worst
-	removed        map[replicaPlace]time.Duration // when a replica was removed from a node
-	lastActive     time.Duration                  // last time that work was in progress or started
-	lastChange     time.Duration                  // last time of an event or of a node's failure
-	lastEvent      time.Duration
-	plannerRuns    uint64
-	scratch        allocator.Range
-	result         *Result
+	phases      []*phase
+	worst       Worst
+	removed     map[replicaPlace]time.Duration // when a replica was removed from a node
+	lastActive  time.Duration                  // last time that work was in progress or started
+	lastChange  time.Duration                  // last time of an event or of a node's failure
+	lastEvent   time.Duration
+	plannerRuns uint64
+	scratch     allocator.Range
+	result      *Result
 }
 
 // replicaPlace identifies a replica by range and node.
@@ -117,7 +114,7 @@ type counters struct {
 }
 
 // newCluster creates the initial state of a scenario: nodes, placed ranges, and planners that know them.
-func newCluster(s *Scenario, planner Planner) (*cluster, error) {
+func newCluster(s *Scenario, planner Planner) *cluster {
 	c := &cluster{
 		scenario:  s,
 		planner:   planner,
@@ -146,68 +143,21 @@ func newCluster(s *Scenario, planner Planner) (*cluster, error) {
 	for i := range c.keyspaces {
 		c.createRanges(int32(i))
 	}
-	for i := range s.Ranges {
-		if err := c.loadRange(&s.Ranges[i]); err != nil {
-			return nil, err
-		}
-	}
 	for g := range c.groups {
 		c.groups[g].scheduler = int32(g * len(c.schedulers) / len(c.groups))
 		c.reportRange(int32(g))
 	}
 	c.updateAllFlags()
-	return c, nil
+	return c
 }
 
 func (c *cluster) addNode(n *Node) int32 {
 	i := int32(len(c.nodes))
-	c.nodes = append(c.nodes, node{Node: *n, alive: n.State != allocator.Failed && n.State != allocator.Suspect})
-	c.nodes[i].State = n.State
-	if n.State == allocator.Joining {
-		c.nodes[i].State = allocator.Active
-	}
+	c.nodes = append(c.nodes, node{Node: *n, alive: true})
+	c.nodes[i].State = allocator.Active
 	c.nodeIndex[n.ID] = i
 	c.reportNode(i)
 	return i
-}
-
-// loadRange adds a range of a live cluster. It ignores learners and unfinished changes, because only the placement of
-// voters is simulated.
-func (c *cluster) loadRange(r *allocator.Range) error {
-	if _, known := c.index[r.ID]; known {
-		return fmt.Errorf("duplicate range r%d", r.ID)
-	}
-	k := slices.IndexFunc(c.keyspaces, func(k Keyspace) bool { return k.ID == r.Keyspace })
-	if k < 0 {
-		return fmt.Errorf("r%d belongs to the unknown keyspace %s", r.ID, r.Keyspace)
-	}
-	g := group{
-		id:         r.ID,
-		generation: r.Generation,
-		keyspace:   int32(k),
-		leader:     -1,
-		bytes:      r.Bytes,
-		baseLoad:   r.Load,
-		load:       r.Load,
-	}
-	for _, p := range r.Replicas {
-		i, known := c.nodeIndex[p.Node]
-		if !known {
-			return fmt.Errorf("r%d has a replica on the unknown node n%d", r.ID, p.Node)
-		}
-		if p.Role == allocator.Learner || p.Role == allocator.Outgoing {
-			continue
-		}
-		g.replicas = append(g.replicas, i)
-		if p.Node == r.Leader {
-			g.leader = i
-		}
-	}
-	if len(g.replicas) == 0 {
-		return fmt.Errorf("r%d has no voter", r.ID)
-	}
-	c.addGroup(g)
-	return nil
 }
 
 // addGroup adds a range, and its usage to its nodes.

@@ -3,6 +3,8 @@
 // is modeled: copying replicas takes time, targets refuse replicas above a limit, nodes die and are declared dead after
 // a delay.
 //
+// Only tests and benchmarks use this package. The scenarios are in testdata, each followed by its result.
+//
 // A run is deterministic: the same scenario and seed give the same result. The result compares the number of moved
 // replicas with the minimum that any planner would have needed (bound.go), and checks the expectations of the scenario.
 //
@@ -18,7 +20,7 @@
 //	slots 4                     replicas that a node receives at once; it refuses further ones
 //	suspect 3s                  delay until a dead node is suspect
 //	catchup 5s                  delay until the replicas of a recovered node have caught up
-//	ask 1s, step 1s, sample 10s intervals at which planners run, the model advances, and the result is sampled
+//	ask 1s, step 1s, sample 10s intervals at which planners run, the model advances, and nodes report their usage
 //	window 30m                  a replica that returns to a node within this time counts as ping-pong
 //	policy moves-per-node=4 moves=64 imbalance=0.05 balance=off failed-share=0.4 failed-tier=zone failed-after=5m
 //	nodes 9 region=eu,eu,us zone=a..c attributes=ssd,hdd,- disk=1TB,4TB weight=1,4

@@ -10,8 +10,6 @@ const (
 	maxRanges     = 10_000_000
 	maxSteps      = 30 * 24 * 3600
 	maxStatements = 10_000
-	// maxSamples limits the recorded and plotted states of a simulated cluster. Longer runs are sampled less often.
-	maxSamples = 720
 	// A simulated cluster has settled when no planner has wanted a change for quietPeriod. After an event, a run waits
 	// at most settleTimeout for the cluster to settle.
 	settleTimeout = 4 * time.Hour

@@ -75,33 +75,6 @@ func (c *cluster) imbalance() Imbalance {
 	return Imbalance{Count: maxToMean(0), Bytes: maxToMean(1), Load: maxToMean(2), Leaders: maxToMean(3)}
 }
 
-// currentSample returns a sample of the current state.
-func (c *cluster) currentSample() Sample {
-	s := Sample{
-		Seconds:         c.now.Seconds(),
-		Moves:           c.moved,
-		UnderWay:        len(c.moves),
-		Bytes:           c.bytesMoved,
-		Violations:      c.violations,
-		Unavailable:     c.unavailable,
-		UnderReplicated: c.underReplicated,
-		Imbalance:       c.imbalance(),
-		Fullness:        c.fullness(),
-	}
-	s.PerNode = make([]NodeSample, len(c.nodes))
-	for i := range c.nodes {
-		n := &c.nodes[i]
-		s.PerNode[i] = NodeSample{
-			Count:     n.replicas,
-			Leaders:   n.leaders,
-			Bytes:     n.bytes,
-			Load:      n.load,
-			InBalance: n.inBalancePool(),
-		}
-	}
-	return s
-}
-
 func (c *cluster) fullness() (most float64) {
 	for i := range c.nodes {
 		if n := &c.nodes[i]; n.Disk > 0 {
@@ -109,26 +82,6 @@ func (c *cluster) fullness() (most float64) {
 		}
 	}
 	return most
-}
-
-// sample appends a sample. At the maximum number of samples, it drops every second sample and doubles the interval.
-func (c *cluster) sample() {
-	s := c.currentSample()
-	if n := len(c.samples); n > 0 && c.samples[n-1].Seconds == s.Seconds {
-		return
-	}
-	c.samples = append(c.samples, s)
-	if len(c.samples) < maxSamples {
-		return
-	}
-	kept := c.samples[:0]
-	for i, s := range c.samples {
-		if i%2 == 0 {
-			kept = append(kept, s)
-		}
-	}
-	c.samples = kept
-	c.sampleInterval *= 2
 }
 
 // recordWorst updates the worst values of the run.

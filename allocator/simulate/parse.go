@@ -135,7 +135,6 @@ func (s *Scenario) parseStatement(words []string, line int) error {
 		if err != nil {
 			return err
 		}
-		s.policySet = append(s.policySet, set...)
 		return applyPolicy(&s.Policy, set)
 	case "nodes":
 		nodes, err := parseNodes(rest)

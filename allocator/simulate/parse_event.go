@@ -316,7 +316,7 @@ func (s *Scenario) Validate() error {
 	if len(nodes) == 0 {
 		errs = append(errs, errors.New("missing nodes, as in: nodes 3 zone=a,b,c"))
 	}
-	if len(s.Keyspaces) == 0 && len(s.Ranges) == 0 {
+	if len(s.Keyspaces) == 0 {
 		errs = append(errs, errors.New("missing ranges, as in: keyspace k ranges=100"))
 	}
 	if s.Step > s.PlanInterval || s.Step > s.Sample {

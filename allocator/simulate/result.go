@@ -12,47 +12,44 @@ import (
 	"github.com/cairndb/cairn/allocator"
 )
 
-// Result is the result of a run. Scripts rely on its JSON: fields may only be added.
+// Result is the result of a run.
 type Result struct {
-	Scenario   string        `json:"scenario"`
-	Seed       uint64        `json:"seed"`
-	Seconds    float64       `json:"seconds"` // simulated time
-	Nodes      int           `json:"nodes"`   // at the end, including nodes that have left
-	Ranges     int           `json:"ranges"`
-	Schedulers int           `json:"schedulers"`
-	Events     []Phase       `json:"events"` // the first phase begins at the start of the run
-	Total      Totals        `json:"total"`
-	Worst      Worst         `json:"worst"`
-	Last       Sample        `json:"last"`
-	Withheld   []BlockedGoal `json:"withheld"` // goals that the planners could not reach at the end
-	Expected   []Check       `json:"expected"`
-	Names      []string      `json:"node_names"`
-	Weights    []float64     `json:"node_weights"`
-	Samples    []Sample      `json:"samples"`
+	Scenario   string
+	Seed       uint64
+	Seconds    float64 // simulated time
+	Nodes      int     // at the end, including nodes that have left
+	Ranges     int
+	Schedulers int
+	Events     []Phase // the first phase begins at the start of the run
+	Total      Totals
+	Worst      Worst
+	Last       Health        // at the end
+	Withheld   []BlockedGoal // goals that the planners could not reach at the end
+	Expected   []Check
 }
 
 // Phase is the time from an event to the next one.
 type Phase struct {
-	Event     string    `json:"event"`
-	Seconds   float64   `json:"seconds"` // time of the event
-	Moves     int       `json:"moves"`   // replicas added to nodes
-	Bound     int       `json:"bound"`   // minimum that any planner would have needed to reach the same balance
-	Transfers int       `json:"transfers"`
-	Bytes     int64     `json:"bytes"`
-	Rest      float64   `json:"rest_seconds"` // from the event to the last activity
-	Resting   bool      `json:"resting"`      // whether the cluster was idle when the next event came
-	Twice     int       `json:"moved_twice"`  // replicas that were added to a node and removed again
-	Refused   int       `json:"refused"`
-	Imbalance Imbalance `json:"imbalance"` // at the end
+	Event     string
+	Seconds   float64 // time of the event
+	Moves     int     // replicas added to nodes
+	Bound     int     // minimum that any planner would have needed to reach the same balance
+	Transfers int
+	Bytes     int64
+	Rest      float64 // from the event to the last activity
+	Resting   bool    // whether the cluster was idle when the next event came
+	Twice     int     // replicas that were added to a node and removed again
+	Refused   int
+	Imbalance Imbalance // at the end
 }
 
 // Imbalance is the usage of the fullest node divided by the mean usage, in each dimension. Usage is relative to a
 // node's weight, and 1 means perfect balance.
 type Imbalance struct {
-	Count   float64 `json:"count"`
-	Bytes   float64 `json:"bytes"`
-	Load    float64 `json:"load"`
-	Leaders float64 `json:"leaders"`
+	Count   float64
+	Bytes   float64
+	Load    float64
+	Leaders float64
 }
 
 func (i Imbalance) of(dimension string) float64 {
@@ -61,59 +58,43 @@ func (i Imbalance) of(dimension string) float64 {
 
 // Totals are counted over the whole run.
 type Totals struct {
-	Moves     int   `json:"moves"`
-	Bound     int   `json:"bound"`
-	Transfers int   `json:"transfers"`
-	Bytes     int64 `json:"bytes"`
-	Twice     int   `json:"moved_twice"`
-	PingPong  int   `json:"pingpong"`
-	Refused   int   `json:"refused"`
+	Moves     int
+	Bound     int
+	Transfers int
+	Bytes     int64
+	Twice     int
+	PingPong  int
+	Refused   int
 }
 
 // Worst has the maximum of each value over all steps.
 type Worst struct {
-	Imbalance       Imbalance `json:"imbalance"`
-	Violations      int       `json:"violations"`
-	Unavailable     int       `json:"unavailable"`
-	UnderReplicated int       `json:"under_replicated"`
+	Imbalance       Imbalance
+	Violations      int
+	Unavailable     int
+	UnderReplicated int
 }
 
-// Sample is the state of the cluster at a time.
-type Sample struct {
-	Seconds         float64      `json:"seconds"`
-	Moves           int          `json:"moves"` // so far
-	UnderWay        int          `json:"under_way"`
-	Bytes           int64        `json:"bytes"` // moved so far
-	Violations      int          `json:"violations"`
-	Unavailable     int          `json:"unavailable"`
-	UnderReplicated int          `json:"under_replicated"`
-	Fullness        float64      `json:"fullness"` // used fraction of the fullest disk
-	Imbalance       Imbalance    `json:"imbalance"`
-	PerNode         []NodeSample `json:"per_node,omitempty"`
-}
-
-// NodeSample is the usage of a node. The replicas of a dead node count until they are removed from their ranges.
-type NodeSample struct {
-	Count     int     `json:"count"`
-	Leaders   int     `json:"leaders"`
-	Bytes     int64   `json:"bytes"`
-	Load      float64 `json:"load"`
-	InBalance bool    `json:"counts"` // whether the node takes part in balancing
+// Health counts the ranges that have a problem.
+type Health struct {
+	Violations      int
+	Unavailable     int
+	UnderReplicated int
 }
 
 // BlockedGoal is a goal that a planner could not reach for some ranges.
 type BlockedGoal struct {
-	Goal   string `json:"goal"`
-	Reason string `json:"reason"`
-	Ranges int    `json:"ranges"`
+	Goal   string
+	Reason string
+	Ranges int
 }
 
 // Check is the outcome of an expectation.
 type Check struct {
-	Line int    `json:"line"`
-	Text string `json:"expected"`
-	Was  string `json:"was"`
-	OK   bool   `json:"ok"`
+	Line int
+	Text string
+	Was  string
+	OK   bool
 }
 
 // OK reports whether all expectations hold.
@@ -140,12 +121,9 @@ func (c *cluster) finish() *Result {
 		PingPong:  c.pingpong,
 		Refused:   c.refused,
 	}
-	r.Worst, r.Samples, r.Last = c.worst, c.samples, c.currentSample()
+	r.Worst = c.worst
+	r.Last = Health{Violations: c.violations, Unavailable: c.unavailable, UnderReplicated: c.underReplicated}
 	r.Withheld = c.blockedGoals()
-	for i := range c.nodes {
-		r.Names = append(r.Names, nodeName(&c.nodes[i].Node))
-		r.Weights = append(r.Weights, c.nodes[i].weight())
-	}
 	return r
 }
 
@@ -171,15 +149,6 @@ func goalName(g allocator.Goal) string {
 		}
 	}
 	return "none"
-}
-
-// nodeName returns the id and locality of a node: n4 region=eu zone=a.
-func nodeName(n *Node) string {
-	name := fmt.Sprintf("n%d", n.ID)
-	for _, t := range n.Locality {
-		name += " " + t.Key + "=" + t.Value
-	}
-	return name
 }
 
 // Print writes the result as text.

@@ -24,16 +24,12 @@ func Run(s *Scenario, planner Planner) (*Result, error) {
 	if planner == nil {
 		planner = allocator.Decide
 	}
-	c, err := newCluster(s, planner)
-	if err != nil {
-		return nil, err
-	}
+	c := newCluster(s, planner)
 	if err := c.converge(); err != nil {
 		return nil, err
 	}
 	c.beginPhase("start")
-	c.sampleInterval = s.Sample
-	for event, over := 0, false; ; c.now += s.Step {
+	for event := 0; ; c.now += s.Step {
 		c.expectAt()
 		for event < len(s.Events) && c.eventDue(&s.Events[event]) {
 			c.expectBefore(event)
@@ -51,11 +47,7 @@ func Run(s *Scenario, planner Planner) (*Result, error) {
 			}
 		}
 		c.recordWorst()
-		over = c.finished(event == len(s.Events))
-		if over || c.due(c.sampleInterval) {
-			c.sample()
-		}
-		if over {
+		if c.finished(event == len(s.Events)) {
 			c.expectLast()
 			break
 		}
@@ -104,9 +96,6 @@ func (c *cluster) idle() bool {
 // converge runs the planners until they converge, before the simulation starts. It does nothing if the scenario defines
 // the placement.
 func (c *cluster) converge() error {
-	if len(c.scenario.Ranges) > 0 {
-		return nil
-	}
 	for _, k := range c.keyspaces {
 		if len(k.On) > 0 {
 			return nil

@@ -7,7 +7,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Scenario describes a cluster and the events of a run. Parse creates one; Load adds the state of a live cluster.
+// Scenario describes a cluster and the events of a run. Parse creates one.
 type Scenario struct {
 	Name string
 	Seed uint64
@@ -15,7 +15,7 @@ type Scenario struct {
 	For          time.Duration // 0: until the cluster is idle after the last event
 	Step         time.Duration // time step of the model
 	PlanInterval time.Duration // interval of planner runs
-	Sample       time.Duration // interval between samples of the result
+	Sample       time.Duration // interval at which nodes report their load and disk usage
 	Suspect      time.Duration // from a node's death until it is suspect
 	CatchUp      time.Duration // from a node's recovery until its replicas have caught up
 	Window       time.Duration // a replica that returns to a node within this time counts as ping-pong
@@ -30,14 +30,9 @@ type Scenario struct {
 	Keyspaces []Keyspace
 	Events    []Event
 	Expects   []Expect
-
-	// Ranges come from a live cluster, in addition to those of Keyspaces.
-	Ranges []allocator.Range
-
-	policySet []setting // the scenario's policy statements, which Load applies to a live cluster's policy
 }
 
-// Node is a node of the scenario. Nodes are numbered from 1, except those of a live cluster, which keep their ids.
+// Node is a node of the scenario. Nodes are numbered from 1.
 type Node struct {
 	ID         base.NodeID
 	Locality   []allocator.Tier

@@ -1,9 +1,7 @@
 package simulate
 
 import (
-	"encoding/xml"
 	"errors"
-	"io"
 	"reflect"
 	"strings"
 	"testing"
@@ -16,24 +14,17 @@ import (
 
 // TestStories runs the files in testdata, which contain scenarios and their results. The commands are:
 //
-//	example NAME    runs a built-in scenario
+//	check NAME      runs the scenario in the input, whose expectations must hold
 //	run             runs the scenario in the input
 //	parse           prints the errors of the scenario in the input
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
-			name, text := "scenario", d.Input
-			if d.Cmd == "example" {
-				var err error
+			name := "scenario"
+			if d.Cmd == "check" {
 				name = d.CmdArgs[0].Key
-				if err == nil {
-					text, err = Example(name)
-				}
-				if err != nil {
-					return err.Error() + "\n"
-				}
 			}
-			s, err := Parse(name, text)
+			s, err := Parse(name, d.Input)
 			if err == nil && d.Cmd == "parse" {
 				s.assignNodeIDs()
 				err = s.Validate()
@@ -48,8 +39,8 @@ func TestStories(t *testing.T) {
 			if err != nil {
 				return err.Error() + "\n"
 			}
-			if d.Cmd == "example" && !r.OK() {
-				t.Errorf("example %s does not meet its expectations", name)
+			if d.Cmd == "check" && !r.OK() {
+				t.Errorf("scenario %s does not meet its expectations", name)
 			}
 			var out strings.Builder
 			if err := r.Print(&out); err != nil {
@@ -58,27 +49,6 @@ func TestStories(t *testing.T) {
 			return out.String()
 		})
 	})
-}
-
-// TestEveryExampleHasResult: testdata has a result for each built-in scenario.
-func TestEveryExampleHasResult(t *testing.T) {
-	told := map[string]bool{}
-	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
-		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
-			if d.Cmd == "example" {
-				told[d.CmdArgs[0].Key] = true
-			}
-			return d.Expected
-		})
-	})
-	for _, name := range Examples() {
-		if !told[name] {
-			t.Errorf("no result for example %s in testdata", name)
-		}
-	}
-	if len(Examples()) == 0 {
-		t.Error("no examples")
-	}
 }
 
 func parsed(t *testing.T, text string) *Scenario {
@@ -116,7 +86,7 @@ func TestRunsAreReproducible(t *testing.T) {
 	if !reflect.DeepEqual(first, again) {
 		t.Error("two runs with the same seed differ")
 	}
-	if reflect.DeepEqual(first.Samples, other.Samples) {
+	if reflect.DeepEqual(first.Events, other.Events) {
 		t.Error("runs with different seeds are equal")
 	}
 	if len(first.Events) != 5 || first.Total.Moves == 0 {
@@ -128,10 +98,7 @@ func TestRunsAreReproducible(t *testing.T) {
 func TestCountersMatchFullCount(t *testing.T) {
 	s := parsed(t, small)
 	s.assignNodeIDs()
-	c, err := newCluster(s, allocator.Decide)
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := newCluster(s, allocator.Decide)
 	if err := c.converge(); err != nil {
 		t.Fatal(err)
 	}
@@ -246,31 +213,6 @@ func failures(r *Result) string {
 		}
 	}
 	return strings.Join(failed, ", ")
-}
-
-// TestSVGIsWellFormed: the picture is well-formed XML.
-func TestSVGIsWellFormed(t *testing.T) {
-	s := parsed(t, small)
-	s.Name = "<small> & \"quoted\""
-	r, err := Run(s, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	picture, err := r.SVG()
-	if err != nil {
-		t.Fatal(err)
-	}
-	shapes := 0
-	for d := xml.NewDecoder(strings.NewReader(string(picture))); ; shapes++ {
-		if _, err := d.Token(); errors.Is(err, io.EOF) {
-			break
-		} else if err != nil {
-			t.Fatal(err)
-		}
-	}
-	if shapes < 100 || strings.Contains(string(picture), "NaN") || strings.Contains(string(picture), "ZgotmplZ") {
-		t.Errorf("got %d shapes, want more: %.300s", shapes, picture)
-	}
 }
 
 func TestSlowNodeLosesItsReplicasAfterTenMinutes(t *testing.T) {

@@ -55,8 +55,7 @@ func newWhatIf(e env) *cobra.Command {
 		Short: "Show what the planner would do if nodes left or a placement changed",
 		Long: `Run the planner on a copy of the cluster until it has nothing left to do, and show the result. The real
 cluster does not change. If you give several flags and policies, the planner assumes all of them together. KEY
-is a policy on placement, such as replicas or witnesses, as in cairn policy set. To see how long a change
-takes, use cairn sim --from-cluster.`,
+is a policy on placement, such as replicas or witnesses, as in cairn policy set.`,
 		Example: `  cairn what-if --stop n3
   cairn what-if --decommission n5 --shard orders/112 constraints=+dedicated:2
   cairn what-if --keyspace orders replicas=5 -o json | jq .moves`,
@@ -89,8 +88,7 @@ takes, use cairn sim --from-cluster.`,
 			empty := &metapb.ClusterPolicy{}
 			if !proto.Equal(cmp.Or(before.Cluster, empty), cmp.Or(change.Policy.Cluster, empty)) {
 				return usageErrorf(
-					"only keys on placement, such as replicas, constraints and leaders, can be assumed: " +
-						"for other keys use cairn sim --from-cluster")
+					"only keys on placement, such as replicas, constraints and leaders, can be assumed")
 			}
 			req.Keyspace, req.Shard = change.Keyspace, change.Shard
 			req.Placement = cmp.Or(change.Policy.Placement, &metapb.PlacementPolicy{})
