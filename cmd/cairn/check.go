@@ -163,9 +163,9 @@ func (v *checkView) add(ev *clusterpb.CheckResponse) {
 func (v *checkView) verdict() error {
 	switch {
 	case len(v.Findings) > 0:
-		return &exitError{exitInconsistent, "found " + plural(len(v.Findings), "inconsistency", "inconsistencies")}
+		return exitErrorf(exitInconsistent, "found %s", plural(len(v.Findings), "inconsistency", "inconsistencies"))
 	case len(v.Unseen) > 0:
-		return &exitError{exitIncomplete, "no inconsistencies found, but some data could not be checked"}
+		return exitErrorf(exitIncomplete, "no inconsistencies found, but some data could not be checked")
 	}
 	return nil
 }

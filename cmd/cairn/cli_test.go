@@ -352,7 +352,7 @@ func TestCommandsNamePausedNode(t *testing.T) {
 
 // TestCommandsWaitForStartingNode checks a command that runs right after cairn start, before the node listens.
 func TestCommandsWaitForStartingNode(t *testing.T) {
-	address := serveFake(t, &fakeNode{status: sampleStatus()}, nil)
+	address := serveStatus(t)
 	var tries atomic.Int32
 	conn, err := membership.DialWith(address, grpc.WithConnectParams(connectParams()),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {

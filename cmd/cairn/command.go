@@ -78,22 +78,27 @@ func (o *outputFlag) printer(e env) (printer, error) {
 	if o.format != "table" && o.format != "json" {
 		return printer{}, usageErrorf("-o: unknown output format %q (valid: table, json)", o.format)
 	}
-	return printer{writer: e.out, json: o.format == "json"}, nil
+	return printer{resultOutput: resultOutput{writer: e.out, json: o.format == "json"}}, nil
 }
 
-// printer prints results as a table or as JSON.
+// printer prints the results of commands. The file of each command adds the methods for its own results.
 type printer struct {
+	resultOutput
+	nodes *nodeDirectory // if nil, nodes are printed by ID instead of by name
+}
+
+// resultOutput prints results as a table or as JSON.
+type resultOutput struct {
 	writer io.Writer
 	json   bool
-	nodes  *nodeDirectory // if nil, nodes are printed by ID instead of by name
 }
 
 // rows prints a table. With -o json, it prints view instead.
-func (p printer) rows(view any, rows [][]string) error {
-	if p.json {
-		return p.encode(view)
+func (o resultOutput) rows(view any, rows [][]string) error {
+	if o.json {
+		return o.encode(view)
 	}
-	tw := tabwriter.NewWriter(p.writer, 0, 0, 2, ' ', 0)
+	tw := tabwriter.NewWriter(o.writer, 0, 0, 2, ' ', 0)
 	for _, row := range rows {
 		if _, err := fmt.Fprintln(tw, strings.Join(row, "\t")); err != nil {
 			return err
@@ -103,16 +108,17 @@ func (p printer) rows(view any, rows [][]string) error {
 }
 
 // value prints a formatted text. With -o json, it prints view instead.
-func (p printer) value(view any, format string, args ...any) error {
-	if p.json {
-		return p.encode(view)
+func (o resultOutput) value(view any, format string, args ...any) error {
+	if o.json {
+		return o.encode(view)
 	}
-	_, err := fmt.Fprintf(p.writer, format, args...)
+	_, err := fmt.Fprintf(o.writer, format, args...)
 	return err
 }
 
-func (p printer) encode(view any) error {
-	enc := json.NewEncoder(p.writer)
+// encode prints view as JSON.
+func (o resultOutput) encode(view any) error {
+	enc := json.NewEncoder(o.writer)
 	enc.SetEscapeHTML(false)
 	enc.SetIndent("", "  ")
 	return enc.Encode(view)

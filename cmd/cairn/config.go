@@ -126,7 +126,7 @@ A schema given with --schema also applies to later versions. The settings of eve
 			}
 		}
 		if err != nil {
-			return &usageError{[]error{err}}
+			return &usageError{problems: []error{err}}
 		}
 		resp, err := cl.SetConfig(ctx, req)
 		if err != nil {

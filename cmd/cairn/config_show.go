@@ -274,10 +274,8 @@ only with the next version or restart.
 		if err := out.rows(view, rows); err != nil || drifted == 0 {
 			return err
 		}
-		return &exitError{
-			exitDrift,
-			fmt.Sprintf("%d of %d nodes do not have the stable version in force", drifted, len(nodes)),
-		}
+		return exitErrorf(exitDrift,
+			"%d of %d nodes do not have the stable version in force", drifted, len(nodes))
 	}
 	runWithClient(c, e, statusTimeout, action)
 	return c

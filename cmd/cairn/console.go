@@ -36,7 +36,7 @@ certificate.`,
 		"listen on this `PORT` of the loopback interface, for example to forward it with ssh -L (default: "+
 			"any free one)")
 	c.RunE = func(c *cobra.Command, _ []string) error {
-		if err := host.checkViewerAccess(c.Context()); err != nil {
+		if err := checkViewerAccess(c.Context(), host); err != nil {
 			return err
 		}
 		target, transport, err := host.httpTransport()
@@ -64,7 +64,7 @@ certificate.`,
 }
 
 // checkViewerAccess returns an error unless the node answers, and permits the caller to see the cluster.
-func (h *hostFlag) checkViewerAccess(ctx context.Context) error {
+func checkViewerAccess(ctx context.Context, h *hostFlag) error {
 	conn, err := h.dial()
 	if err != nil {
 		return err

@@ -26,7 +26,12 @@ import (
 // maxDemoNodes limits the nodes of a demo: they share one machine, and each has a store and one Raft loop per core.
 const maxDemoNodes = 9
 
-func newDemo(e env) *cobra.Command {
+// runner executes a command line of cairn in this process, and returns its exit code.
+type runner func(ctx context.Context, e env, args []string) int
+
+// newDemo returns the command cairn demo. The demo sets policies and follows events as a user would, by passing
+// command lines to run.
+func newDemo(e env, run runner) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "demo",
 		Short: "Run a temporary cluster in one process",
@@ -62,7 +67,11 @@ are deleted when it ends.`,
 		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
 		defer stop()
 		if *database != "" {
-			return runDatabaseDemo(ctx, e.out, *database, *nodes, *hotSpot)
+			d, err := newDemoDatabase(*database, *nodes, run)
+			if err != nil {
+				return fmt.Errorf("demo: %w", err)
+			}
+			return d.runDemo(ctx, e.out, *hotSpot)
 		}
 		logger := slog.New(slog.DiscardHandler)
 		if *logs {
@@ -165,10 +174,12 @@ func (d *demo) start(ctx context.Context, cfg node.Config) error {
 
 // stop stops all nodes concurrently.
 func (d *demo) stop() error {
+	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
+	defer cancel()
 	errs := make([]error, len(d.nodes))
 	var wg sync.WaitGroup
 	for i, n := range d.nodes {
-		wg.Go(func() { errs[i] = stopNode(n) })
+		wg.Go(func() { errs[i] = n.Stop(ctx) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)

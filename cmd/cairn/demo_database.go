@@ -36,18 +36,14 @@ const (
 type demoDatabase struct {
 	program, dir string
 	addresses    []string // addresses of the Cairn nodes
+	cairn        runner
 
 	mu        sync.Mutex // guards the PIDs in processes, and writes to demoFile
 	processes []demoProcess
 }
 
-// runDatabaseDemo runs count processes of a database until ctx ends, or until one of them fails. The program must
-// accept the same flags as shardkv.
-func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count int, hotSpot bool) (err error) {
-	d, err := newDemoDatabase(program, count)
-	if err != nil {
-		return fmt.Errorf("demo: %w", err)
-	}
+// runDemo runs the processes of the database until ctx ends, or until one of them fails.
+func (d *demoDatabase) runDemo(ctx context.Context, out io.Writer, hotSpot bool) (err error) {
 	running, fail := context.WithCancelCause(ctx)
 	var wg sync.WaitGroup
 	for i := range d.processes {
@@ -72,12 +68,13 @@ func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count i
 	return errors.Join(err, os.RemoveAll(d.dir))
 }
 
-func newDemoDatabase(program string, count int) (*demoDatabase, error) {
+// newDemoDatabase prepares count processes of a program, which must accept the same flags as shardkv.
+func newDemoDatabase(program string, count int, cairn runner) (*demoDatabase, error) {
 	listeners, err := demoListeners(count)
 	if err != nil {
 		return nil, err
 	}
-	d := &demoDatabase{program: program}
+	d := &demoDatabase{program: program, cairn: cairn}
 	endpoints, err := freeport.Reserve(count)
 	for _, l := range listeners {
 		d.addresses = append(d.addresses, l.Addr().String())
@@ -183,7 +180,7 @@ func (d *demoDatabase) createShards(ctx context.Context, group *metapb.ShardGrou
 	if err := retryDemo(ctx, d.addresses[0], create); err != nil {
 		return err
 	}
-	return awaitDemoGroup(ctx, d.addresses[0], func(g groupStatusView) bool { return g.Leaderless == 0 })
+	return awaitLeaders(ctx, d.addresses[0])
 }
 
 func (d *demoDatabase) printUsage(w io.Writer) error {

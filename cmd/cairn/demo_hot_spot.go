@@ -2,13 +2,13 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os/exec"
 	"strings"
 	"time"
 
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -58,22 +58,23 @@ func (d *demoDatabase) runHotSpot(ctx context.Context, out io.Writer) error {
 func (d *demoDatabase) setSplitPolicy(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	return retryDemo(ctx, d.addresses[0], func(cl clusterpb.ClusterClient) error {
-		_, req, err := (&policyScope{keyspace: demoGroup}).buildChange(ctx, cl, strings.Fields(demoSplitPolicy))
-		if err == nil {
-			_, err = cl.SetPolicy(ctx, req)
-		}
-		return err
-	})
+	return d.retryCommand(ctx, io.Discard, "policy set --keyspace "+demoGroup+" "+demoSplitPolicy)
 }
 
 // printSplits prints each split and merge until ctx ends.
 func (d *demoDatabase) printSplits(ctx context.Context, out io.Writer) error {
-	req := &clusterpb.ListEventsRequest{Filter: &clusterpb.Filter{
-		Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_SHARD_SPLIT, clusterpb.Kind_KIND_SHARD_MERGED},
-	}}
-	return retryDemo(ctx, d.addresses[0], func(cl clusterpb.ClusterClient) error {
-		p := printer{writer: out, nodes: fetchDirectory(ctx, cl)}
-		return printEvents(ctx, env{err: io.Discard}, cl, req, true /* follow */, p)
+	return d.retryCommand(ctx, out, "events --follow --kind shard-split,shard-merged")
+}
+
+// retryCommand repeats a command of cairn until it succeeds or ctx ends. The command does not see the user's variables,
+// which may describe another cluster.
+func (d *demoDatabase) retryCommand(ctx context.Context, out io.Writer, command string) error {
+	args := append(strings.Fields(command), "--host", d.addresses[0])
+	return retry(ctx, func() error {
+		var stderr strings.Builder
+		if d.cairn(ctx, env{out: out, err: &stderr, getenv: func(string) string { return "" }}, args) != exitOK {
+			return errors.New(strings.TrimSpace(stderr.String()))
+		}
+		return nil
 	})
 }

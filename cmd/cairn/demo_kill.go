@@ -62,15 +62,16 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 	if len(running) == 0 {
 		return errors.New("no demo with a database is running on this machine: start one with make demo")
 	}
-	shardsLed, total := map[string]uint32{}, uint32(demoShards)
-	countLeaders := func(g groupStatusView) bool {
-		for _, a := range g.Agents {
+	shardsLed, total := map[string]uint32{}, uint32(0)
+	countLeaders := func(cl clusterpb.ClusterClient) error {
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: demoGroup})
+		for _, a := range resp.GetGroup().GetAgents() {
 			shardsLed[a.Endpoint] = a.Leaders
 		}
-		total = g.Shards
-		return true
+		total = resp.GetGroup().GetShards()
+		return err
 	}
-	if err := awaitDemoGroup(ctx, running[0].Address, countLeaders); err != nil {
+	if err := retryDemo(ctx, running[0].Address, countLeaders); err != nil {
 		return err
 	}
 	chosen := slices.Index(demoNames(running), name)
@@ -96,8 +97,7 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 			demoRestartDelay)
 		return err
 	}
-	allHaveLeaders := func(g groupStatusView) bool { return g.Leaderless == 0 }
-	if err := awaitDemoGroup(ctx, running[0].Address, allHaveLeaders); err != nil {
+	if err := awaitLeaders(ctx, running[0].Address); err != nil {
 		return err
 	}
 	cairn, _ := commandPaths(os.Args[0])
@@ -127,12 +127,16 @@ func demoNames(all []demoProcess) (names []string) {
 	return names
 }
 
-// awaitDemoGroup polls the status of the demo's shard group until done returns true.
-func awaitDemoGroup(ctx context.Context, address string, done func(groupStatusView) bool) error {
+// awaitLeaders polls the status of the demo's shard group until every shard has a leader.
+func awaitLeaders(ctx context.Context, address string) error {
 	return retryDemo(ctx, address, func(cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: demoGroup})
-		if g := toGroupStatusView(resp.GetGroup()); err == nil && !done(g) {
-			return fmt.Errorf("%d shards have no leader", g.Leaderless)
+		leaderless := int(resp.GetGroup().GetShards())
+		for _, a := range resp.GetGroup().GetAgents() {
+			leaderless -= int(a.Leaders)
+		}
+		if leaderless > 0 {
+			return fmt.Errorf("%d shards have no leader", leaderless)
 		}
 		return err
 	})
@@ -145,8 +149,14 @@ func retryDemo(ctx context.Context, address string, call func(clusterpb.ClusterC
 		return err
 	}
 	defer func() { _ = conn.Close() }()
+	return retry(ctx, func() error { return call(clusterpb.NewClusterClient(conn)) })
+}
+
+// retry repeats a function until it succeeds or ctx ends, and returns its last result.
+func retry(ctx context.Context, try func() error) error {
 	for {
-		if err = call(clusterpb.NewClusterClient(conn)); err == nil {
+		err := try()
+		if err == nil {
 			return nil
 		}
 		select {

@@ -13,6 +13,7 @@ import (
 )
 
 const (
+	// helpWidth is the number of columns of the help.
 	helpWidth = 120
 	// maxFlagWidth keeps one long flag from pushing all descriptions to the right.
 	maxFlagWidth = 36
@@ -59,6 +60,7 @@ func describeExit(c *cobra.Command, code int, meaning string) {
 	c.Long += fmt.Sprintf("\n  %-4d%s", code, strings.Join(wrapWords(meaning, helpWidth-len(indent)), "\n"+indent))
 }
 
+// exitAnnotation returns the key of the annotation in which describeExit stores the meaning of an exit code.
 func exitAnnotation(code int) string { return fmt.Sprint("exit code ", code) }
 
 // printHelp prints the description and the usage of a command. It wraps the description, except for indented lines.

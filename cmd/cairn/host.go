@@ -32,8 +32,9 @@ const (
 	// defaultAddress is the default of --listen and --host. It is reachable only from this machine, so a node of a real
 	// cluster needs --listen.
 	defaultAddress = "127.0.0.1:" + membership.DefaultPort
-	hostEnv        = "CAIRN_HOST"
-	certsEnv       = "CAIRN_CERTS"
+	// hostEnv and certsEnv are the variables that change the defaults of --host and --certs.
+	hostEnv  = "CAIRN_HOST"
+	certsEnv = "CAIRN_CERTS"
 	// usualStore is the conventional store directory. If a secure node runs there, it becomes the default of --host.
 	usualStore = "/var/lib/cairn"
 )
@@ -49,6 +50,7 @@ type hostFlag struct {
 // defaultConnectWait is how long a command waits until a node that was just started accepts connections.
 const defaultConnectWait = 2 * time.Second
 
+// addHostFlags adds --host and --certs to a command, and returns the node that they select.
 func addHostFlags(c *cobra.Command, e env) *hostFlag {
 	h := defaultHost(e)
 	h.connectWait, h.notice = defaultConnectWait, &waitNotice{stderr: e.err}
@@ -208,7 +210,7 @@ func (h *hostFlag) explain(what string, err error) error {
 	var unreachable *noResponseError
 	responded := !errors.As(err, &unreachable)
 	if h.notice != nil && (s.Code() == codes.DeadlineExceeded || s.Code() == codes.Unavailable && responded) {
-		h.notice.explain(h)
+		h.printCause()
 	}
 	switch s.Code() {
 	case codes.Unavailable:
@@ -284,3 +286,6 @@ func (h *hostFlag) handshakeProblem() string {
 	}
 	return ""
 }
+
+// printedNotice reports whether a call has printed a notice. h must come from addHostFlags.
+func (h *hostFlag) printedNotice() bool { return h.notice.printed() }

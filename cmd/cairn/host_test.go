@@ -1,10 +1,16 @@
 package main
 
 import (
+	"context"
+	"net"
 	"os"
 	"path/filepath"
 	"testing"
 
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
 )
 
@@ -34,4 +40,25 @@ func TestHostAcceptsRelativeStore(t *testing.T) {
 			t.Errorf("--host %q is a store: got %v, want %v", address, got, want)
 		}
 	}
+}
+
+// statusNode answers Status with an empty response.
+type statusNode struct {
+	clusterpb.UnimplementedClusterServer
+}
+
+func (statusNode) Status(context.Context, *clusterpb.StatusRequest) (*clusterpb.StatusResponse, error) {
+	return &clusterpb.StatusResponse{}, nil
+}
+
+func serveStatus(t *testing.T) (address string) {
+	l, err := net.Listen("tcp", freeport.Address(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := grpc.NewServer()
+	clusterpb.RegisterClusterServer(s, statusNode{})
+	go func() { _ = s.Serve(l) }() // returns when the server stops
+	t.Cleanup(s.Stop)
+	return l.Addr().String()
 }

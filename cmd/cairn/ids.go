@@ -12,6 +12,7 @@ import (
 
 // Ranges and operations are identified by ID, with or without a prefix: r104 or 104. nodenames.go parses nodes.
 
+// parseID parses an ID with an optional prefix. kind names the object in the error.
 func parseID(text, prefix, kind string) (uint64, error) {
 	id, err := strconv.ParseUint(strings.TrimPrefix(text, prefix), 10, 64)
 	if err != nil || id == 0 {
@@ -50,5 +51,5 @@ func joinUsageErrors(errs ...error) error {
 	if len(out) == 0 {
 		return nil
 	}
-	return &usageError{out}
+	return &usageError{problems: out}
 }

@@ -39,15 +39,35 @@ type env struct {
 	out, err io.Writer
 	getenv   func(string) string
 	environ  []string // all variables, as NAME=VALUE
-	args     []string // set by run
+	args     []string // the command line, without the name of the program
 }
 
 // run executes a command line and returns the exit code of the process.
 func run(ctx context.Context, e env, args []string) int {
 	e.args = args
-	parsed := false
-	root := newRoot(e, &parsed)
-	root.SetArgs(args)
+	return execute(ctx, e, newRoot(e))
+}
+
+// execute runs the subcommand of root that the arguments in e name. It prints the error, if any, and returns the exit
+// code of the process.
+func execute(ctx context.Context, e env, root *cobra.Command) int {
+	parsed := false // set when a subcommand is about to run
+	root.PersistentPreRunE = func(c *cobra.Command, _ []string) error {
+		// Cobra would validate the flags only after this hook has set parsed, and the errors would then not count
+		// as usage errors.
+		if err := errors.Join(c.ValidateRequiredFlags(), c.ValidateFlagGroups()); err != nil {
+			return usageErrorf("%w: see %s --help", err, c.CommandPath())
+		}
+		parsed = true
+		return nil
+	}
+	root.SilenceErrors, root.SilenceUsage = true, true
+	root.SetOut(e.out)
+	root.SetErr(e.err)
+	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
+		return usageErrorf("%w: see %s --help", err, c.CommandPath())
+	})
+	root.SetArgs(e.args)
 	c, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return exitOK
@@ -77,7 +97,7 @@ type usageError struct{ problems []error }
 
 // usageErrorf returns a *usageError with one problem.
 func usageErrorf(format string, args ...any) error {
-	return &usageError{[]error{fmt.Errorf(format, args...)}}
+	return &usageError{problems: []error{fmt.Errorf(format, args...)}}
 }
 
 func (e *usageError) Error() string {
@@ -99,10 +119,15 @@ type exitError struct {
 	message string
 }
 
+// exitErrorf returns an *exitError with a formatted message.
+func exitErrorf(code int, format string, args ...any) error {
+	return &exitError{code, fmt.Sprintf(format, args...)}
+}
+
 func (e *exitError) Error() string { return e.message }
 
-// newRoot returns the root command with all subcommands. It sets *parsed when a subcommand is about to run.
-func newRoot(e env, parsed *bool) *cobra.Command {
+// newRoot returns the root command with all subcommands. Without a subcommand, cobra prints the help.
+func newRoot(e env) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "cairn",
 		Short: "Cluster manager for distributed databases",
@@ -113,32 +138,15 @@ Clients of etcd v3 work with it unchanged.`,
   cairn start --store /var/lib/cairn --advertise db1:7400 --bootstrap-expect 1
   CAIRN_TOKEN=… cairn start --store /var/lib/cairn --advertise db2:7400 --join db1:7400
   cairn status --ranges`,
-		Version:       versionText(),
-		SilenceErrors: true,
-		SilenceUsage:  true,
-		// Without a subcommand, cobra prints the help.
-		PersistentPreRunE: func(c *cobra.Command, _ []string) error {
-			// Cobra would validate the flags only after this hook has set *parsed, and the errors would then not count
-			// as usage errors.
-			if err := errors.Join(c.ValidateRequiredFlags(), c.ValidateFlagGroups()); err != nil {
-				return usageErrorf("%w: see %s --help", err, c.CommandPath())
-			}
-			*parsed = true
-			return nil
-		},
+		Version: versionText(),
 	}
 	describeExit(root, exitOK, "The command succeeded.")
 	describeExit(root, exitFailed, "The command failed, and printed the reason to the standard error.")
 	describeExit(root, exitUsage, "The command line is invalid, and nothing was done.")
-	root.SetOut(e.out)
-	root.SetErr(e.err)
-	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
-		return usageErrorf("%w: see %s --help", err, c.CommandPath())
-	})
 	root.SetVersionTemplate("cairn {{.Version}}\n")
 	root.SetHelpFunc(printHelp)
 	root.SetUsageFunc(printCommandUsage)
-	addCommands(root, "Setup", newDemo(e), newStart(e), newInit(e))
+	addCommands(root, "Setup", newDemo(e, run), newStart(e), newInit(e))
 	addCommands(root, "Monitoring", newStatus(e), newConsole(e), newEvents(e))
 	addCommands(root, "Database", newShardGroup(e), newShard(e), newConfig(e))
 	addCommands(root, "Key-Value Store", newKeyspace(e), newRange(e))

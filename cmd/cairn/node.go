@@ -75,6 +75,7 @@ FLAGS:
 	return c
 }
 
+// recordsOf returns the records of the listed nodes. resp may be nil.
 func recordsOf(resp *clusterpb.ListNodesResponse) []*metapb.NodeRecord {
 	records := make([]*metapb.NodeRecord, len(resp.GetNodes()))
 	for i, n := range resp.GetNodes() {

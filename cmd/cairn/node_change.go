@@ -190,7 +190,7 @@ cairn op cancel.`,
 			return err
 		}
 		if !resp.Safe {
-			return &exitError{exitUnsafe, fmt.Sprintf("not safe to stop %s now", out.nodes.list(ids))}
+			return exitErrorf(exitUnsafe, "not safe to stop %s now", out.nodes.list(ids))
 		}
 		return nil
 	}

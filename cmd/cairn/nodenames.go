@@ -28,6 +28,7 @@ type nodeDirectory struct {
 // directoryTimeout limits the request for the names, which any node answers from memory.
 const directoryTimeout = 2 * time.Second
 
+// fetchDirectory returns a directory that asks a node for the names when it first needs them.
 func fetchDirectory(ctx context.Context, cl clusterpb.ClusterClient) *nodeDirectory {
 	records := sync.OnceValues(func() ([]*metapb.NodeRecord, error) {
 		ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
@@ -53,6 +54,7 @@ func fetchDirectory(ctx context.Context, cl clusterpb.ClusterClient) *nodeDirect
 	return &nodeDirectory{records: records, groups: groups, partitions: partitions}
 }
 
+// directoryOf returns a directory of the given nodes. It knows no shards.
 func directoryOf(records []*metapb.NodeRecord) *nodeDirectory {
 	return &nodeDirectory{records: func() ([]*metapb.NodeRecord, error) { return records, nil }}
 }
@@ -70,6 +72,7 @@ func (n *nodeDirectory) name(id uint64) string {
 	return fmt.Sprintf("n%d", id)
 }
 
+// list returns the names of nodes, separated by commas.
 func (n *nodeDirectory) list(ids []uint64) string {
 	names := make([]string, len(ids))
 	for i, id := range ids {

@@ -45,6 +45,11 @@ type waitNotice struct {
 // noNotice is a context key that suppresses notices for a call, such as the status request of a notice itself.
 type noNotice struct{}
 
+// withoutNotices returns a context whose calls print no notices, however slow they are.
+func withoutNotices(ctx context.Context) context.Context {
+	return context.WithValue(ctx, noNotice{}, true)
+}
+
 func (n *waitNotice) unary(
 	ctx context.Context,
 	method string,
@@ -117,7 +122,7 @@ func (s *noticedStream) RecvMsg(m any) error {
 
 // watch prints notices until the returned function is called.
 func (n *waitNotice) watch(ctx context.Context, cc *grpc.ClientConn) (answered func()) {
-	ctx, cancel := context.WithCancel(context.WithValue(ctx, noNotice{}, true))
+	ctx, cancel := context.WithCancel(withoutNotices(ctx))
 	go func() {
 		timer := time.NewTimer(noticeAfter)
 		defer timer.Stop()
@@ -134,14 +139,14 @@ func (n *waitNotice) watch(ctx context.Context, cc *grpc.ClientConn) (answered f
 	return cancel
 }
 
-// explain prints the cause after the node has rejected a call.
-func (n *waitNotice) explain(h *hostFlag) {
+// printCause prints the cause after the node has rejected a call.
+func (h *hostFlag) printCause() {
 	conn, err := h.withAddress(h.address).dial()
 	if err != nil {
 		return
 	}
 	defer func() { _ = conn.Close() }()
-	n.notify(context.Background(), conn)
+	h.notice.notify(context.Background(), conn)
 }
 
 // notify requests the cluster status, and prints what the command is waiting for. It does not repeat the previous

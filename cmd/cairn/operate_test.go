@@ -456,7 +456,6 @@ func TestCompletions(t *testing.T) {
 // TestAllArgumentsAndFlagsHaveCompletions checks that the shell never completes file names, except where a file is
 // expected.
 func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
-	parsed := false
 	// Values with these placeholders are completed with data from a node.
 	dynamic := map[string]bool{"NODE": true, "NODES": true, "ID": true, "KEYSPACE": true}
 	noFiles := reflect.ValueOf(cobra.NoFileCompletions).Pointer()
@@ -480,7 +479,7 @@ func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 			}
 		})
 	}
-	walk(newRoot(env{out: io.Discard, err: io.Discard, getenv: func(string) string { return "" }}, &parsed))
+	walk(newRoot(env{out: io.Discard, err: io.Discard, getenv: func(string) string { return "" }}))
 }
 
 func TestWhatIfRefusesKeysThatItCannotAssume(t *testing.T) {

@@ -67,7 +67,12 @@ func TestHelpFitsItsWidth(t *testing.T) {
 
 // referenceRoot returns commands whose defaults do not depend on whether this machine runs a node.
 func referenceRoot() *cobra.Command {
-	return newRoot(envWith(map[string]string{hostEnv: defaultAddress}), new(bool))
+	return newRoot(referenceEnv())
+}
+
+func referenceEnv() env {
+	variables := map[string]string{hostEnv: defaultAddress}
+	return env{getenv: func(name string) string { return variables[name] }}
 }
 
 func withDescendants(c *cobra.Command) []*cobra.Command {
@@ -91,7 +96,7 @@ func commandReference(root *cobra.Command) string {
 		}
 	}
 	common := &cobra.Command{}
-	addHostFlags(common, envWith(map[string]string{hostEnv: defaultAddress}))
+	addHostFlags(common, referenceEnv())
 	addOutputFlag(common)
 	m.paragraph("## Common flags")
 	m.paragraph(
@@ -128,17 +133,17 @@ func commandLink(page string, c *cobra.Command) string {
 }
 
 func settingReference() string {
-	start := newStart(env{})
-	start.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = false })
+	c := newStart(env{})
+	c.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = false })
 	var m markdown
-	for _, group := range flagGroups(start)[1:] { // the introduction describes --settings, which has no group
+	for _, group := range flagGroups(c)[1:] { // the introduction describes --settings, which has no group
 		m.paragraph("## " + group.title)
 		for _, f := range group.flags {
 			_, description := pflag.UnquoteUsage(f)
 			m.paragraph("### `" + f.Name + "`")
 			m.paragraph(sentence(description))
 			m.WriteString("\n")
-			if f.Name != tokenFlag {
+			if f.Name != "token" {
 				fmt.Fprintf(&m, "- Flag: `%s`\n", strings.TrimSpace(flagSyntax(f)))
 			}
 			fmt.Fprintf(&m, "- Variable: `%s`\n- Type: %s\n", variableName(f), inline(wantedValue(f)))

@@ -233,7 +233,7 @@ func (r *replay) print() error {
 	slices.SortStableFunc(r.events, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
 	slices.SortStableFunc(r.view.Passes, func(a, b passView) int { return cmp.Compare(a.Time, b.Time) })
 	var text bytes.Buffer
-	table := printer{writer: &text, nodes: r.out.nodes}
+	table := printer{resultOutput: resultOutput{writer: &text}, nodes: r.out.nodes}
 	_ = table.events(r.events) // writes to memory
 	for _, e := range r.events {
 		r.view.Events = append(r.view.Events, r.out.eventView(e))
@@ -265,7 +265,7 @@ func (r *replay) print() error {
 	if err := r.out.value(r.view, "%s", &text); err != nil || differing == 0 {
 		return err
 	}
-	return &exitError{exitDiffers, fmt.Sprintf("the planner decides differently in %d of %s", differing, passes)}
+	return exitErrorf(exitDiffers, "the planner decides differently in %d of %s", differing, passes)
 }
 
 // writeDifference writes each element of lines that is not in others.

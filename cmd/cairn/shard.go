@@ -99,7 +99,7 @@ type shardGroupView struct {
 
 // describeGroups adds to the records what the cluster can tell within directoryTimeout.
 func describeGroups(ctx context.Context, cl clusterpb.ClusterClient, recs []*metapb.KeyspaceRecord) []shardGroupView {
-	ctx, cancel := context.WithTimeout(context.WithValue(ctx, noNotice{}, true), directoryTimeout)
+	ctx, cancel := context.WithTimeout(withoutNotices(ctx), directoryTimeout)
 	defer cancel()
 	views := make([]shardGroupView, len(recs))
 	var wg sync.WaitGroup

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -85,7 +84,7 @@ func requestBackup(
 func (w *shardWait) awaitBackup(
 	ctx context.Context, req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse,
 ) (*clusterpb.BackUpShardResponse, error) {
-	ctx, name := context.WithValue(ctx, noNotice{}, true), shardName(req.Group, req.Shard)
+	ctx, name := withoutNotices(ctx), shardName(req.Group, req.Shard)
 	var seen backupProgress
 	askedAt, pause := time.Now(), waitPause
 	for failures := 0; resp.Waiting != ""; w.report(name) {
@@ -94,11 +93,9 @@ func (w *shardWait) awaitBackup(
 		case <-ctx.Done():
 		}
 		if ctx.Err() != nil || failures == waitTries {
-			return nil, &exitError{
-				exitStillRunning,
-				fmt.Sprintf("stopped waiting for the backup: %s: see cairn shard show %s",
-					w.names.withNames(cmp.Or(w.reason, resp.Waiting)), name),
-			}
+			return nil, exitErrorf(exitStillRunning,
+				"stopped waiting for the backup: %s: see cairn shard show %s",
+				w.names.withNames(cmp.Or(w.reason, resp.Waiting)), name)
 		}
 		current, err := w.backupProgress(ctx, req)
 		if current.epoch != 0 && (current != seen || time.Since(askedAt) > pause) {
@@ -148,8 +145,8 @@ func (p printer) backupRequest(req *clusterpb.BackUpShardRequest, resp *clusterp
 	node, kind := p.nodes.name(v.Node), backup.KindName(req.Incremental)
 	switch {
 	case resp.Failure != "":
-		return &exitError{exitUnsuccessful, fmt.Sprintf("%s on %s: %s\n  hint: check the repository (%s) from %[2]s, "+
-			"and run this command again", v.Shard, node, oneLine(resp.Failure), v.Repository)}
+		return exitErrorf(exitUnsuccessful, "%s on %s: %s\n  hint: check the repository (%s) from %[2]s, "+
+			"and run this command again", v.Shard, node, oneLine(resp.Failure), v.Repository)
 	case v.DryRun:
 		return p.value(v, "%s would take the %s backup of %s into %s\n", node, kind, v.Shard, v.Repository)
 	case v.Backup == nil:

@@ -65,7 +65,7 @@ func newShardGroupCreate(e env) *cobra.Command {
 		}
 		if group.Shards > manyShards && !*dry {
 			fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
-			ctx = context.WithValue(ctx, noNotice{}, true) // a notice would report the new shards as leaderless
+			ctx = withoutNotices(ctx) // a notice would report the new shards as leaderless
 		}
 		resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{
 			Name:       args[0],

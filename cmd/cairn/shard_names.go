@@ -20,6 +20,7 @@ import (
 // (orders/112). The ranges of a modulo group have consecutive IDs, so the group's record is enough to translate both
 // ways. A partitioned group needs the descriptors, because a split or merge passes a range on to a new shard.
 
+// shardName returns the name of a shard, such as orders/112.
 func shardName(group string, n uint32) string { return fmt.Sprintf("%s/%d", group, n) }
 
 func parseShard(text string) (group string, n uint32, err error) {
@@ -116,6 +117,7 @@ func findShardGroup(ctx context.Context, cl clusterpb.ClusterClient, name string
 	return nil, status.Errorf(codes.NotFound, "no shard group %s: list the groups with cairn shard-group ls", name)
 }
 
+// fetchShardGroups returns the records of all shard groups.
 func fetchShardGroups(ctx context.Context, cl clusterpb.ClusterClient) (out []*metapb.KeyspaceRecord, err error) {
 	resp, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
 	for _, k := range resp.GetKeyspaces() {

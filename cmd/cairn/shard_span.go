@@ -46,6 +46,7 @@ type splitsView struct {
 	origin, running, cancelled string
 }
 
+// isPartitioned reports whether a keyspace is a shard group whose shards can split. rec may be nil.
 func isPartitioned(rec *metapb.KeyspaceRecord) bool {
 	return desc.PartitionedGroup(rec.GetShardGroup())
 }

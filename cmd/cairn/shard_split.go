@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/hex"
-	"fmt"
 	"strings"
 	"time"
 
@@ -133,7 +132,7 @@ func reshardCommand(c *cobra.Command, e env, start startReshard) *cobra.Command 
 func (w *shardWait) awaitReshard(
 	ctx context.Context, r *clusterpb.Reshard, limit time.Duration,
 ) (*clusterpb.Reshard, error) {
-	ctx, cancel := withWaitLimit(context.WithValue(ctx, noNotice{}, true), limit)
+	ctx, cancel := withWaitLimit(withoutNotices(ctx), limit)
 	defer cancel()
 	for failures := 0; r.State != reshard.Done && r.State != reshard.Cancelled; {
 		w.reason = r.Waiting
@@ -157,9 +156,9 @@ func (w *shardWait) awaitReshard(
 		}
 		failures++
 		if failures == waitTries || ctx.Err() != nil {
-			return nil, &exitError{exitStillRunning, fmt.Sprintf(
+			return nil, exitErrorf(exitStillRunning,
 				"stopped waiting (%s), but the %s may still complete: see cairn shard show %s",
-				status.Convert(err).Message(), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard))}
+				status.Convert(err).Message(), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard))
 		}
 	}
 	return r, nil
@@ -186,10 +185,10 @@ func toReshardView(partition metapb.ShardPartition, r *clusterpb.Reshard) *resha
 func (p printer) reshard(partition metapb.ShardPartition, r *clusterpb.Reshard) error {
 	v, title, source := toReshardView(partition, r), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard)
 	if r.State == reshard.Cancelled {
-		return cmp.Or[error](p.rows(v, nil), &exitError{exitUnsuccessful, fmt.Sprintf(
+		return cmp.Or(p.rows(v, nil), exitErrorf(exitUnsuccessful,
 			"the %s was cancelled, and no keys have changed their shard: %s. "+
 				"Check the copies with cairn shard show %s, and try again",
-			title, oneLine(p.nodes.withNames(r.Refusal)), source)})
+			title, oneLine(p.nodes.withNames(r.Refusal)), source))
 	}
 	verb, footer := "started", "see its outcome with cairn events --follow --shard "+source
 	switch r.State {

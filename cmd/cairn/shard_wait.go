@@ -74,7 +74,7 @@ func (w *shardWait) transfer(
 		case <-reporting.Done():
 		}
 	})
-	resp, err := w.client.TransferRange(context.WithValue(ctx, noNotice{}, true), req)
+	resp, err := w.client.TransferRange(withoutNotices(ctx), req)
 	stop()
 	reporter.Wait()
 	if err != nil {
@@ -108,7 +108,7 @@ func (w *shardWait) poll(
 	ctx context.Context, req *clusterpb.ListShardsRequest, check func(*clusterpb.ListShardsResponse) (string, bool),
 ) error {
 	for {
-		resp, err := w.client.ListShards(context.WithValue(ctx, noNotice{}, true), req)
+		resp, err := w.client.ListShards(withoutNotices(ctx), req)
 		if err == nil {
 			reason, done := check(resp)
 			if done {

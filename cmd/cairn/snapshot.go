@@ -63,10 +63,11 @@ current each replica was.`,
 		if err != nil {
 			return err
 		}
-		write := host.snapshot
+		source := snapshotSource{host}
+		write := source.snapshot
 		switch {
 		case *local:
-			write = host.localSnapshot
+			write = source.localSnapshot
 		case *dir != "":
 			write = func(ctx context.Context, w io.Writer) error {
 				return maintenance.SaveStopped(ctx, *dir, version, w)
@@ -77,17 +78,20 @@ current each replica was.`,
 			return err
 		}
 		if !*local && *dir == "" {
-			host.warnOfShardGroups(c.Context(), e.err)
+			source.warnOfShardGroups(c.Context(), e.err)
 		}
 		return out.snapshotContents(args[0], contents)
 	}
 	return c
 }
 
+// snapshotSource is a running node from which cairn snapshot save reads.
+type snapshotSource struct{ host *hostFlag }
+
 // warnOfShardGroups warns that a snapshot omits shard groups, so that users do not mistake it for a backup of their
 // database.
-func (h *hostFlag) warnOfShardGroups(ctx context.Context, w io.Writer) {
-	conn, err := h.dial()
+func (s snapshotSource) warnOfShardGroups(ctx context.Context, w io.Writer) {
+	conn, err := s.host.dial()
 	if err != nil {
 		return
 	}
@@ -166,39 +170,39 @@ func lockPart(part string) (unlock func(), err error) {
 }
 
 // snapshot reads a snapshot of the whole cluster from the node.
-func (h *hostFlag) snapshot(ctx context.Context, w io.Writer) error {
-	conn, err := h.dial()
+func (s snapshotSource) snapshot(ctx context.Context, w io.Writer) error {
+	conn, err := s.host.dial()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
 	stream, err := pb.NewMaintenanceClient(conn).Snapshot(ctx, &pb.SnapshotRequest{})
-	err = h.receive(w, stream, err, func() ([]byte, error) {
+	err = s.receive(w, stream, err, func() ([]byte, error) {
 		resp, err := stream.Recv()
 		return resp.GetBlob(), err
 	})
-	if err != nil && h.notice.printed() {
+	if err != nil && s.host.printedNotice() {
 		err = fmt.Errorf("%w; to save only the replicas of this node, use --local", err)
 	}
 	return err
 }
 
 // localSnapshot reads a snapshot of the node's own replicas.
-func (h *hostFlag) localSnapshot(ctx context.Context, w io.Writer) error {
-	conn, err := h.dial()
+func (s snapshotSource) localSnapshot(ctx context.Context, w io.Writer) error {
+	conn, err := s.host.dial()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
 	stream, err := clusterpb.NewRecoveryClient(conn).Snapshot(ctx, &clusterpb.SnapshotRequest{})
-	return h.receive(w, stream, err, func() ([]byte, error) {
+	return s.receive(w, stream, err, func() ([]byte, error) {
 		resp, err := stream.Recv()
 		return resp.GetChunk(), err
 	})
 }
 
 // receive copies the chunks of a stream to w. err is the error of opening the stream.
-func (h *hostFlag) receive(w io.Writer, stream grpc.ClientStream, err error, next func() ([]byte, error)) error {
+func (s snapshotSource) receive(w io.Writer, stream grpc.ClientStream, err error, next func() ([]byte, error)) error {
 	for err == nil {
 		var chunk []byte
 		if chunk, err = next(); err == nil {
@@ -211,9 +215,9 @@ func (h *hostFlag) receive(w io.Writer, stream grpc.ClientStream, err error, nex
 		return nil
 	}
 	if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) { // etcd's error does not name the role
-		return fmt.Errorf("snapshot save: permission denied: a snapshot needs the role admin%s", h.localAdminHint())
+		return fmt.Errorf("snapshot save: permission denied: a snapshot needs the role admin%s", s.host.localAdminHint())
 	}
-	return h.explain("snapshot save", streamError(stream, err))
+	return s.host.explain("snapshot save", streamError(stream, err))
 }
 
 func newSnapshotStatus(e env) *cobra.Command {
@@ -267,7 +271,7 @@ users, roles, passwords or configuration documents: create them again.`,
 		}
 		cfg.File = args[0]
 		if err := cfg.Validate(); err != nil {
-			return &usageError{flatten(err)}
+			return &usageError{problems: flatten(err)}
 		}
 		restored, err := maintenance.Restore(cfg)
 		if err != nil {

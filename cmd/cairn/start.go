@@ -35,6 +35,7 @@ import (
 // can leave it stopped. Codes up to 7 have other meanings for systemd or in other commands.
 const exitPermanent = 10
 
+// newStart returns the command cairn start.
 func newStart(e env) *cobra.Command {
 	var f startFlags
 	c := &cobra.Command{
@@ -223,7 +224,7 @@ func (f *startFlags) invalid(problems ...error) error {
 // failed is like withExitCode, but a refusal also names the sources of its settings.
 func (f *startFlags) failed(err error) error {
 	if _, refused := errors.AsType[*membership.Refused](err); refused {
-		return &exitError{exitPermanent, f.sources.locate(err).Error()}
+		return exitErrorf(exitPermanent, "%v", f.sources.locate(err))
 	}
 	return withExitCode(err)
 }
@@ -239,7 +240,7 @@ func withExitCode(err error) error {
 		err = fmt.Errorf("%w: %s", err, replace)
 	}
 	if node.IsPermanent(err) {
-		return &exitError{exitPermanent, err.Error()}
+		return exitErrorf(exitPermanent, "%v", err)
 	}
 	return err
 }
@@ -438,7 +439,7 @@ func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddre
 	}
 	n, err := node.New(cfg)
 	if err != nil {
-		return &usageError{flatten(err)}
+		return &usageError{problems: flatten(err)}
 	}
 	if err := n.Start(ctx); err != nil {
 		return err

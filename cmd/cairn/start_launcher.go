@@ -69,11 +69,9 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 				return fmt.Errorf("cannot write %s: %w", launchFile(store), err)
 			}
 		case err != nil:
-			return &exitError{
-				max(code, exitFailed),
-				fmt.Sprintf("the node has ended: %v; look for the cause above this line (%s selects its version)",
-					err, launchFile(store)),
-			}
+			return exitErrorf(max(code, exitFailed),
+				"the node has ended: %v; look for the cause above this line (%s selects its version)",
+				err, launchFile(store))
 		default:
 			return nil
 		}

@@ -59,7 +59,7 @@ func readLaunch(store string) (l launch, err error) {
 	if err != nil {
 		err = fmt.Errorf("cannot read %s: %w: delete it to start this binary", launchFile(store), err)
 		if damaged || node.IsPermanent(err) {
-			err = &exitError{exitPermanent, err.Error()}
+			err = exitErrorf(exitPermanent, "%v", err)
 		}
 		return l, err
 	}
@@ -198,7 +198,7 @@ func (p *process) restart(ctx context.Context) error {
 		return nil
 	}
 	if p.supervised {
-		return &exitError{exitRestart, "stopped for a restart"}
+		return exitErrorf(exitRestart, "stopped for a restart")
 	}
 	self, err := exec.LookPath(os.Args[0]) // not os.Executable: a link may point to a new binary now
 	if err != nil {

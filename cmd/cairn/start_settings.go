@@ -198,6 +198,7 @@ func (s *settingSources) logIgnored(log *slog.Logger, flags *pflag.FlagSet, envi
 
 func isSetting(f *pflag.Flag) bool { return f.Name != "help" }
 
+// variableName returns the environment variable that sets a flag of cairn start.
 func variableName(f *pflag.Flag) string {
 	return variablePrefix + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
 }

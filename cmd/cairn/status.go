@@ -81,7 +81,7 @@ func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool)
 	// cluster.
 	if !ranges && quorumInDoubt(d.members) {
 		wg.Go(func() {
-			withRanges, _ = cl.Status(context.WithValue(ctx, noNotice{}, true), &clusterpb.StatusRequest{Ranges: true})
+			withRanges, _ = cl.Status(withoutNotices(ctx), &clusterpb.StatusRequest{Ranges: true})
 		})
 	}
 	start := time.Now()
@@ -106,7 +106,7 @@ func listSmallGroups(
 		if n := shardCount(g); n <= left {
 			left -= n
 			req := &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: max(n, anyShard)}
-			if list, err := cl.ListShards(context.WithValue(ctx, noNotice{}, true), req); err == nil {
+			if list, err := cl.ListShards(withoutNotices(ctx), req); err == nil {
 				lists = append(lists, list)
 			}
 		}
@@ -125,6 +125,7 @@ func quorumInDoubt(members *clusterpb.ListNodesResponse) bool {
 	return members != nil && members.ToldBy == 0 || down > 1
 }
 
+// statusNames returns a directory of the nodes in a status, which may be nil.
 func statusNames(resp *clusterpb.StatusResponse) *nodeDirectory {
 	records := make([]*metapb.NodeRecord, len(resp.GetNodes()))
 	for i, n := range resp.GetNodes() {

@@ -78,7 +78,7 @@ from your own CA, use cairn user grant.`,
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		if err := pki.CheckUser(args[0]); err != nil {
-			return &usageError{[]error{err}}
+			return &usageError{problems: []error{err}}
 		}
 		grant := &clusterpb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}
 		if _, err := clusterpb.NewUsersClient(conn).GrantRole(ctx, grant); err != nil {

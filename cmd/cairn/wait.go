@@ -118,19 +118,15 @@ func awaitOperation(
 		if ctx.Err() != nil { // gRPC may report another error
 			cause = context.Cause(ctx).Error()
 		}
-		return &exitError{
-			exitStillRunning,
-			fmt.Sprintf("stopped waiting (%s), but operation %d is still running: see cairn op show %[2]d", cause, id),
-		}
+		return exitErrorf(exitStillRunning,
+			"stopped waiting (%s), but operation %d is still running: see cairn op show %[2]d", cause, id)
 	}
 	if err := out.operation(last); err != nil {
 		return err
 	}
 	if last.State != metapb.OperationState_OPERATION_STATE_DONE {
-		return &exitError{
-			exitUnsuccessful,
-			fmt.Sprintf("operation %d did not succeed: %s", id, out.nodes.withNames(last.Outcome)),
-		}
+		return exitErrorf(exitUnsuccessful,
+			"operation %d did not succeed: %s", id, out.nodes.withNames(last.Outcome))
 	}
 	return nil
 }
@@ -194,6 +190,7 @@ func newProgress(w io.Writer, nodes *nodeDirectory) *progress {
 	return &progress{stderr: w, nodes: nodes, bar: isTerminal(w)}
 }
 
+// isTerminal reports whether w is a terminal.
 func isTerminal(w io.Writer) bool {
 	f, ok := w.(*os.File)
 	if !ok {
