@@ -21,6 +21,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
@@ -51,7 +52,7 @@ type manifestNode struct {
 
 func (n manifestNode) dir() string { return fmt.Sprintf("n%d", n.ID) }
 
-func newDebugBundle(e env) *cobra.Command {
+func newDebugBundle(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "bundle [FILE]",
 		Short: "Collect the flight recorders of all nodes in a zip file",
@@ -74,7 +75,7 @@ start keys of ranges, and any keys that appear in audit events.`,
 		}
 		f, err := os.OpenFile(m.File, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 		if err != nil {
-			return usageErrorf("%w: name another file", err)
+			return cli.UsageErrorf("%w: name another file", err)
 		}
 		b := &bundleWriter{zip: zip.NewWriter(f), created: m.Created}
 		err = b.collect(ctx, cl, m, m.Created.Add(-since.Abs()))
@@ -86,12 +87,12 @@ start keys of ranges, and any keys that appear in audit events.`,
 		for _, n := range m.Nodes {
 			rows = append(rows, []string{n.Name, n.Version, fmt.Sprint(n.Files), orDash(oneLine(n.Problem))})
 		}
-		if err := out.rows(m, rows); err != nil || out.json {
+		if err := out.Rows(m, rows); err != nil || out.JSON {
 			return err
 		}
-		return out.value(nil, "\nwrote %s: read it with cairn replay %[1]s\n", m.File)
+		return out.Value(nil, "\nwrote %s: read it with cairn replay %[1]s\n", m.File)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 

@@ -10,10 +10,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 
-func newCA(e env) *cobra.Command {
+func newCA(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "ca",
 		Short: "Show, create and rotate the cluster's certificate authority",
@@ -67,7 +68,7 @@ func toCAView(resp *clusterpb.GetAuthorityResponse) (v caView) {
 	return v
 }
 
-func newCAStatus(e env) *cobra.Command {
+func newCAStatus(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "status",
 		Short: "Show the trusted CAs, and the certificates of the nodes",
@@ -92,7 +93,7 @@ func newCAStatus(e env) *cobra.Command {
 		}
 		rows = append(rows, nil, []string{"NODE", "CA", "HOLDS KEY", "EXPIRES"})
 		for _, n := range v.Nodes {
-			row := []string{out.nodes.name(n.Node), strconv.Itoa(int(n.Authority)), "no", n.Expires}
+			row := []string{out.nodes.Name(n.Node), strconv.Itoa(int(n.Authority)), "no", n.Expires}
 			if n.HoldsKey {
 				row[2] = "yes"
 			}
@@ -101,12 +102,12 @@ func newCAStatus(e env) *cobra.Command {
 			}
 			rows = append(rows, row)
 		}
-		return out.rows(v, rows)
+		return out.Rows(v, rows)
 	})
 	return c
 }
 
-func newCAExport(e env) *cobra.Command {
+func newCAExport(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "export",
 		Short: "Print the certificates of the trusted CAs",
@@ -125,12 +126,12 @@ else to verify the nodes.`,
 		for _, a := range views {
 			all.WriteString(a.Certificate)
 		}
-		return out.value(views, "%s", all.String())
+		return out.Value(views, "%s", all.String())
 	})
 	return c
 }
 
-func newCAInit(e env) *cobra.Command {
+func newCAInit(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "init",
 		Short: "Start securing an insecure cluster",
@@ -152,15 +153,15 @@ issue certificates and tokens: check cairn cert ls and cairn token ls afterwards
 		if err != nil {
 			return err
 		}
-		return out.value(map[string]int{"nodes": len(resp.Nodes)},
+		return out.Value(map[string]int{"nodes": len(resp.Nodes)},
 			"the cluster has a CA, and certificates for %s\nnext: "+
 				"move the clients to TLS (cairn user add), then restart each node without --insecure\n",
-			plural(len(resp.Nodes), "node", "nodes"))
+			cli.Plural(len(resp.Nodes), "node", "nodes"))
 	})
 	return c
 }
 
-func newCARotate(e env) *cobra.Command {
+func newCARotate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "rotate",
 		Short: "Replace the CA",
@@ -186,7 +187,7 @@ invalid too.`,
 		if !*now {
 			next += ", before " + previousTrustedUntil(ctx, cl)
 		}
-		return out.value(map[string]any{"authority": resp.Authority, "nodes_behind": behind},
+		return out.Value(map[string]any{"authority": resp.Authority, "nodes_behind": behind},
 			"CA %d signs from now on\n%s%s\n", resp.Authority, note, next)
 	})
 	return c
@@ -209,7 +210,7 @@ func (p printer) nodesBehind(nodes []*clusterpb.NodeCertificate) (ids []uint64, 
 		if n.Error != "" {
 			ids = append(ids, n.NodeId)
 			note += fmt.Sprintf("%s will apply the change when it reaches the cluster again: %s\n",
-				p.nodes.name(n.NodeId), n.Error)
+				p.nodes.Name(n.NodeId), n.Error)
 		}
 	}
 	return ids, note

@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -17,12 +18,13 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 
-func newCert(e env) *cobra.Command {
+func newCert(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "cert",
 		Short: "Create, list and revoke client certificates",
@@ -33,7 +35,7 @@ decide what it may do. cairn user add creates a user together with its first cer
 	return c
 }
 
-func newCertCreate(e env) *cobra.Command {
+func newCertCreate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "create USER",
 		Short: "Create or renew the certificate of a user",
@@ -51,13 +53,13 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	c.ValidArgsFunction = completeCertificates(e, func(c *clusterpb.CertificateRecord) string { return c.User })
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
+		record, err := issueCertificate(ctx, conn, args[0], *dir, e.Out, *ttl)
 		if err != nil {
 			return err
 		}
 		hasRole := func(u *clusterpb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
 		if noUserMatches(ctx, clusterpb.NewUsersClient(conn), hasRole) {
-			fmt.Fprintf(e.err,
+			fmt.Fprintf(e.Err,
 				"warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n",
 				args[0])
 		}
@@ -66,7 +68,7 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 		}
 		return out.certificates([]*clusterpb.CertificateRecord{record})
 	}
-	runWithConn(c, e, changeTimeout, action)
+	runWithConn(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -161,11 +163,11 @@ if [ -n "${BASH_VERSION-}${ZSH_VERSION-}" ]; then %[1]s=$(CDPATH= cd -- "$(dirna
 export %[3]s=%[4]s
 export ETCDCTL_ENDPOINTS=%[5]s
 export ETCDCTL_CACERT="$%[1]s/%[6]s" ETCDCTL_CERT="$%[1]s/%[7]s" ETCDCTL_KEY="$%[1]s/%[8]s"
-`, certsEnv, quote(dir), hostEnv, quote(first), quote("https://"+strings.Join(addresses, ",https://")),
+`, cli.CertsEnv, quote(dir), cli.HostEnv, quote(first), quote("https://"+strings.Join(addresses, ",https://")),
 		client.CAFile, client.CertFile, client.KeyFile)
 }
 
-func newCertLs(e env) *cobra.Command {
+func newCertLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the valid client certificates",
@@ -183,7 +185,7 @@ func newCertLs(e env) *cobra.Command {
 	return c
 }
 
-func newCertRevoke(e env) *cobra.Command {
+func newCertRevoke(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "revoke SERIAL",
 		Short: "Revoke a client certificate",
@@ -206,14 +208,14 @@ user.`,
 			return err
 		}
 		behind, note := out.nodesBehind(resp.Nodes)
-		return out.value(map[string]any{"revoked": serial, "nodes_behind": behind},
+		return out.Value(map[string]any{"revoked": serial, "nodes_behind": behind},
 			"revoked certificate %s of user %s\n%s", serial, resp.Revoked[0].User, note)
 	})
 	return c
 }
 
-func completeCertificates(e env, value func(*clusterpb.CertificateRecord) string) cobra.CompletionFunc {
-	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (values []string, err error) {
+func completeCertificates(e cli.Env, value func(*clusterpb.CertificateRecord) string) cobra.CompletionFunc {
+	return cli.ConnCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (values []string, err error) {
 		resp, err := clusterpb.NewTrustClient(conn).ListCertificates(ctx, &clusterpb.ListCertificatesRequest{})
 		for _, c := range resp.GetCertificates() {
 			values = append(values, value(c))
@@ -237,5 +239,12 @@ func (p printer) certificates(records []*clusterpb.CertificateRecord) error {
 		views = append(views, v)
 		rows = append(rows, []string{v.User, v.Serial, strconv.Itoa(int(v.Authority)), v.Expires})
 	}
-	return p.rows(views, rows)
+	return p.Rows(views, rows)
+}
+
+// noUserMatches reports whether no user matches. If the users cannot be listed, it returns false, because callers use
+// the result only to print a hint.
+func noUserMatches(ctx context.Context, cl clusterpb.UsersClient, match func(*clusterpb.UserInfo) bool) bool {
+	resp, err := cl.ListUsers(ctx, &clusterpb.ListUsersRequest{})
+	return err == nil && !slices.ContainsFunc(resp.Users, match)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // Additional exit codes of cairn debug check.
@@ -26,7 +27,7 @@ const checkTimeout = 24 * time.Hour
 // checkProgressInterval is the minimum interval between two lines of progress.
 const checkProgressInterval = 2 * time.Second
 
-func newDebugCheck(e env) *cobra.Command {
+func newDebugCheck(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "check",
 		Short: "Check the consistency of the cluster",
@@ -44,12 +45,12 @@ stderr.`,
   cairn debug check -o json | jq '.findings[].what'`,
 		Args: cobra.NoArgs,
 	}
-	describeExit(c, exitOK, "Everything is consistent.")
-	describeExit(c, exitInconsistent, "The check found an inconsistency.")
-	describeExit(c, exitIncomplete, "The check found no inconsistency, but could not read all data, because a node "+
-		"did not respond or a range has no quorum.")
+	cli.DescribeExit(c, cli.ExitOK, "Everything is consistent.")
+	cli.DescribeExit(c, exitInconsistent, "The check found an inconsistency.")
+	cli.DescribeExit(c, exitIncomplete, "The check found no inconsistency, but could not read all data, because a "+
+		"node did not respond or a range has no quorum.")
 	ks := c.Flags().String("keyspace", "", "check only the keyspace `NAME`")
-	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
+	cli.CompleteFlag(c, "keyspace", cli.Completer(e, listAllKeyspaces))
 	noChecksums := c.Flags().Bool("no-checksums", false, "do not compare the data of replicas")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		stream, err := cl.Check(ctx, &clusterpb.CheckRequest{Keyspace: *ks, NoChecksums: *noChecksums})
@@ -68,7 +69,7 @@ stderr.`,
 			}
 			if p := ev.GetProgress(); p != nil && time.Since(last) >= checkProgressInterval {
 				last = time.Now()
-				fmt.Fprintf(e.err, "%s: %d of %d\n", p.Doing, p.Done, p.Of)
+				fmt.Fprintf(e.Err, "%s: %d of %d\n", p.Doing, p.Done, p.Of)
 			}
 			v.add(ev)
 		}
@@ -163,24 +164,17 @@ func (v *checkView) add(ev *clusterpb.CheckResponse) {
 func (v *checkView) verdict() error {
 	switch {
 	case len(v.Findings) > 0:
-		return exitErrorf(exitInconsistent, "found %s", plural(len(v.Findings), "inconsistency", "inconsistencies"))
+		return cli.ExitErrorf(exitInconsistent, "found %s",
+			cli.Plural(len(v.Findings), "inconsistency", "inconsistencies"))
 	case len(v.Unseen) > 0:
-		return exitErrorf(exitIncomplete, "no inconsistencies found, but some data could not be checked")
+		return cli.ExitErrorf(exitIncomplete, "no inconsistencies found, but some data could not be checked")
 	}
 	return nil
 }
 
-// plural formats a number with the matching form of a noun.
-func plural(n int, one, many string) string {
-	if n == 1 {
-		return "1 " + one
-	}
-	return fmt.Sprintf("%d %s", n, many)
-}
-
 func (p printer) checkResult(v *checkView) error {
-	if p.json {
-		return p.encode(v)
+	if p.JSON {
+		return p.Encode(v)
 	}
 	var b strings.Builder
 	for _, f := range v.Findings {
@@ -190,61 +184,29 @@ func (p printer) checkResult(v *checkView) error {
 	for _, u := range v.Unseen {
 		b.WriteString("NOT CHECKED  " + p.location(u.Range, u.Keyspace, u.Node))
 		if u.Replicas > 0 {
-			b.WriteString(", " + plural(int(u.Replicas), "replica", "replicas"))
+			b.WriteString(", " + cli.Plural(int(u.Replicas), "replica", "replicas"))
 		}
 		b.WriteString(": " + u.Reason + "\n")
 	}
 	s := v.Summary
 	fmt.Fprintf(&b, "checked %s, %s and %s in %s\n",
-		plural(int(s.Keyspaces), "keyspace", "keyspaces"), plural(int(s.Ranges), "range", "ranges"),
-		plural(int(s.IndexEntries), "index entry", "index entries"),
+		cli.Plural(int(s.Keyspaces), "keyspace", "keyspaces"), cli.Plural(int(s.Ranges), "range", "ranges"),
+		cli.Plural(int(s.IndexEntries), "index entry", "index entries"),
 		(time.Duration(s.Micros) * time.Microsecond).Round(10*time.Millisecond))
 	if s.Replicas > 0 {
-		fmt.Fprintf(&b, "compared the data of %s: %s, %s\n", plural(int(s.Replicas), "replica", "replicas"),
-			plural(int(s.Versions), "key version", "key versions"), byteCount(s.Bytes))
+		fmt.Fprintf(&b, "compared the data of %s: %s, %s\n", cli.Plural(int(s.Replicas), "replica", "replicas"),
+			cli.Plural(int(s.Versions), "key version", "key versions"), byteCount(s.Bytes))
 	}
 	if s.Settled > 0 {
-		fmt.Fprintf(&b, "ignored %s that did not persist\n", plural(int(s.Settled), "difference", "differences"))
+		fmt.Fprintf(&b, "ignored %s that did not persist\n", cli.Plural(int(s.Settled), "difference", "differences"))
 	}
 	if s.Redone > 0 {
 		fmt.Fprintf(&b, "repeated %s because the range had changed\n",
-			plural(int(s.Redone), "comparison", "comparisons"))
+			cli.Plural(int(s.Redone), "comparison", "comparisons"))
 	}
 	if v.verdict() == nil {
 		b.WriteString("no inconsistencies found\n")
 	}
-	_, err := io.WriteString(p.writer, b.String())
+	_, err := io.WriteString(p.Writer, b.String())
 	return err
-}
-
-// location formats the place of a finding, such as "r104 of orders on n2". It omits the parts that are zero.
-func (p printer) location(id uint64, keyspace string, node uint64) string {
-	s := keyspace
-	if id != 0 {
-		s = fmt.Sprintf("r%d", id)
-		if keyspace != "" {
-			s += " of " + keyspace
-		}
-		s = p.nodes.withShardNames(s)
-	}
-	switch {
-	case node != 0 && s == "":
-		s = p.nodes.name(node)
-	case node != 0:
-		s += " on " + p.nodes.name(node)
-	}
-	return s
-}
-
-// rangeLabel returns the name by which users know a range, such as r104, or orders/112 if it is a shard.
-func (p printer) rangeLabel(id uint64) string { return p.location(id, "" /* keyspace */, 0 /* node */) }
-
-func byteCount(n uint64) string {
-	switch {
-	case n < 10<<10:
-		return fmt.Sprintf("%d bytes", n)
-	case n < 10<<20:
-		return fmt.Sprintf("%d KiB", n>>10)
-	}
-	return fmt.Sprintf("%d MiB", n>>20)
 }

@@ -9,10 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"sync/atomic"
-	"syscall"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -22,6 +19,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
@@ -33,7 +31,7 @@ var rewrite = flag.Bool("rewrite", false, "rewrite the golden files")
 func cairn(t *testing.T, environment map[string]string, args ...string) (stdout, stderr string, code int) {
 	t.Helper()
 	var o, e bytes.Buffer
-	code = run(t.Context(), env{out: &o, err: &e, getenv: func(k string) string { return environment[k] }}, args)
+	code = run(t.Context(), cli.Env{Out: &o, Err: &e, Getenv: func(k string) string { return environment[k] }}, args)
 	return o.String(), e.String(), code
 }
 
@@ -81,9 +79,9 @@ func TestUsageErrors(t *testing.T) {
 	} {
 		t.Run(c.args, func(t *testing.T) {
 			stdout, stderr, code := cairn(t, nil, strings.Fields(c.args)...)
-			if code != exitUsage || stdout != "" || !strings.HasPrefix(stderr, "cairn: ") {
+			if code != cli.ExitUsage || stdout != "" || !strings.HasPrefix(stderr, "cairn: ") {
 				t.Errorf("got exit code %d, stdout %q, stderr %q; want exit code %d, and only an error",
-					code, stdout, stderr, exitUsage)
+					code, stdout, stderr, cli.ExitUsage)
 			}
 			for _, want := range c.want {
 				if !strings.Contains(stderr, want) {
@@ -102,7 +100,7 @@ func TestHelpHasExamples(t *testing.T) {
 		"node ls --help", "node matrix --help",
 	} {
 		stdout, stderr, code := cairn(t, nil, strings.Fields(args)...)
-		if code != exitOK || stderr != "" || !strings.Contains(stdout, "Examples:") ||
+		if code != cli.ExitOK || stderr != "" || !strings.Contains(stdout, "Examples:") ||
 			strings.Contains(stdout, "pprof") {
 			t.Errorf("%s: got exit code %d, stderr %q, stdout %q; want examples, and no hidden flag",
 				args, code, stderr, stdout)
@@ -122,14 +120,16 @@ func TestHelpIsGrouped(t *testing.T) {
 
 func TestVersion(t *testing.T) {
 	for _, arg := range []string{"version", "--version", "-v"} {
-		if stdout, _, code := cairn(t, nil, arg); code != exitOK || !strings.HasPrefix(stdout, "cairn "+version) {
-			t.Errorf("%s: got exit code %d, %q; want 0, version %s", arg, code, stdout, version)
+		if stdout, _, code := cairn(t, nil, arg); code != cli.ExitOK ||
+			!strings.HasPrefix(stdout, "cairn "+cli.Version) {
+			t.Errorf("%s: got exit code %d, %q; want 0, version %s", arg, code, stdout, cli.Version)
 		}
 	}
 }
 
 func TestCompletionScript(t *testing.T) {
-	if stdout, _, code := cairn(t, nil, "completion", "bash"); code != exitOK || !strings.Contains(stdout, "cairn") {
+	if stdout, _, code := cairn(t, nil, "completion", "bash"); code != cli.ExitOK ||
+		!strings.Contains(stdout, "cairn") {
 		t.Errorf("got exit code %d, %q; want 0 and a script", code, stdout)
 	}
 }
@@ -269,8 +269,8 @@ func TestStatusGolden(t *testing.T) {
 		{"node matrix -o json", "support.json"},
 		{"node matrix", "support.txt"},
 	} {
-		stdout, stderr, code := cairn(t, map[string]string{hostEnv: address}, strings.Fields(c.args)...)
-		if code != exitOK || stderr != "" {
+		stdout, stderr, code := cairn(t, map[string]string{cli.HostEnv: address}, strings.Fields(c.args)...)
+		if code != cli.ExitOK || stderr != "" {
 			t.Fatalf("%s: got exit code %d, stderr %q; want 0 and none", c.args, code, stderr)
 		}
 		golden(t, c.file, stdout)
@@ -307,8 +307,8 @@ func TestNodeErrorsIncludeNextStep(t *testing.T) {
 	} {
 		f.err = c.err
 		stdout, stderr, code := cairn(t, nil, "status", "--host", address)
-		if code != exitFailed || stdout != "" || !strings.Contains(stderr, c.want) {
-			t.Errorf("%v: got exit code %d, %q; want %d, %q", c.err, code, stderr, exitFailed, c.want)
+		if code != cli.ExitFailed || stdout != "" || !strings.Contains(stderr, c.want) {
+			t.Errorf("%v: got exit code %d, %q; want %d, %q", c.err, code, stderr, cli.ExitFailed, c.want)
 		}
 	}
 }
@@ -329,46 +329,12 @@ func TestUnreachableNodeError(t *testing.T) {
 	}()
 	for _, server := range []string{"closes connections", "does not listen"} {
 		_, stderr, code := cairn(t, nil, "status", "--host", l.Addr().String())
-		if code != exitFailed || !strings.Contains(stderr, "cannot reach the node") ||
+		if code != cli.ExitFailed || !strings.Contains(stderr, "cannot reach the node") ||
 			!strings.Contains(stderr, "check --host") {
-			t.Errorf("server %s: got exit code %d, %q; want %d, cause and next step", server, code, stderr, exitFailed)
+			t.Errorf("server %s: got exit code %d, %q; want %d, cause and next step",
+				server, code, stderr, cli.ExitFailed)
 		}
 		_ = l.Close()
-	}
-}
-
-func TestCommandsNamePausedNode(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0") // only the kernel accepts connections, as for a paused process
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = l.Close() }()
-	h := &hostFlag{address: l.Addr().String()}
-	got := h.explain("status", &noResponseError{status.Error(codes.Unavailable, "error reading server preface")})
-	if want := "overloaded or paused"; !strings.Contains(got.Error(), want) {
-		t.Errorf("got %q, want %q", got, want)
-	}
-}
-
-// TestCommandsWaitForStartingNode checks a command that runs right after cairn start, before the node listens.
-func TestCommandsWaitForStartingNode(t *testing.T) {
-	address := serveStatus(t)
-	var tries atomic.Int32
-	conn, err := membership.DialWith(address, grpc.WithConnectParams(connectParams()),
-		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			if tries.Add(1) <= 3 {
-				return nil, syscall.ECONNREFUSED
-			}
-			return new(net.Dialer).DialContext(ctx, "tcp", address)
-		}))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = conn.Close() }()
-	(&hostFlag{connectWait: time.Minute}).awaitConnection(conn)
-	if _, err := clusterpb.NewClusterClient(conn).Status(t.Context(), &clusterpb.StatusRequest{}); err != nil ||
-		tries.Load() != 4 {
-		t.Errorf("got %v after %d connection attempts, want success after 4", err, tries.Load())
 	}
 }
 
@@ -383,7 +349,7 @@ func TestInitWaitsUntilNodeServes(t *testing.T) {
 	}()
 	stdout, stderr, code := cairn(t, nil, "init", "--host", address)
 	want := "created cluster c1; its first node is n1 at " + address + "\n"
-	if code != exitOK || stderr != "" || stdout != want {
+	if code != cli.ExitOK || stderr != "" || stdout != want {
 		t.Errorf("got exit code %d, stdout %q, stderr %q; want 0, %q, none", code, stdout, stderr, want)
 	}
 }
@@ -391,7 +357,7 @@ func TestInitWaitsUntilNodeServes(t *testing.T) {
 func TestInitRejectedByMember(t *testing.T) {
 	address := serveFake(t, &fakeNode{err: status.Error(codes.FailedPrecondition, "already n1 of cluster c1")}, nil)
 	const want = "cairn: init: already n1 of cluster c1\n"
-	if _, stderr, code := cairn(t, nil, "init", "--host", address); code != exitFailed || stderr != want {
-		t.Errorf("got exit code %d, %q; want %d, %q", code, stderr, exitFailed, want)
+	if _, stderr, code := cairn(t, nil, "init", "--host", address); code != cli.ExitFailed || stderr != want {
+		t.Errorf("got exit code %d, %q; want %d, %q", code, stderr, cli.ExitFailed, want)
 	}
 }

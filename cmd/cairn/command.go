@@ -2,24 +2,22 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // runWithClient makes a command run f with a client of the node at --host. It adds the flags --host and -o.
 func runWithClient(
 	c *cobra.Command,
-	e env,
+	e cli.Env,
 	timeout time.Duration,
 	f func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error,
 ) {
@@ -31,11 +29,11 @@ func runWithClient(
 // runWithConn is like runWithClient, for commands that use a gRPC service other than clusterpb.Cluster.
 func runWithConn(
 	c *cobra.Command,
-	e env,
+	e cli.Env,
 	timeout time.Duration,
 	f func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error,
 ) {
-	host := addHostFlags(c, e)
+	host := cli.AddHostFlags(c, e)
 	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
 		out, err := output.printer(e)
@@ -44,23 +42,23 @@ func runWithConn(
 		}
 		ctx, cancel := context.WithTimeout(c.Context(), timeout)
 		defer cancel()
-		conn, err := host.dial()
+		conn, err := host.Dial()
 		if err != nil {
 			return err
 		}
 		defer func() { _ = conn.Close() }()
-		out.nodes = fetchDirectory(ctx, clusterpb.NewClusterClient(conn))
+		out.nodes = cli.FetchDirectory(ctx, clusterpb.NewClusterClient(conn))
 		err = f(ctx, conn, args, out)
-		var usage *usageError
-		var coded *exitError
+		var usage *cli.UsageError
+		var coded *cli.ExitError
 		if err == nil || errors.As(err, &usage) || errors.As(err, &coded) {
 			return err
 		}
-		explained := host.explain(strings.TrimPrefix(c.CommandPath(), "cairn "), err)
-		if unreachable := (*noResponseError)(nil); errors.As(err, &unreachable) {
+		explained := host.Explain(strings.TrimPrefix(c.CommandPath(), "cairn "), err)
+		if unreachable := (*cli.NoResponseError)(nil); errors.As(err, &unreachable) {
 			return explained // without node names, which would need another request to the unreachable node
 		}
-		return errors.New(out.nodes.withNames(explained.Error()))
+		return errors.New(out.nodes.WithNames(explained.Error()))
 	}
 }
 
@@ -70,56 +68,59 @@ type outputFlag struct{ format string }
 func addOutputFlag(c *cobra.Command) *outputFlag {
 	o := &outputFlag{}
 	c.Flags().StringVarP(&o.format, "output", "o", "table", "print the result in `FORMAT`: table or json")
-	completeValues(c, "output", "table", "json")
+	cli.CompleteValues(c, "output", "table", "json")
 	return o
 }
 
-func (o *outputFlag) printer(e env) (printer, error) {
+func (o *outputFlag) printer(e cli.Env) (printer, error) {
 	if o.format != "table" && o.format != "json" {
-		return printer{}, usageErrorf("-o: unknown output format %q (valid: table, json)", o.format)
+		return printer{}, cli.UsageErrorf("-o: unknown output format %q (valid: table, json)", o.format)
 	}
-	return printer{resultOutput: resultOutput{writer: e.out, json: o.format == "json"}}, nil
+	return printer{Output: cli.Output{Writer: e.Out, JSON: o.format == "json"}}, nil
 }
 
 // printer prints the results of commands. The file of each command adds the methods for its own results.
 type printer struct {
-	resultOutput
-	nodes *nodeDirectory // if nil, nodes are printed by ID instead of by name
+	cli.Output
+	nodes *cli.Directory // if nil, nodes are printed by ID instead of by name
 }
 
-// resultOutput prints results as a table or as JSON.
-type resultOutput struct {
-	writer io.Writer
-	json   bool
-}
-
-// rows prints a table. With -o json, it prints view instead.
-func (o resultOutput) rows(view any, rows [][]string) error {
-	if o.json {
-		return o.encode(view)
-	}
-	tw := tabwriter.NewWriter(o.writer, 0, 0, 2, ' ', 0)
-	for _, row := range rows {
-		if _, err := fmt.Fprintln(tw, strings.Join(row, "\t")); err != nil {
-			return err
+// location formats the place of a finding, such as "r104 of orders on n2". It omits the parts that are zero.
+func (p printer) location(id uint64, keyspace string, node uint64) string {
+	s := keyspace
+	if id != 0 {
+		s = fmt.Sprintf("r%d", id)
+		if keyspace != "" {
+			s += " of " + keyspace
 		}
+		s = p.nodes.WithShardNames(s)
 	}
-	return tw.Flush()
+	switch {
+	case node != 0 && s == "":
+		s = p.nodes.Name(node)
+	case node != 0:
+		s += " on " + p.nodes.Name(node)
+	}
+	return s
 }
 
-// value prints a formatted text. With -o json, it prints view instead.
-func (o resultOutput) value(view any, format string, args ...any) error {
-	if o.json {
-		return o.encode(view)
-	}
-	_, err := fmt.Fprintf(o.writer, format, args...)
-	return err
+// rangeLabel returns the name by which users know a range, such as r104, or orders/112 if it is a shard.
+func (p printer) rangeLabel(id uint64) string { return p.location(id, "" /* keyspace */, 0 /* node */) }
+
+func dryRunFlag(c *cobra.Command) *bool {
+	return c.Flags().Bool("dry-run", false, "show the result without changing anything")
 }
 
-// encode prints view as JSON.
-func (o resultOutput) encode(view any) error {
-	enc := json.NewEncoder(o.writer)
-	enc.SetEscapeHTML(false)
-	enc.SetIndent("", "  ")
-	return enc.Encode(view)
+// runWithTrust is like runWithClient, for the service Trust.
+func runWithTrust(
+	c *cobra.Command, e cli.Env,
+	f func(ctx context.Context, cl clusterpb.TrustClient, args []string, out printer) error,
+) {
+	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		return f(ctx, clusterpb.NewTrustClient(conn), args, out)
+	}
+	runWithConn(c, e, cli.ChangeTimeout, action)
 }
+
+// groupTimeout limits commands whose duration grows with the size of a group, which may have 100,000 shards.
+const groupTimeout = 15 * time.Minute

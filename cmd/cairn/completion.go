@@ -3,87 +3,18 @@ package main
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/policy"
 )
-
-// completeTimeout limits how long a shell waits for completions.
-const completeTimeout = time.Second
-
-// lister returns the possible values of an argument or flag, as known to the node at --host. Text after a tab describes
-// the value.
-type lister func(context.Context, clusterpb.ClusterClient) ([]string, error)
-
-// completeArgs sets the completion of the command's arguments.
-func completeArgs(c *cobra.Command, e env, list lister) { c.ValidArgsFunction = completer(e, list) }
-
-// completeFlag sets the completion of an existing flag.
-func completeFlag(c *cobra.Command, flag string, f cobra.CompletionFunc) {
-	if err := c.RegisterFlagCompletionFunc(flag, f); err != nil {
-		panic(err) // the flag does not exist, or has a completion already: a bug in this package
-	}
-}
-
-// completeValues sets the completion of a flag with a fixed set of values.
-func completeValues(c *cobra.Command, flag string, values ...string) {
-	completeFlag(c, flag, cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
-}
-
-// completer returns a completion that asks a node, and offers nothing if the node does not answer.
-func completer(e env, list lister) cobra.CompletionFunc {
-	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
-		return list(ctx, clusterpb.NewClusterClient(conn))
-	})
-}
-
-// connCompleter is like completer, for values of another gRPC service.
-func connCompleter(e env, list func(context.Context, *grpc.ClientConn) ([]string, error)) cobra.CompletionFunc {
-	return func(c *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
-		host := defaultHost(e)
-		for name, value := range map[string]*string{"host": &host.address, "certs": &host.certs} {
-			if f := c.Flags().Lookup(name); f != nil && f.Changed {
-				*value = f.Value.String()
-			}
-		}
-		conn, err := host.dial()
-		if err != nil {
-			return nil, cobra.ShellCompDirectiveNoFileComp
-		}
-		defer func() { _ = conn.Close() }()
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context()), completeTimeout)
-		defer cancel()
-		all, err := list(ctx, conn)
-		if err != nil {
-			return nil, cobra.ShellCompDirectiveNoFileComp
-		}
-		given, _ := splitList(word)
-		var out []string
-		for _, s := range all {
-			value, _, _ := strings.Cut(s, "\t")
-			if !slices.Contains(args, value) && !slices.Contains(strings.Split(given, ","), value) {
-				out = append(out, given+s)
-			}
-		}
-		return out, cobra.ShellCompDirectiveNoFileComp
-	}
-}
-
-// splitList splits a partly typed list, such as n1,n2,n, before its last element.
-func splitList(word string) (given, last string) {
-	i := strings.LastIndexByte(word, ',') + 1
-	return word[:i], word[i:]
-}
 
 // disableFileCompletion disables file completion for all arguments and flags that are not files.
 func disableFileCompletion(c *cobra.Command) {
@@ -99,32 +30,21 @@ func disableFileCompletion(c *cobra.Command) {
 			return
 		}
 		if strings.Contains(f.Usage, "`DIR`") {
-			completeFlag(c, f.Name, func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+			cli.CompleteFlag(c, f.Name, func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 				return nil, cobra.ShellCompDirectiveFilterDirs
 			})
 			return
 		}
-		completeFlag(c, f.Name, cobra.NoFileCompletions)
+		cli.CompleteFlag(c, f.Name, cobra.NoFileCompletions)
 	})
 }
 
 func listNodes(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
 	resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
-	names := directoryOf(recordsOf(resp))
+	names := cli.DirectoryOf(cli.RecordsOf(resp))
 	for _, n := range resp.GetNodes() {
 		if r := n.Record; !liveness.IsFinal(r.State) {
-			out = append(out, fmt.Sprintf("%s\tn%d at %s", names.name(r.NodeId), r.NodeId, r.Address))
-		}
-	}
-	return out, err
-}
-
-func listAddresses(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
-	resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
-	names := directoryOf(recordsOf(resp))
-	for _, n := range resp.GetNodes() {
-		if r := n.Record; !liveness.IsFinal(r.State) && r.Address != "" {
-			out = append(out, r.Address+"\t"+names.name(r.NodeId))
+			out = append(out, fmt.Sprintf("%s\tn%d at %s", names.Name(r.NodeId), r.NodeId, r.Address))
 		}
 	}
 	return out, err

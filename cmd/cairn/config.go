@@ -3,12 +3,10 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"os"
 	"os/user"
-	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -17,11 +15,12 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/rollout"
 )
 
 // newConfig returns the commands for configuration documents.
-func newConfig(e env) *cobra.Command {
+func newConfig(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "config",
 		Short: "Store the settings of your database, and roll them out",
@@ -38,57 +37,7 @@ of cairn start, or GET /config/NAME on their node.`,
 	return c
 }
 
-// documentCommand returns a command whose argument is a document.
-func documentCommand(e env, verb, short, long, example string) *cobra.Command {
-	c := &cobra.Command{Use: verb + " DOCUMENT", Short: short, Long: long, Example: example, Args: cobra.ExactArgs(1)}
-	completeArgs(c, e, func(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
-		resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{})
-		for _, d := range resp.GetDocuments() {
-			out = append(out, fmt.Sprintf("%s\tstable %s", d.Name, versionName(d.Stable)))
-		}
-		return out, err
-	})
-	return c
-}
-
-// versionFlag is a version of a document, such as v9. It is 0 if the flag was not given.
-type versionFlag uint64
-
-func addVersionFlag(c *cobra.Command, e env, name, usage string) *versionFlag {
-	v := new(versionFlag)
-	c.Flags().Var(v, name, usage)
-	completeFlag(c, name, func(c *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
-		return completer(e, func(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
-			resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{Name: strings.Join(args, "")})
-			for _, v := range resp.GetVersions() {
-				out = append(out, versionName(v.Version)+"\t"+v.Comment)
-			}
-			return out, err
-		})(c, args, word)
-	})
-	return v
-}
-
-func (v *versionFlag) Set(s string) error {
-	n, err := strconv.ParseUint(strings.TrimPrefix(s, "v"), 10, 64)
-	*v = versionFlag(n)
-	if err != nil || n == 0 {
-		return errors.New("want a version such as v9")
-	}
-	return nil
-}
-
-func (v *versionFlag) String() string { return strconv.FormatUint(uint64(*v), 10) }
-func (v *versionFlag) Type() string   { return "version" }
-
-func versionName(v uint64) string {
-	if v == 0 {
-		return "none"
-	}
-	return fmt.Sprintf("v%d", v)
-}
-
-func newConfigSet(e env) *cobra.Command {
+func newConfigSet(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "set", "Store a new version of a document",
 		`Store a new version of a document. Nothing changes on the nodes until cairn config rollout.
 
@@ -126,14 +75,14 @@ A schema given with --schema also applies to later versions. The settings of eve
 			}
 		}
 		if err != nil {
-			return &usageError{problems: []error{err}}
+			return &cli.UsageError{Problems: []error{err}}
 		}
 		resp, err := cl.SetConfig(ctx, req)
 		if err != nil {
 			return err
 		}
 		for _, w := range resp.Warnings {
-			fmt.Fprintf(e.err, "warning: %s\n", w)
+			fmt.Fprintf(e.Err, "warning: %s\n", w)
 		}
 		d := resp.Document
 		view := map[string]any{
@@ -145,13 +94,13 @@ A schema given with --schema also applies to later versions. The settings of eve
 		}
 		switch {
 		case resp.Unchanged:
-			return out.value(view, "%s v%d already has this content: nothing was stored\n", d.Name, d.Latest)
+			return out.Value(view, "%s v%d already has this content: nothing was stored\n", d.Name, d.Latest)
 		case *dry:
-			return out.value(view, "would store %s v%d\n", d.Name, d.Latest)
+			return out.Value(view, "would store %s v%d\n", d.Name, d.Latest)
 		}
-		return out.value(view, "stored %s v%d; roll it out with cairn config rollout %[1]s\n", d.Name, d.Latest)
+		return out.Value(view, "stored %s v%d; roll it out with cairn config rollout %[1]s\n", d.Name, d.Latest)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -182,7 +131,7 @@ func author() string {
 	return cmp.Or(os.Getenv("SUDO_USER"), name) + "@" + host
 }
 
-func newConfigRollout(e env) *cobra.Command {
+func newConfigRollout(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "rollout", "Bring a version of a document to all nodes",
 		"Bring the latest version of a document to all nodes. "+
 			"If a batch fails, the nodes return to the stable version.\n\n"+
@@ -196,7 +145,7 @@ func newConfigRollout(e env) *cobra.Command {
 	f := addRolloutFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		if *ttl != 0 && *ttl < time.Second {
-			return usageErrorf("--ttl %s: want at least 1s", *ttl)
+			return cli.UsageErrorf("--ttl %s: want at least 1s", *ttl)
 		}
 		resp, err := getConfig(ctx, cl, args[0], uint64(*to))
 		if err != nil {
@@ -209,11 +158,11 @@ func newConfigRollout(e env) *cobra.Command {
 			TtlMillis: uint64(ttl.Milliseconds()),
 		}, out)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
-func newConfigRollback(e env) *cobra.Command {
+func newConfigRollback(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "rollback", "Return all nodes to an earlier version",
 		"Return all nodes to the version before the last completed rollout. "+
 			"To stop a rollout that is still running, use cairn op cancel.\n\n"+
@@ -239,11 +188,11 @@ func newConfigRollback(e env) *cobra.Command {
 			To:       cmp.Or(uint64(*to), resp.Document.Previous),
 		}, out)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
-func newConfigRm(e env) *cobra.Command {
+func newConfigRm(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "rm", "Delete a document",
 		"Delete a document with all its versions. "+
 			"The files written by --document-file remain, and databases keep their settings until their node restarts.",
@@ -253,19 +202,8 @@ func newConfigRm(e env) *cobra.Command {
 		if _, err := cl.DeleteConfig(ctx, &clusterpb.DeleteConfigRequest{Name: args[0], Force: *force}); err != nil {
 			return err
 		}
-		return out.value(map[string]string{"deleted": args[0]}, "deleted %s\n", args[0])
+		return out.Value(map[string]string{"deleted": args[0]}, "deleted %s\n", args[0])
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
-}
-
-// latestVersion makes getConfig return the newest version of a document.
-const latestVersion = 0
-
-func getConfig(
-	ctx context.Context, cl clusterpb.ClusterClient, name string, version uint64,
-) (*clusterpb.GetConfigResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
-	defer cancel()
-	return cl.GetConfig(ctx, &clusterpb.GetConfigRequest{Name: name, Version: version})
 }

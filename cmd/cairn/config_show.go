@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/rollout"
 )
 
@@ -45,7 +46,7 @@ func (v documentView) describeStable() string {
 	return versionName(v.Stable)
 }
 
-func newConfigLs(e env) *cobra.Command {
+func newConfigLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
@@ -66,9 +67,9 @@ func newConfigLs(e env) *cobra.Command {
 				v.Name, v.describeStable(), versionName(v.Latest), orDash(strings.Join(v.Features, ", ")),
 			})
 		}
-		return out.rows(views, rows)
+		return out.Rows(views, rows)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
@@ -88,7 +89,7 @@ func toDocumentVersionView(d *metapb.Document, v *metapb.DocumentVersion) docume
 	}
 }
 
-func newConfigHistory(e env) *cobra.Command {
+func newConfigHistory(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "history", "List the versions of a document",
 		"List the last 100 versions of a document. cairn op ls --all shows how their rollouts ended.",
 		"  cairn config history orders")
@@ -112,13 +113,13 @@ func newConfigHistory(e env) *cobra.Command {
 				orDash(strings.Join(strings.Fields(v.Comment), " ")),
 			})
 		}
-		return out.rows(views, rows)
+		return out.Rows(views, rows)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
-func newConfigGet(e env) *cobra.Command {
+func newConfigGet(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "get", "Print a version of a document",
 		"Print a version of a document as it was stored, or the resulting settings of one node. "+
 			"References to secrets are never resolved.",
@@ -127,34 +128,34 @@ func newConfigGet(e env) *cobra.Command {
 	version := addVersionFlag(c, e, "version", "print this `VERSION` (default: the latest)")
 	node := c.Flags().String("node", "", "print the settings of this `NODE` as JSON, with its overlays applied")
 	group := c.Flags().String("group", "", "with --node, apply the overlay of the shard group `NAME` too")
-	completeFlag(c, "node", completer(e, listNodes))
-	completeFlag(c, "group", completer(e, listShardGroups))
+	cli.CompleteFlag(c, "node", cli.Completer(e, listNodes))
+	cli.CompleteFlag(c, "group", cli.Completer(e, listShardGroups))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		resp, err := getConfig(ctx, cl, args[0], uint64(*version))
 		if err != nil {
 			return err
 		}
 		if *node == "" {
-			return out.value(toDocumentVersionView(resp.Document, resp.Version), "%s\n",
+			return out.Value(toDocumentVersionView(resp.Document, resp.Version), "%s\n",
 				strings.TrimSuffix(resp.Version.Text, "\n"))
 		}
-		id, err := out.nodes.parse(*node)
+		id, err := out.nodes.Parse(*node)
 		if err != nil {
 			return err
 		}
-		records, _ := out.nodes.records()
+		records, _ := out.nodes.Records()
 		i := slices.IndexFunc(records, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
 		d, err := rollout.ParseDocument(resp.Version.Text)
 		if err != nil || i < 0 {
 			return cmp.Or(err, fmt.Errorf("unknown node %s: see cairn node ls", *node))
 		}
-		return out.encode(json.RawMessage(d.Resolve(records[i], *group).JSON()))
+		return out.Encode(json.RawMessage(d.Resolve(records[i], *group).JSON()))
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
-func newConfigDiff(e env) *cobra.Command {
+func newConfigDiff(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "diff", "Show the settings that differ between two versions",
 		"Show the settings that differ between two versions: by default, what cairn config rollout would change.",
 		"  cairn config diff orders\n  cairn config diff orders --from v3 --to v9")
@@ -183,11 +184,11 @@ func newConfigDiff(e env) *cobra.Command {
 			rows = append(rows, []string{c.Path, orDash(c.Old), orDash(c.New)})
 		}
 		if len(changes) == 0 {
-			return out.value(changes, "no differences\n")
+			return out.Value(changes, "no differences\n")
 		}
-		return out.rows(changes, rows)
+		return out.Rows(changes, rows)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
@@ -227,7 +228,7 @@ func toNodeConfigView(n *clusterpb.NodeEntry, document, name string) nodeConfigV
 	return v
 }
 
-func newConfigStatus(e env) *cobra.Command {
+func newConfigStatus(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "status", "Show which version each node has in force",
 		`Show which version of a document each node has, and where the settings differ from it. Nodes read their
 settings back every 10 seconds. If someone has changed a setting by hand, Cairn reports the change, but undoes it
@@ -239,7 +240,7 @@ only with the next version or restart.
   differs      the database or file has other settings`,
 		"  cairn config status orders\n"+
 			"  cairn config status orders -o json | jq '.nodes[] | select(.state == \"differs\")'")
-	describeExit(c, exitDrift, "A node is unreachable, runs with other settings than it was given, or does not "+
+	cli.DescribeExit(c, exitDrift, "A node is unreachable, runs with other settings than it was given, or does not "+
 		"have the stable version.")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		resp, err := getConfig(ctx, cl, args[0], latestVersion)
@@ -258,25 +259,25 @@ only with the next version or restart.
 		}{documentView: toDocumentView(resp.Document), Operation: op.GetOpId()}
 		rows, drifted := [][]string{{"NODE", "VERSION", "STATE", "DETAIL"}}, 0
 		for _, n := range nodes {
-			v := toNodeConfigView(n, args[0], out.nodes.name(n.Node.NodeId))
+			v := toNodeConfigView(n, args[0], out.nodes.Name(n.Node.NodeId))
 			view.Nodes = append(view.Nodes, v)
 			rows = append(rows, []string{v.Name, versionName(v.Version), v.State, orDash(v.Detail)})
 			if v.Version != view.Stable || v.Detail != "" {
 				drifted++
 			}
 		}
-		if !out.json {
-			fmt.Fprintf(out.writer, "%s: stable %s, latest v%d\n", view.Name, view.describeStable(), view.Latest)
+		if !out.JSON {
+			fmt.Fprintf(out.Writer, "%s: stable %s, latest v%d\n", view.Name, view.describeStable(), view.Latest)
 			if op != nil {
-				fmt.Fprintln(out.writer, out.rolloutLine(op))
+				fmt.Fprintln(out.Writer, out.rolloutLine(op))
 			}
 		}
-		if err := out.rows(view, rows); err != nil || drifted == 0 {
+		if err := out.Rows(view, rows); err != nil || drifted == 0 {
 			return err
 		}
-		return exitErrorf(exitDrift,
+		return cli.ExitErrorf(exitDrift,
 			"%d of %d nodes do not have the stable version in force", drifted, len(nodes))
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }

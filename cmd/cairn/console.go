@@ -7,17 +7,15 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"net/url"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/node/console"
 )
 
-func newConsole(e env) *cobra.Command {
+func newConsole(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "console",
 		Short: "Open the web console with your credentials",
@@ -31,7 +29,7 @@ certificate.`,
   cairn console --host db1:7400 --certs alice`,
 		Args: cobra.NoArgs,
 	}
-	host := addHostFlags(c, e)
+	host := cli.AddHostFlags(c, e)
 	port := c.Flags().Uint16("port", 0,
 		"listen on this `PORT` of the loopback interface, for example to forward it with ssh -L (default: "+
 			"any free one)")
@@ -39,7 +37,7 @@ certificate.`,
 		if err := checkViewerAccess(c.Context(), host); err != nil {
 			return err
 		}
-		target, transport, err := host.httpTransport()
+		target, transport, err := host.HTTPTransport()
 		if err != nil {
 			return err
 		}
@@ -49,10 +47,13 @@ certificate.`,
 			return fmt.Errorf("console: %w: choose another --port", err)
 		}
 		secret := rand.Text()
-		server := &http.Server{Handler: console.NewProxy(target, transport, secret), ReadHeaderTimeout: statusTimeout}
+		server := &http.Server{
+			Handler:           console.NewProxy(target, transport, secret),
+			ReadHeaderTimeout: cli.StatusTimeout,
+		}
 		defer context.AfterFunc(c.Context(), func() { _ = server.Close() })() // Serve returns the error
-		if _, err := fmt.Fprintf(e.out, "The console of %s is at\n  http://%s/%s/\nPress Ctrl-C to close it.\n",
-			host.address, l.Addr(), secret); err != nil {
+		if _, err := fmt.Fprintf(e.Out, "The console of %s is at\n  http://%s/%s/\nPress Ctrl-C to close it.\n",
+			host.Address, l.Addr(), secret); err != nil {
 			return errors.Join(err, l.Close())
 		}
 		if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
@@ -64,32 +65,16 @@ certificate.`,
 }
 
 // checkViewerAccess returns an error unless the node answers, and permits the caller to see the cluster.
-func checkViewerAccess(ctx context.Context, h *hostFlag) error {
-	conn, err := h.dial()
+func checkViewerAccess(ctx context.Context, h *cli.Host) error {
+	conn, err := h.Dial()
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
 	defer cancel()
 	if _, err := clusterpb.NewClusterClient(conn).Identity(ctx, &clusterpb.IdentityRequest{}); err != nil {
-		return h.explain("console", err)
+		return h.Explain("console", err)
 	}
 	return nil
-}
-
-// httpTransport returns the address and the credentials for HTTP requests to the node.
-func (h *hostFlag) httpTransport() (*url.URL, *http.Transport, error) {
-	switch {
-	case h.isStore():
-		return &url.URL{Scheme: "http", Host: "localhost"}, &http.Transport{
-			DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-				return node.DialAdminSocket(ctx, h.address)
-			},
-		}, nil
-	case h.certs != "":
-		cfg, err := client.LoadTLS(h.certs)
-		return &url.URL{Scheme: "https", Host: h.address}, &http.Transport{TLSClientConfig: cfg}, err
-	}
-	return &url.URL{Scheme: "http", Host: h.address}, &http.Transport{}, nil
 }

@@ -7,16 +7,17 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // newDebug returns the commands for diagnosis.
-func newDebug(e env) *cobra.Command {
+func newDebug(e cli.Env) *cobra.Command {
 	c := &cobra.Command{Use: "debug", Short: "Inspect a node, and check the cluster's consistency"}
 	c.AddCommand(newDebugMetrics(e), newDebugRecords(e), newDebugCheck(e), newDebugBundle(e))
 	return c
 }
 
-func newDebugMetrics(e env) *cobra.Command {
+func newDebugMetrics(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "metrics",
 		Short: "Show a node's counters since it started",
@@ -35,9 +36,9 @@ func newDebugMetrics(e env) *cobra.Command {
 			values[r.name] = r.value
 			rows = append(rows, []string{r.name, fmt.Sprint(r.value)})
 		}
-		return out.rows(values, rows)
+		return out.Rows(values, rows)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 

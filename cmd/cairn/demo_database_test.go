@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 func buildShardKV(t *testing.T) string {
@@ -32,7 +34,7 @@ func TestDatabaseDemo(t *testing.T) {
 	out, in := io.Pipe()
 	exit := make(chan int, 1)
 	go func() {
-		exit <- run(ctx, env{out: in, err: os.Stderr, getenv: func(string) string { return "" }},
+		exit <- run(ctx, cli.Env{Out: in, Err: os.Stderr, Getenv: func(string) string { return "" }},
 			[]string{"demo", "--database", program})
 		_ = in.Close()
 	}()
@@ -48,7 +50,7 @@ func TestDatabaseDemo(t *testing.T) {
 	}
 	shardkv("put", "greeting", "hello")
 	stdout, stderr, code := cairn(t, nil, "demo", "kill", "demo1")
-	if code != exitOK || !strings.Contains(stdout, "all shards have a leader again") ||
+	if code != cli.ExitOK || !strings.Contains(stdout, "all shards have a leader again") ||
 		!strings.Contains(stdout, "--host "+addresses[1]) {
 		t.Fatalf("demo kill demo1: exit code %d, %q, %q", code, stdout, stderr)
 	}
@@ -62,14 +64,14 @@ func TestDatabaseDemo(t *testing.T) {
 	if got := shardkv("get", "greeting"); got != "hello" {
 		t.Errorf("get greeting: got %q, want hello", got)
 	}
-	if stdout, stderr, code := cairn(t, nil, "demo", "kill", "--busiest"); code != exitOK ||
+	if stdout, stderr, code := cairn(t, nil, "demo", "kill", "--busiest"); code != cli.ExitOK ||
 		!strings.Contains(stdout, "killed demo") {
 		t.Errorf("demo kill --busiest: exit code %d, %q, %q", code, stdout, stderr)
 	}
 	if err := syscall.Kill(os.Getpid(), syscall.SIGHUP); err != nil { // the terminal is closed
 		t.Fatal(err)
 	}
-	if code := <-exit; code != exitOK || ctx.Err() != nil {
+	if code := <-exit; code != cli.ExitOK || ctx.Err() != nil {
 		t.Errorf("demo: got exit code %d, context error %v; want 0 before the deadline", code, ctx.Err())
 	}
 }
@@ -82,7 +84,7 @@ func TestHotSpotDemoPrintsSplit(t *testing.T) {
 	out, in := io.Pipe()
 	exit := make(chan int, 1)
 	go func() {
-		exit <- run(ctx, env{out: in, err: os.Stderr, getenv: func(string) string { return "" }}, args)
+		exit <- run(ctx, cli.Env{Out: in, Err: os.Stderr, Getenv: func(string) string { return "" }}, args)
 		_ = in.Close()
 	}()
 	for lines := bufio.NewScanner(out); lines.Scan(); {
@@ -91,22 +93,14 @@ func TestHotSpotDemoPrintsSplit(t *testing.T) {
 			stop()
 		}
 	}
-	if code := <-exit; code != exitOK || ctx.Err() != context.Canceled {
+	if code := <-exit; code != cli.ExitOK || ctx.Err() != context.Canceled {
 		t.Errorf("got exit code %d, context error %v; want 0 after a split", code, ctx.Err())
-	}
-}
-
-func TestDemoIgnoresReusedProcessID(t *testing.T) {
-	t.Setenv("TMPDIR", t.TempDir())
-	d := &demoDatabase{dir: t.TempDir(), processes: []demoProcess{{Name: "demo1", Dir: "gone"}}}
-	if err := d.setPID(&d.processes[0], os.Getpid()); err != nil || len(runningDemo()) != 0 {
-		t.Errorf("got processes %v, error %v; want none", runningDemo(), err)
 	}
 }
 
 func TestDemoReportsFailedDatabase(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
-	if _, stderr, code := cairn(t, nil, "demo", "--database", "false"); code != exitFailed ||
+	if _, stderr, code := cairn(t, nil, "demo", "--database", "false"); code != cli.ExitFailed ||
 		!strings.Contains(stderr, "failed: exit status 1") {
 		t.Errorf("got exit code %d, %q; want the failure of a process", code, stderr)
 	}

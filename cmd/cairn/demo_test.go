@@ -7,31 +7,14 @@ import (
 	"encoding/json"
 	"io"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-)
 
-// TestDemoCommandPaths checks that the printed commands work when pasted into the user's shell.
-func TestDemoCommandPaths(t *testing.T) {
-	dir := t.TempDir()
-	bin := filepath.Join(dir, "cairn")
-	if cairn, etcdctl := commandPaths(bin); cairn != bin || etcdctl != "etcdctl" {
-		t.Errorf("without etcdctl in the same directory: got %s, %s; want %s, etcdctl", cairn, etcdctl, bin)
-	}
-	if err := os.WriteFile(filepath.Join(dir, "etcdctl"), nil, 0o755); err != nil {
-		t.Fatal(err)
-	}
-	if cairn, etcdctl := commandPaths(bin); cairn != bin || etcdctl != filepath.Join(dir, "etcdctl") {
-		t.Errorf("with etcdctl in the same directory: got %s, %s; want both with their directory", cairn, etcdctl)
-	}
-	if cairn, etcdctl := commandPaths("cairn"); cairn != "cairn" || etcdctl != "etcdctl" {
-		t.Errorf("from the PATH: got %s, %s; want cairn, etcdctl", cairn, etcdctl)
-	}
-}
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+)
 
 // TestDemo runs a whole cluster in this process: it bootstraps, serves etcd clients and cairn status, and deletes its
 // stores at the end.
@@ -45,7 +28,7 @@ func TestDemo(t *testing.T) {
 	var errs bytes.Buffer
 	exit := make(chan int, 1)
 	go func() {
-		exit <- run(stopCtx, env{out: in, err: &errs, getenv: func(string) string { return "" }}, []string{"demo"})
+		exit <- run(stopCtx, cli.Env{Out: in, Err: &errs, Getenv: func(string) string { return "" }}, []string{"demo"})
 		_ = in.Close()
 	}()
 	addresses := demoAddresses(t, out)
@@ -75,20 +58,20 @@ func TestDemo(t *testing.T) {
 
 	stdout, stderr, code := cairn(t, nil, "status", "--ranges", "-o", "json", "--host", addresses[1])
 	var v statusView
-	if err := json.Unmarshal([]byte(stdout), &v); err != nil || code != exitOK {
+	if err := json.Unmarshal([]byte(stdout), &v); err != nil || code != cli.ExitOK {
 		t.Fatalf("cairn status: got exit code %d, %q, JSON error %v; want 0", code, stderr, err)
 	}
 	if len(v.Nodes) != 3 || len(v.Ranges) != 4 || v.Ranges[3].Keyspace != "default" ||
 		v.Ranges[3].Leader.Address == "" {
 		t.Errorf("cairn status: got %s, want 3 nodes, and 4 ranges with a leader for default", stdout)
 	}
-	if _, stderr, code := cairn(t, nil, "init", "--host", addresses[0]); code != exitFailed ||
+	if _, stderr, code := cairn(t, nil, "init", "--host", addresses[0]); code != cli.ExitFailed ||
 		!strings.Contains(stderr, "already n") {
-		t.Errorf("cairn init on a member: got exit code %d, %q; want %d", code, stderr, exitFailed)
+		t.Errorf("cairn init on a member: got exit code %d, %q; want %d", code, stderr, cli.ExitFailed)
 	}
 
 	stop()
-	if code := <-exit; code != exitOK || errs.Len() != 0 {
+	if code := <-exit; code != cli.ExitOK || errs.Len() != 0 {
 		t.Errorf("got exit code %d, stderr %q; want 0 and none", code, errs.String())
 	}
 	if left, err := os.ReadDir(tmp); err != nil || len(left) != 0 {

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // eventFlags are the flags that select events.
@@ -39,7 +40,7 @@ type eventView struct {
 	Related []uint32 `json:"related_shards,omitempty"` // the other sources and results of a split or merge
 }
 
-func newEvents(e env) *cobra.Command {
+func newEvents(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "events",
 		Short: "Show decisions, leader changes, health changes, slow requests and the audit trail",
@@ -60,10 +61,10 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 	c.Flags().DurationVar(&f.since, "since", 0, "show only events of the last `DURATION`")
 	limit := c.Flags().Uint32("limit", 100, "show the latest `N` events, at most 5000")
 	follow := c.Flags().BoolP("follow", "f", false, "keep printing new events")
-	completeFlag(c, "group", completer(e, listShardGroups))
-	completeFlag(c, "shard", completer(e, listShards))
-	completeFlag(c, "node", completer(e, listNodes))
-	completeFlag(c, "range", completer(e, listRanges))
+	cli.CompleteFlag(c, "group", cli.Completer(e, listShardGroups))
+	cli.CompleteFlag(c, "shard", cli.Completer(e, listShards))
+	cli.CompleteFlag(c, "node", cli.Completer(e, listNodes))
+	cli.CompleteFlag(c, "range", cli.Completer(e, listRanges))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		filter, err := f.filter(out.nodes, time.Now())
 		if err != nil {
@@ -71,7 +72,7 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		}
 		return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
@@ -83,7 +84,7 @@ func (f *eventFlags) register(c *cobra.Command) {
 	c.Flags().StringSliceVar(&f.kinds, "kind", nil, "show only events of these `KINDS`")
 	c.Flags().StringVar(&f.rangeID, "range", "", "show only events of the range `ID`, such as r104")
 	c.MarkFlagsMutuallyExclusive("group", "shard")
-	completeValues(c, "kind", eventKinds()...)
+	cli.CompleteValues(c, "kind", eventKinds()...)
 }
 
 // eventKinds returns the names of the kinds.
@@ -98,18 +99,18 @@ func kindString(k clusterpb.Kind) string {
 	return strings.ReplaceAll(enumString("KIND_", k.String()), "_", "-")
 }
 
-func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*clusterpb.Filter, error) {
+func (f *eventFlags) filter(names *cli.Directory, now time.Time) (*clusterpb.Filter, error) {
 	out := &clusterpb.Filter{Group: f.group}
 	var shardErr, nodeErr, rangeErr, kindErr error
 	if f.rangeID != "" {
-		out.RangeId, rangeErr = parseID(f.rangeID, "r", "range")
+		out.RangeId, rangeErr = cli.ParseID(f.rangeID, "r", "range")
 	}
 	if f.shard != "" {
 		out.Shard = new(uint32)
 		out.Group, *out.Shard, shardErr = parseShard(f.shard)
 	}
 	if f.node != "" {
-		out.NodeId, nodeErr = names.parse(f.node)
+		out.NodeId, nodeErr = names.Parse(f.node)
 	}
 	for _, name := range f.kinds {
 		k := clusterpb.Kind_value["KIND_"+strings.ToUpper(strings.ReplaceAll(name, "-", "_"))]
@@ -121,26 +122,27 @@ func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*clusterpb.Fil
 	if f.since != 0 {
 		out.SinceUnixMicros = now.Add(-f.since.Abs()).UnixMicro()
 	}
-	return out, joinUsageErrors(shardErr, nodeErr, rangeErr, kindErr)
+	return out, cli.JoinUsageErrors(shardErr, nodeErr, rangeErr, kindErr)
 }
 
 // printEvents prints the requested events. With follow it polls for more until ctx ends, also across a restart of the
 // node.
 func printEvents(
-	ctx context.Context, e env, cl clusterpb.ClusterClient, req *clusterpb.ListEventsRequest, follow bool, out printer,
+	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, req *clusterpb.ListEventsRequest, follow bool,
+	out printer,
 ) error {
 	var unreachable []uint64
 	for failures := 0; ; {
-		reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
+		reqCtx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
 		resp, err := cl.ListEvents(reqCtx, req)
 		cancel()
 		if err == nil {
 			if len(resp.Unreachable) > 0 && !slices.Equal(resp.Unreachable, unreachable) {
-				fmt.Fprintf(e.err, "events of unreachable nodes are missing: %s\n", out.nodes.list(resp.Unreachable))
+				fmt.Fprintf(e.Err, "events of unreachable nodes are missing: %s\n", out.nodes.List(resp.Unreachable))
 			}
 			if resp.Omitted > 0 {
-				fmt.Fprintf(e.err, "omitted %s: raise --limit, or add a filter\n",
-					plural(int(resp.Omitted), "older event", "older events"))
+				fmt.Fprintf(e.Err, "omitted %s: raise --limit, or add a filter\n",
+					cli.Plural(int(resp.Omitted), "older event", "older events"))
 			}
 			if err := out.events(resp.Events); err != nil || !follow {
 				return err
@@ -154,7 +156,7 @@ func printEvents(
 		}
 		select {
 		case <-time.After(waitPause):
-			out.nodes = fetchDirectory(ctx, cl) // nodes may have joined
+			out.nodes = cli.FetchDirectory(ctx, cl) // nodes may have joined
 		case <-ctx.Done():
 			return nil
 		}
@@ -168,9 +170,9 @@ func eventTime(unixMicros int64) string {
 func (p printer) eventView(e *clusterpb.Event) eventView {
 	message := e.Message
 	if e.Shard != nil { // after a split or merge, the directory has another shard for the event's range
-		message = rangeIDs.ReplaceAllStringFunc(message, func(id string) string {
+		message = cli.RangeIDs.ReplaceAllStringFunc(message, func(id string) string {
 			if id == fmt.Sprint("r", e.RangeId) {
-				return shardName(e.Group, *e.Shard)
+				return cli.ShardName(e.Group, *e.Shard)
 			}
 			return id
 		})
@@ -178,14 +180,14 @@ func (p printer) eventView(e *clusterpb.Event) eventView {
 	return eventView{
 		Time:     eventTime(e.UnixMicros),
 		Node:     e.NodeId,
-		NodeName: p.nodes.name(e.NodeId),
+		NodeName: p.nodes.Name(e.NodeId),
 		Kind:     kindString(e.Kind),
 		Group:    e.Group,
 		Shard:    e.Shard,
 		Range:    e.RangeId,
 		Epoch:    e.Epoch,
 		Peer:     e.PeerNodeId,
-		Message:  p.nodes.withNames(message),
+		Message:  p.nodes.WithNames(message),
 		Caller:   e.Caller,
 		Address:  e.CallerAddress,
 		Related:  e.RelatedShards,
@@ -196,21 +198,21 @@ func (p printer) events(events []*clusterpb.Event) error {
 	var rows [][]string
 	for _, e := range events {
 		v := p.eventView(e)
-		if p.json {
-			if err := json.NewEncoder(p.writer).Encode(v); err != nil {
+		if p.JSON {
+			if err := json.NewEncoder(p.Writer).Encode(v); err != nil {
 				return err
 			}
 			continue
 		}
 		subject, detail := orDash(v.Group), oneLine(v.Message)
 		if v.Shard != nil {
-			subject = shardName(v.Group, *v.Shard)
+			subject = cli.ShardName(v.Group, *v.Shard)
 		} else if v.Range != 0 {
 			subject = fmt.Sprintf("r%d", v.Range)
 		}
 		if v.Peer != 0 && e.Kind == clusterpb.Kind_KIND_LEADER_CHANGED {
 			cause, _, _ := strings.Cut(detail, ": ") // the message has the form "CAUSE: EVIDENCE"
-			detail = cause + " from " + p.nodes.name(v.Peer) + detail[len(cause):]
+			detail = cause + " from " + p.nodes.Name(v.Peer) + detail[len(cause):]
 		}
 		if v.Address != "" {
 			v.Caller += " at " + v.Address
@@ -223,11 +225,8 @@ func (p printer) events(events []*clusterpb.Event) error {
 		}
 		rows = append(rows, []string{v.Time, v.NodeName, v.Kind, subject, detail})
 	}
-	if p.json {
+	if p.JSON {
 		return nil
 	}
-	return p.rows(nil, rows)
+	return p.Rows(nil, rows)
 }
-
-// oneLine replaces line breaks, such as those of errors.Join, so that a text fits into a table cell.
-func oneLine(text string) string { return strings.ReplaceAll(text, "\n", "; ") }

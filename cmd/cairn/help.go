@@ -10,16 +10,12 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
-const (
-	// helpWidth is the number of columns of the help.
-	helpWidth = 120
-	// maxFlagWidth keeps one long flag from pushing all descriptions to the right.
-	maxFlagWidth = 36
-	// groupAnnotation holds the title of a flag's group.
-	groupAnnotation = "group"
-)
+// maxFlagWidth keeps one long flag from pushing all descriptions to the right.
+const maxFlagWidth = 36
 
 // proseLines matches consecutive lines that are not indented.
 var proseLines = regexp.MustCompile(`(?m)(^\S.*\n)+`)
@@ -39,34 +35,10 @@ func addCommands(parent *cobra.Command, title string, commands ...*cobra.Command
 	parent.AddCommand(commands...)
 }
 
-// addFlags adds the flags that the function define registers. The help lists them under title.
-func addFlags(flags *pflag.FlagSet, title string, define func(*pflag.FlagSet)) {
-	var group pflag.FlagSet
-	define(&group)
-	group.VisitAll(func(f *pflag.Flag) {
-		f.Annotations = map[string][]string{groupAnnotation: {title}}
-		flags.AddFlag(f)
-	})
-}
-
-// describeExit adds an exit code to the help of a command, and to docs/reference/exit-codes.md.
-func describeExit(c *cobra.Command, code int, meaning string) {
-	if c.Annotations == nil {
-		c.Annotations = map[string]string{}
-		c.Long = cmp.Or(c.Long, c.Short+".") + "\n\nExit codes:"
-	}
-	c.Annotations[exitAnnotation(code)] = meaning
-	const indent = "      "
-	c.Long += fmt.Sprintf("\n  %-4d%s", code, strings.Join(wrapWords(meaning, helpWidth-len(indent)), "\n"+indent))
-}
-
-// exitAnnotation returns the key of the annotation in which describeExit stores the meaning of an exit code.
-func exitAnnotation(code int) string { return fmt.Sprint("exit code ", code) }
-
 // printHelp prints the description and the usage of a command. It wraps the description, except for indented lines.
 func printHelp(c *cobra.Command, _ []string) {
 	description := proseLines.ReplaceAllStringFunc(cmp.Or(c.Long, c.Short)+"\n", func(paragraph string) string {
-		return strings.Join(wrapWords(paragraph, helpWidth), "\n") + "\n"
+		return strings.Join(cli.WrapWords(paragraph, cli.HelpWidth), "\n") + "\n"
 	})
 	fmt.Fprintf(c.OutOrStdout(), "%s\n%s", description, c.UsageString())
 }
@@ -125,7 +97,7 @@ func flagGroups(c *cobra.Command) []flagGroup {
 		if f.Hidden {
 			return
 		}
-		title := cmp.Or(f.Annotations[groupAnnotation]...)
+		title := cmp.Or(f.Annotations[cli.GroupAnnotation]...)
 		i := slices.IndexFunc(groups, func(g flagGroup) bool { return g.title == title })
 		if i < 0 {
 			i, groups = len(groups), append(groups, flagGroup{title: title})
@@ -153,7 +125,7 @@ func writeFlags(b *strings.Builder, flags []*pflag.Flag) {
 		if value := flagDefault(f); value != "" {
 			description += " (default: " + value + ")"
 		}
-		fmt.Fprintln(b, strings.Join(wrapWords(description, helpWidth-len(indent)), "\n"+indent))
+		fmt.Fprintln(b, strings.Join(cli.WrapWords(description, cli.HelpWidth-len(indent)), "\n"+indent))
 	}
 }
 
@@ -182,16 +154,4 @@ func flagDefault(f *pflag.Flag) string {
 		return strings.Trim(f.DefValue, "[]")
 	}
 	return f.DefValue
-}
-
-// wrapWords breaks a text into lines of at most width bytes, unless a word is longer.
-func wrapWords(text string, width int) (lines []string) {
-	for word := range strings.FieldsSeq(text) {
-		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
-			lines[last] += " " + word
-		} else {
-			lines = append(lines, word)
-		}
-	}
-	return lines
 }

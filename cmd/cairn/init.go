@@ -6,18 +6,18 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
-	"google.golang.org/grpc"
-
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // initTimeout is the timeout of cairn init. The node contacts the addresses listed in --join, some of which may not
 // respond.
 const initTimeout = time.Minute
 
-func newInit(e env) *cobra.Command {
+func newInit(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "init",
 		Short: "Create a cluster",
@@ -27,25 +27,25 @@ with --join join it automatically. Nodes started with --bootstrap-expect create 
   cairn init --host 127.0.0.1:7401`,
 		Args: cobra.NoArgs,
 	}
-	host := addHostFlags(c, e)
+	host := cli.AddHostFlags(c, e)
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		ctx, cancel := context.WithTimeout(c.Context(), initTimeout)
 		defer cancel()
-		conn, err := host.dial()
+		conn, err := host.Dial()
 		if err != nil {
 			return err
 		}
 		defer func() { _ = conn.Close() }()
 		resp, err := clusterpb.NewClusterClient(conn).Init(ctx, &clusterpb.InitRequest{})
 		if err != nil {
-			return host.explain("init", err)
+			return host.Explain("init", err)
 		}
 		if err := waitServing(ctx, conn); err != nil {
 			what := fmt.Sprintf("init: created cluster %x, but the node is not ready yet", resp.ClusterId)
-			return host.explain(what, err)
+			return host.Explain(what, err)
 		}
-		_, err = fmt.Fprintf(e.out, "created cluster %x; its first node is n%d at %s\n",
-			resp.ClusterId, resp.NodeId, host.address)
+		_, err = fmt.Fprintf(e.Out, "created cluster %x; its first node is n%d at %s\n",
+			resp.ClusterId, resp.NodeId, host.Address)
 		return err
 	}
 	return c

@@ -3,20 +3,17 @@ package main
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// changeTimeout is the timeout of commands that change the cluster, but do not wait for an operation.
-const changeTimeout = 30 * time.Second
-
 // newKeyspace returns the commands for keyspaces.
-func newKeyspace(e env) *cobra.Command {
+func newKeyspace(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "keyspace",
 		Short: "Create, list, convert and drop keyspaces",
@@ -35,7 +32,7 @@ it.`,
 	return c
 }
 
-func newKeyspaceCreate(e env) *cobra.Command {
+func newKeyspaceCreate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create a keyspace",
@@ -58,11 +55,11 @@ A name has up to 63 characters: lowercase letters, digits, hyphens and underscor
 		}
 		return out.keyspaces([]*metapb.KeyspaceRecord{resp.Keyspace}, nil /* conversions */)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
-func newKeyspaceLs(e env) *cobra.Command {
+func newKeyspaceLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the keyspaces",
@@ -83,11 +80,11 @@ func newKeyspaceLs(e env) *cobra.Command {
 		}
 		return out.keyspaces(append([]*metapb.KeyspaceRecord{defaultKeyspace}, resp.Keyspaces...), resp.Conversions)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
-func newKeyspaceDrop(e env) *cobra.Command {
+func newKeyspaceDrop(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "drop NAME",
 		Short: "Delete a keyspace with all its data",
@@ -97,15 +94,15 @@ command is interrupted, run it again. Nodes that are down delete their replicas 
 		Args:    cobra.ExactArgs(1),
 	}
 	confirmed := c.Flags().String("yes-delete-all-of", "", "repeat the `NAME` to confirm: this cannot be undone")
-	completeArgs(c, e, listKeyspaces)
-	completeFlag(c, "yes-delete-all-of", completer(e, listKeyspaces))
+	cli.CompleteArgs(c, e, listKeyspaces)
+	cli.CompleteFlag(c, "yes-delete-all-of", cli.Completer(e, listKeyspaces))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		if _, err := findShardGroup(ctx, cl, args[0]); err == nil {
 			return fmt.Errorf("%s is a shard group, whose data is in your database: use cairn shard-group drop %[1]s",
 				args[0])
 		}
 		if *confirmed != args[0] {
-			return usageErrorf(
+			return cli.UsageErrorf(
 				"this permanently deletes all data of keyspace %s: confirm with --yes-delete-all-of %[1]s",
 				args[0])
 		}
@@ -113,10 +110,10 @@ command is interrupted, run it again. Nodes that are down delete their replicas 
 		if err != nil {
 			return err
 		}
-		return out.value(map[string]any{"dropped": args[0], "ranges": resp.Ranges}, "dropped keyspace %s with %s\n",
-			args[0], plural(int(resp.Ranges), "range", "ranges"))
+		return out.Value(map[string]any{"dropped": args[0], "ranges": resp.Ranges}, "dropped keyspace %s with %s\n",
+			args[0], cli.Plural(int(resp.Ranges), "range", "ranges"))
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -147,5 +144,5 @@ func (p printer) keyspaces(recs []*metapb.KeyspaceRecord, conversions map[string
 		views = append(views, v)
 		rows = append(rows, []string{v.Name, v.Kind, v.State})
 	}
-	return p.rows(views, rows)
+	return p.Rows(views, rows)
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // convertedKinds maps the state of a conversion to the kind that is shown for a keyspace created with --single.
@@ -28,7 +29,7 @@ var conversionEffects = map[metapb.Conversion]string{
   - Requests for keys in different ranges may get revisions that are equal, or not in the order of the requests.`,
 }
 
-func newKeyspaceConvert(e env) *cobra.Command {
+func newKeyspaceConvert(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "convert NAME",
 		Short: "Turn a single keyspace into a sharded one",
@@ -53,7 +54,7 @@ Revisions are then consecutive again, starting at their current value.
 	confirmed := c.Flags().Bool("yes", false, "confirm that your clients can handle the changes described above")
 	c.MarkFlagsMutuallyExclusive("sharded", "finish", "single")
 	c.MarkFlagsOneRequired("sharded", "finish", "single")
-	completeArgs(c, e, listKeyspaces)
+	cli.CompleteArgs(c, e, listKeyspaces)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		req, next := &clusterpb.ConvertKeyspaceRequest{Name: args[0]}, ""
 		switch {
@@ -66,14 +67,14 @@ Revisions are then consecutive again, starting at their current value.
 			req.To = metapb.Conversion_CONVERSION_FINISHED
 		}
 		if effects := conversionEffects[req.To]; effects != "" && !*confirmed {
-			return usageErrorf("this changes the keyspace for its clients; confirm with --yes:\n%s", effects)
+			return cli.UsageErrorf("this changes the keyspace for its clients; confirm with --yes:\n%s", effects)
 		}
 		if _, err := cl.ConvertKeyspace(ctx, req); err != nil {
 			return err
 		}
 		kind := convertedKinds[req.To]
-		return out.value(map[string]any{"name": req.Name, "kind": kind}, "keyspace %s is %s\n%s", req.Name, kind, next)
+		return out.Value(map[string]any{"name": req.Name, "kind": kind}, "keyspace %s is %s\n%s", req.Name, kind, next)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }

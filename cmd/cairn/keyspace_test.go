@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // keyspaceNode serves the requests for keyspaces, ranges and checks with fixed responses, and records them.
@@ -104,7 +105,7 @@ func (f *keyspaceNode) Check(
 }
 
 func serveKeyspaceNode(t *testing.T, f *keyspaceNode) map[string]string {
-	return map[string]string{hostEnv: serveFake(t, f, nil)}
+	return map[string]string{cli.HostEnv: serveFake(t, f, nil)}
 }
 
 func TestKeyspaceGolden(t *testing.T) {
@@ -127,7 +128,7 @@ func TestKeyspaceGolden(t *testing.T) {
 		"range split --keyspace shards --key m --dry-run",
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(args)...)
-		if code != exitOK || stderr != "" {
+		if code != cli.ExitOK || stderr != "" {
 			t.Fatalf("%s: got exit code %d, stderr %q; want 0 and none", args, code, stderr)
 		}
 		b.WriteString("$ cairn " + args + "\n" + stdout)
@@ -142,15 +143,15 @@ func TestRejectedKeyspaceCommands(t *testing.T) {
 		args, want string
 		code       int
 	}{
-		{"keyspace create shards", "single sharded", exitUsage},
-		{"keyspace create shards --single --sharded", "single sharded", exitUsage},
-		{"keyspace create", "accepts 1 arg", exitUsage},
-		{"keyspace drop shards", "--yes-delete-all-of shards", exitUsage},
-		{"keyspace drop shards --yes-delete-all-of shard", "--yes-delete-all-of shards", exitUsage},
-		{"keyspace ls -o yaml", "valid: table, json", exitUsage},
-		{"range split --keyspace shards", `"key" not set`, exitUsage},
-		{"range show x", `invalid range ID "x"`, exitUsage},
-		{"range show r7", "no range r7", exitFailed},
+		{"keyspace create shards", "single sharded", cli.ExitUsage},
+		{"keyspace create shards --single --sharded", "single sharded", cli.ExitUsage},
+		{"keyspace create", "accepts 1 arg", cli.ExitUsage},
+		{"keyspace drop shards", "--yes-delete-all-of shards", cli.ExitUsage},
+		{"keyspace drop shards --yes-delete-all-of shard", "--yes-delete-all-of shards", cli.ExitUsage},
+		{"keyspace ls -o yaml", "valid: table, json", cli.ExitUsage},
+		{"range split --keyspace shards", `"key" not set`, cli.ExitUsage},
+		{"range show x", `invalid range ID "x"`, cli.ExitUsage},
+		{"range show r7", "no range r7", cli.ExitFailed},
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(c.args)...)
 		if code != c.code || stdout != "" || !strings.Contains(stderr, c.want) {
@@ -196,7 +197,7 @@ func TestCheckGolden(t *testing.T) {
 		responses []*clusterpb.CheckResponse
 		code      int
 	}{
-		{"check_clean.txt", []*clusterpb.CheckResponse{summary}, exitOK},
+		{"check_clean.txt", []*clusterpb.CheckResponse{summary}, cli.ExitOK},
 		{"check_unseen.txt", []*clusterpb.CheckResponse{unseen, summary}, exitIncomplete},
 		{"check_wrong.txt", []*clusterpb.CheckResponse{finding, unseen, summary}, exitInconsistent},
 	} {
@@ -217,15 +218,16 @@ func TestCheckWithoutSummaryFails(t *testing.T) {
 	f := &keyspaceNode{check: []*clusterpb.CheckResponse{finding}}
 	at := serveKeyspaceNode(t, f)
 	stdout, stderr, code := cairn(t, at, "debug", "check", "--keyspace", "shards", "--no-checksums")
-	if code != exitFailed || stdout != "" || !strings.Contains(stderr, "without a summary") {
-		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, none, an error", code, stdout, stderr, exitFailed)
+	if code != cli.ExitFailed || stdout != "" || !strings.Contains(stderr, "without a summary") {
+		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, none, an error",
+			code, stdout, stderr, cli.ExitFailed)
 	}
 	if req := f.requests[0].(*clusterpb.CheckRequest); req.Keyspace != "shards" || !req.NoChecksums {
 		t.Errorf("got request %v, want keyspace shards without checksums", req)
 	}
 	f.check, f.err = nil, status.Error(codes.NotFound, "unknown keyspace x")
-	if _, stderr, code := cairn(t, at, "debug", "check"); code != exitFailed ||
+	if _, stderr, code := cairn(t, at, "debug", "check"); code != cli.ExitFailed ||
 		!strings.Contains(stderr, "unknown keyspace x") {
-		t.Errorf("unknown keyspace: got exit code %d, %q; want %d and the node's error", code, stderr, exitFailed)
+		t.Errorf("unknown keyspace: got exit code %d, %q; want %d and the node's error", code, stderr, cli.ExitFailed)
 	}
 }

@@ -10,11 +10,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // newNode returns the commands for nodes.
-func newNode(e env) *cobra.Command {
+func newNode(e cli.Env) *cobra.Command {
 	c := &cobra.Command{Use: "node", Short: "List, drain, decommission and remove nodes"}
 	c.AddCommand(newNodeLs(e))
 	c.AddCommand(newNodeMatrix(e))
@@ -22,7 +22,7 @@ func newNode(e env) *cobra.Command {
 	return c
 }
 
-func newNodeLs(e env) *cobra.Command {
+func newNodeLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the nodes with their state and health",
@@ -52,36 +52,27 @@ FLAGS:
 			return err
 		}
 		v := toNodesView(resp)
-		if !out.json {
-			out.nodes = directoryOf(recordsOf(resp))
+		if !out.JSON {
+			out.nodes = cli.DirectoryOf(cli.RecordsOf(resp))
 		}
-		if err := out.rows(v, v.table(out.nodes)); err != nil {
+		if err := out.Rows(v, v.table(out.nodes)); err != nil {
 			return err
 		}
 		if v.Cached {
 			const warning = "warning: the keyspace sys is unavailable: showing the records cached by the node at --host"
-			if _, err := fmt.Fprintln(e.err, warning); err != nil {
+			if _, err := fmt.Fprintln(e.Err, warning); err != nil {
 				return err
 			}
 		}
 		if v.HealthSource == 0 {
-			_, err = fmt.Fprintln(e.err,
+			_, err = fmt.Fprintln(e.Err,
 				"warning: the node at --host has no recent health data from the leader of sys: "+
 					"try another node with --host")
 		}
 		return err
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
-}
-
-// recordsOf returns the records of the listed nodes. resp may be nil.
-func recordsOf(resp *clusterpb.ListNodesResponse) []*metapb.NodeRecord {
-	records := make([]*metapb.NodeRecord, len(resp.GetNodes()))
-	for i, n := range resp.GetNodes() {
-		records[i] = n.Record
-	}
-	return records
 }
 
 // nodesView is the output of cairn node ls. Scripts rely on its JSON: fields may only be added.
@@ -187,7 +178,7 @@ func toNodesView(resp *clusterpb.ListNodesResponse) *nodesView {
 }
 
 // table returns the nodes as rows of a table.
-func (v *nodesView) table(names *nodeDirectory) [][]string {
+func (v *nodesView) table(names *cli.Directory) [][]string {
 	rows := [][]string{
 		{"NODE", "ID", "ADDRESS", "LOCALITY", "STATE", "FLAGS", "VERSION",
 			"REPLICAS", "LEADERS", "DISK", "HEARTBEAT", "REASON"},
@@ -211,23 +202,10 @@ func (v *nodesView) table(names *nodeDirectory) [][]string {
 			reason = "slow: " + n.Slow + "; " + reason
 		}
 		rows = append(rows, []string{
-			names.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality), n.State,
+			names.Name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality), n.State,
 			orDash(strings.Join(n.Flags, ",")), orDash(n.Version), replicas,
-			leaders, disk, heartbeat, orDash(names.withNames(reason)),
+			leaders, disk, heartbeat, orDash(names.WithNames(reason)),
 		})
 	}
 	return rows
-}
-
-// bytesString formats a size with a unit: 1.5 GiB.
-func bytesString(n uint64) string {
-	units := []string{"B", "KiB", "MiB", "GiB", "TiB", "PiB"}
-	f, u := float64(n), 0
-	for ; f >= 1024 && u < len(units)-1; u++ {
-		f /= 1024
-	}
-	if f < 10 && u > 0 {
-		return fmt.Sprintf("%.1f %s", f, units[u])
-	}
-	return fmt.Sprintf("%.0f %s", f, units[u])
 }

@@ -13,13 +13,14 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // exitUnsafe is the exit code of cairn node safe-to-stop if the nodes cannot be stopped.
 const exitUnsafe = 3
 
 // nodeChanges returns the commands that take nodes out of service, or return them to it.
-func nodeChanges(e env) []*cobra.Command {
+func nodeChanges(e cli.Env) []*cobra.Command {
 	return []*cobra.Command{
 		newNodeChange(e, "cordon", clusterpb.NodeChange_NODE_CHANGE_CORDON,
 			"Stop placing replicas and leaders on nodes",
@@ -51,18 +52,18 @@ do not match a constraint.`),
 	}
 }
 
-func newNodeChange(e env, verb string, change clusterpb.NodeChange, short, long string) *cobra.Command {
+func newNodeChange(e cli.Env, verb string, change clusterpb.NodeChange, short, long string) *cobra.Command {
 	c := &cobra.Command{
 		Use: verb + " NODE…", Short: short, Long: long,
 		Example: fmt.Sprintf("  cairn node %s n3\n  cairn node %[1]s n3 n4 --dry-run", verb),
 		Args:    cobra.MinimumNArgs(1),
 	}
-	completeArgs(c, e, listNodes)
+	cli.CompleteArgs(c, e, listNodes)
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{Change: change, DryRun: *dry}, out)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -71,7 +72,7 @@ func newNodeChange(e env, verb string, change clusterpb.NodeChange, short, long 
 func changeNodes(
 	ctx context.Context, cl clusterpb.ClusterClient, args []string, req *clusterpb.ChangeNodeRequest, out printer,
 ) error {
-	ids, err := out.nodes.parseAll(args)
+	ids, err := out.nodes.ParseAll(args)
 	if err != nil {
 		return err
 	}
@@ -90,7 +91,7 @@ func changeNodes(
 	return out.changedNodes(recs)
 }
 
-func newNodeRm(e env) *cobra.Command {
+func newNodeRm(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "rm NODE",
 		Short: "Remove a dead node from the cluster",
@@ -103,21 +104,22 @@ without the node, because such a range can recover only if its nodes return.`,
   cairn node rm n3 --yes-it-is-dead n3`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listNodes)
+	cli.CompleteArgs(c, e, listNodes)
 	dry := dryRunFlag(c)
 	force := c.Flags().Bool("force", false,
 		"remove the node even if it is alive, as when its disk was stolen, "+
 			"or has the only copy of a shard that is in sync; its ranges still need a quorum without it")
 	confirmed := c.Flags().String("yes-it-is-dead", "", "repeat the `NODE` to confirm: this cannot be undone")
-	completeFlag(c, "yes-it-is-dead", completer(e, listNodes))
+	cli.CompleteFlag(c, "yes-it-is-dead", cli.Completer(e, listNodes))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := out.nodes.parse(args[0])
+		id, err := out.nodes.Parse(args[0])
 		if err != nil {
 			return err
 		}
 		const noNode = "0" // an empty string would match a node that has no name
-		if confirmedID, err := out.nodes.parse(cmp.Or(*confirmed, noNode)); !*dry && (err != nil || confirmedID != id) {
-			return usageErrorf("this permanently removes %s: confirm with --yes-it-is-dead %[1]s", out.nodes.name(id))
+		if confirmedID, err := out.nodes.Parse(cmp.Or(*confirmed, noNode)); !*dry && (err != nil || confirmedID != id) {
+			return cli.UsageErrorf("this permanently removes %s: confirm with --yes-it-is-dead %[1]s",
+				out.nodes.Name(id))
 		}
 		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{
 			Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE,
@@ -125,11 +127,11 @@ without the node, because such a range can recover only if its nodes return.`,
 			Force:  *force,
 		}, out)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
-func newNodeOperation(e env, verb string, kind metapb.OperationKind, short, long string) *cobra.Command {
+func newNodeOperation(e cli.Env, verb string, kind metapb.OperationKind, short, long string) *cobra.Command {
 	c := &cobra.Command{
 		Use: verb + " NODE…", Short: short, Long: long,
 		Example: fmt.Sprintf(
@@ -137,20 +139,20 @@ func newNodeOperation(e env, verb string, kind metapb.OperationKind, short, long
 			verb),
 		Args: cobra.MinimumNArgs(1),
 	}
-	completeArgs(c, e, listNodes)
+	cli.CompleteArgs(c, e, listNodes)
 	w := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		ids, err := out.nodes.parseAll(args)
+		ids, err := out.nodes.ParseAll(args)
 		if err != nil {
 			return err
 		}
 		return w.start(ctx, e, cl, &metapb.Operation{Kind: kind, Nodes: ids}, out)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
-func newSafeToStop(e env) *cobra.Command {
+func newSafeToStop(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "safe-to-stop NODE…",
 		Short: "Check whether nodes can be stopped at the same time",
@@ -166,15 +168,15 @@ cairn op cancel.`,
   cairn node safe-to-stop n1 n4 --hold 1h && systemctl --host n1 stop cairn`,
 		Args: cobra.MinimumNArgs(1),
 	}
-	describeExit(c, exitOK, "The nodes can be stopped.")
-	describeExit(c, exitUnsafe, "It is not safe to stop the nodes now.")
-	completeArgs(c, e, listNodes)
+	cli.DescribeExit(c, cli.ExitOK, "The nodes can be stopped.")
+	cli.DescribeExit(c, exitUnsafe, "It is not safe to stop the nodes now.")
+	cli.CompleteArgs(c, e, listNodes)
 	hold := c.Flags().Duration("hold", 0,
 		"if the check passes, reserve the nodes for a stop of this `DURATION`, such as 1h")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		ids, err := out.nodes.parseAll(args)
+		ids, err := out.nodes.ParseAll(args)
 		if *hold < 0 {
-			err = joinUsageErrors(err, fmt.Errorf("--hold: negative duration %s", *hold))
+			err = cli.JoinUsageErrors(err, fmt.Errorf("--hold: negative duration %s", *hold))
 		}
 		if err != nil {
 			return err
@@ -190,11 +192,11 @@ cairn op cancel.`,
 			return err
 		}
 		if !resp.Safe {
-			return exitErrorf(exitUnsafe, "not safe to stop %s now", out.nodes.list(ids))
+			return cli.ExitErrorf(exitUnsafe, "not safe to stop %s now", out.nodes.List(ids))
 		}
 		return nil
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -224,17 +226,10 @@ func (p printer) changedNodes(recs []*metapb.NodeRecord) error {
 		}
 		views = append(views, v)
 		rows = append(rows, []string{
-			p.nodes.name(v.ID), v.State, yesNo(v.Cordoned), yesNo(v.Draining), orDash(p.nodes.withNames(v.Reason)),
+			p.nodes.Name(v.ID), v.State, yesNo(v.Cordoned), yesNo(v.Draining), orDash(p.nodes.WithNames(v.Reason)),
 		})
 	}
-	return p.rows(views, rows)
-}
-
-func yesNo(b bool) string {
-	if b {
-		return "yes"
-	}
-	return "no"
+	return p.Rows(views, rows)
 }
 
 // safeView is the output of safe-to-stop. Scripts rely on its JSON: fields may only be added.
@@ -266,22 +261,22 @@ func (p printer) safeToStop(ids []uint64, resp *clusterpb.SafeToStopResponse, ho
 		if where := p.location(f.RangeId, f.Keyspace, 0 /* node */); where != "" {
 			b.WriteString(where + ": ")
 		}
-		b.WriteString(p.nodes.withNames(f.What) + "\n")
+		b.WriteString(p.nodes.WithNames(f.What) + "\n")
 		if f.Next != "" {
-			b.WriteString("  hint: " + p.nodes.withNames(f.Next) + "\n")
+			b.WriteString("  hint: " + p.nodes.WithNames(f.Next) + "\n")
 		}
 	}
-	if p.json {
-		return p.encode(v)
+	if p.JSON {
+		return p.Encode(v)
 	}
-	fmt.Fprintf(&b, "checked %s\n", plural(int(resp.Ranges), "range", "ranges"))
+	fmt.Fprintf(&b, "checked %s\n", cli.Plural(int(resp.Ranges), "range", "ranges"))
 	if resp.Safe {
-		fmt.Fprintf(&b, "safe to stop %s\n", p.nodes.list(ids))
+		fmt.Fprintf(&b, "safe to stop %s\n", p.nodes.List(ids))
 	}
 	if resp.HoldOpId != 0 {
 		fmt.Fprintf(&b, "held for %s by operation %d: after the restart, run cairn op cancel %[2]d\n",
 			hold, resp.HoldOpId)
 	}
-	_, err := io.WriteString(p.writer, b.String())
+	_, err := io.WriteString(p.Writer, b.String())
 	return err
 }

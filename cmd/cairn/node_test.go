@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // nodesNode serves ListNodes with a fixed response.
@@ -74,7 +75,7 @@ func TestNodeLs(t *testing.T) {
 	address := serve(t, f)
 	for _, c := range []struct{ args, file string }{{"node ls", "nodes.txt"}, {"node ls -o json", "nodes.json"}} {
 		stdout, stderr, code := cairn(t, nil, append(strings.Fields(c.args), "--host", address)...)
-		if code != exitOK || stderr != "" {
+		if code != cli.ExitOK || stderr != "" {
 			t.Fatalf("%s: got exit code %d, stderr %q; want 0 and none", c.args, code, stderr)
 		}
 		golden(t, c.file, stdout)
@@ -82,7 +83,7 @@ func TestNodeLs(t *testing.T) {
 	f.resp = &clusterpb.ListNodesResponse{}
 	stdout, stderr, code := cairn(t, nil, "node", "ls", "-o", "json", "--host", address)
 	const want = "{\n  \"nodes\": [],\n  \"told_by\": 0,\n  \"remembered\": false\n}\n"
-	if code != exitOK || stdout != want || !strings.Contains(stderr, "no recent health data") {
+	if code != cli.ExitOK || stdout != want || !strings.Contains(stderr, "no recent health data") {
 		t.Errorf("without health data: got exit code %d, stdout %q, stderr %q; want 0, %q, a warning",
 			code, stdout, stderr, want)
 	}

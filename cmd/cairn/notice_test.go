@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // stuckNode does not respond to ListKeyspaces until the client has printed a notice, or the request times out.
@@ -75,12 +76,12 @@ func TestSlowCallPrintsLeaderlessRanges(t *testing.T) {
 	w := &signalWriter{printed: make(chan struct{})}
 	address := serveFake(t, &stuckNode{fakeNode{status: leaderlessStatus()}, w.printed}, nil)
 	var out bytes.Buffer
-	code := run(t.Context(), env{out: &out, err: w, getenv: func(string) string { return "" }}, []string{
+	code := run(t.Context(), cli.Env{Out: &out, Err: w, Getenv: func(string) string { return "" }}, []string{
 		"keyspace", "ls", "--host", address,
 	})
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if got := w.buf.String(); code != exitOK || got != leaderlessNotice {
+	if got := w.buf.String(); code != cli.ExitOK || got != leaderlessNotice {
 		t.Errorf("got exit code %d, %q; want 0, %q", code, got, leaderlessNotice)
 	}
 }
@@ -88,8 +89,8 @@ func TestSlowCallPrintsLeaderlessRanges(t *testing.T) {
 func TestUnavailableCallPrintsLeaderlessRanges(t *testing.T) {
 	address := serveFake(t, &stuckNode{fakeNode: fakeNode{status: leaderlessStatus()}}, nil)
 	_, stderr, code := cairn(t, nil, "keyspace", "create", "x", "--single", "--host", address)
-	if code != exitFailed || !strings.HasPrefix(stderr, leaderlessNotice) ||
+	if code != cli.ExitFailed || !strings.HasPrefix(stderr, leaderlessNotice) ||
 		!strings.Contains(stderr, "cairn: keyspace create") {
-		t.Errorf("got exit code %d, %q; want %d, %q and the error", code, stderr, exitFailed, leaderlessNotice)
+		t.Errorf("got exit code %d, %q; want %d, %q and the error", code, stderr, cli.ExitFailed, leaderlessNotice)
 	}
 }

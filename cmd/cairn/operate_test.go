@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/policy"
 )
@@ -229,7 +230,7 @@ func serveOperateNode(t *testing.T, f *operateNode) map[string]string {
 	if f.policy == nil {
 		f.policy = &metapb.PolicyRecord{Generation: 4, Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 600_000}}
 	}
-	return map[string]string{hostEnv: serve(t, f)}
+	return map[string]string{cli.HostEnv: serve(t, f)}
 }
 
 func TestOperateGolden(t *testing.T) {
@@ -271,7 +272,7 @@ func TestOperateGolden(t *testing.T) {
 		"range why r104 -o json",
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(args)...)
-		if code != exitOK || stderr != "" {
+		if code != cli.ExitOK || stderr != "" {
 			t.Fatalf("%s: got exit code %d, stderr %q; want 0 and none", args, code, stderr)
 		}
 		b.WriteString("$ cairn " + args + "\n" + stdout)
@@ -286,18 +287,18 @@ func TestRejectedCommands(t *testing.T) {
 		args, want string
 		code       int
 	}{
-		{"node drain", "requires at least 1 arg", exitUsage},
-		{"node drain x n3 y", "2 errors", exitUsage},
-		{"node drain n3 3", "duplicate node db3", exitUsage},
-		{"node rm n3", "--yes-it-is-dead db3", exitUsage},
-		{"node rm db3 --yes-it-is-dead db4", "--yes-it-is-dead db3", exitUsage},
-		{"node safe-to-stop n3 --hold -1h", "negative duration -1h0m0s", exitUsage},
-		{"range move --range x --to y --leader z", "3 errors", exitUsage},
-		{"range move --range r1", `"to" not set`, exitUsage},
-		{"range transfer --range r1 --to r2", `unknown node "r2" (nodes: n1, n2, db3, db4, db5)`, exitUsage},
-		{"range why n1", `invalid range ID "n1"`, exitUsage},
-		{"op show x", `invalid operation ID "x"`, exitUsage},
-		{"op cancel 0", `invalid operation ID "0"`, exitUsage},
+		{"node drain", "requires at least 1 arg", cli.ExitUsage},
+		{"node drain x n3 y", "2 errors", cli.ExitUsage},
+		{"node drain n3 3", "duplicate node db3", cli.ExitUsage},
+		{"node rm n3", "--yes-it-is-dead db3", cli.ExitUsage},
+		{"node rm db3 --yes-it-is-dead db4", "--yes-it-is-dead db3", cli.ExitUsage},
+		{"node safe-to-stop n3 --hold -1h", "negative duration -1h0m0s", cli.ExitUsage},
+		{"range move --range x --to y --leader z", "3 errors", cli.ExitUsage},
+		{"range move --range r1", `"to" not set`, cli.ExitUsage},
+		{"range transfer --range r1 --to r2", `unknown node "r2" (nodes: n1, n2, db3, db4, db5)`, cli.ExitUsage},
+		{"range why n1", `invalid range ID "n1"`, cli.ExitUsage},
+		{"op show x", `invalid operation ID "x"`, cli.ExitUsage},
+		{"op cancel 0", `invalid operation ID "0"`, cli.ExitUsage},
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(c.args)...)
 		if code != c.code || stdout != "" || !strings.Contains(stderr, c.want) {
@@ -308,33 +309,33 @@ func TestRejectedCommands(t *testing.T) {
 	if len(f.requests) != 0 {
 		t.Errorf("got requests %v for invalid command lines, want none", f.requests)
 	}
-	if stdout, stderr, code := cairn(t, at, "policy", "set", "moves=0", "x=1"); code != exitUsage ||
+	if stdout, stderr, code := cairn(t, at, "policy", "set", "moves=0", "x=1"); code != cli.ExitUsage ||
 		stdout != "" || !strings.Contains(stderr, "2 errors") {
 		t.Errorf("policy set with two invalid keys: got exit code %d, stdout %q, stderr %q; want %d and both errors",
-			code, stdout, stderr, exitUsage)
+			code, stdout, stderr, cli.ExitUsage)
 	}
 	f.err = status.Error(codes.FailedPrecondition, "operation 7 is active")
 	const want = "cairn: node drain: operation 7 is active\n"
-	if stdout, stderr, code := cairn(t, at, "node", "drain", "n3", "--wait"); code != exitFailed ||
+	if stdout, stderr, code := cairn(t, at, "node", "drain", "n3", "--wait"); code != cli.ExitFailed ||
 		stdout != "" || stderr != want {
 		t.Errorf("node drain: got exit code %d, stdout %q, stderr %q; want %d, none, %q",
-			code, stdout, stderr, exitFailed, want)
+			code, stdout, stderr, cli.ExitFailed, want)
 	}
 }
 
 func TestNodesChangedBeforeErrorArePrinted(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{})
 	stdout, stderr, code := cairn(t, at, "node", "cordon", "n3", "n9")
-	if code != exitFailed || !strings.Contains(stdout, "db3") || !strings.Contains(stderr, "nodes: n1, n2, db3") {
+	if code != cli.ExitFailed || !strings.Contains(stdout, "db3") || !strings.Contains(stderr, "nodes: n1, n2, db3") {
 		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, db3, and the error for n9",
-			code, stdout, stderr, exitFailed)
+			code, stdout, stderr, cli.ExitFailed)
 	}
 }
 
 func TestPolicyWarnings(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{})
 	stdout, stderr, code := cairn(t, at, "policy", "set", "--keyspace", "shards", "constraints=~ssd")
-	if code != exitOK || stderr != "warning: no node matches ~ssd\n" || stdout != "constraints: default -> ~ssd\n" {
+	if code != cli.ExitOK || stderr != "warning: no node matches ~ssd\n" || stdout != "constraints: default -> ~ssd\n" {
 		t.Errorf("got exit code %d, stdout %q, stderr %q; want 0, the change and a warning", code, stdout, stderr)
 	}
 }
@@ -367,8 +368,8 @@ func TestWaitForOperation(t *testing.T) {
 		code   int
 	}{
 		{"op watch 7", []*metapb.Operation{running, running, done}, "db3, db4 left the cluster",
-			progress + "operation 7: 40 of 40\n", exitOK},
-		{"node decommission n3 n4 --wait", []*metapb.Operation{done}, "done", "operation 7: 40 of 40\n", exitOK},
+			progress + "operation 7: 40 of 40\n", cli.ExitOK},
+		{"node decommission n3 n4 --wait", []*metapb.Operation{done}, "done", "operation 7: 40 of 40\n", cli.ExitOK},
 		{"op watch 7", []*metapb.Operation{running, cancelled}, "cancelled",
 			progress +
 				"operation 7: 30 of 40, 1024 MiB left, ETA 1m32s\ncairn: operation 7 did not succeed: cancelled with 10 of 40 left\n",
@@ -388,9 +389,9 @@ func TestWaitForOperation(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{
 		fakeNode: fakeNode{err: status.Error(codes.NotFound, "unknown operation 7")},
 	})
-	if _, stderr, code := cairn(t, at, "op", "watch", "7"); code != exitFailed ||
+	if _, stderr, code := cairn(t, at, "op", "watch", "7"); code != cli.ExitFailed ||
 		!strings.Contains(stderr, "unknown operation 7") {
-		t.Errorf("unknown operation: got exit code %d, %q; want %d and the node's error", code, stderr, exitFailed)
+		t.Errorf("unknown operation: got exit code %d, %q; want %d and the node's error", code, stderr, cli.ExitFailed)
 	}
 }
 
@@ -413,7 +414,7 @@ func TestProgressBar(t *testing.T) {
 func completions(t *testing.T, at map[string]string, args ...string) []string {
 	t.Helper()
 	out, _, code := cairn(t, at, append([]string{"__complete"}, args...)...)
-	if code != exitOK {
+	if code != cli.ExitOK {
 		t.Errorf("complete %q: got exit code %d, want 0", args, code)
 	}
 	var values []string
@@ -448,7 +449,7 @@ func TestCompletions(t *testing.T) {
 			t.Errorf("complete %q: got %q, want %q", args, got, want)
 		}
 	}
-	if got := completions(t, map[string]string{hostEnv: "127.0.0.1:1"}, "node", "drain", ""); len(got) != 0 {
+	if got := completions(t, map[string]string{cli.HostEnv: "127.0.0.1:1"}, "node", "drain", ""); len(got) != 0 {
 		t.Errorf("complete without a reachable node: got %q, want nothing", got)
 	}
 }
@@ -479,14 +480,14 @@ func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 			}
 		})
 	}
-	walk(newRoot(env{out: io.Discard, err: io.Discard, getenv: func(string) string { return "" }}))
+	walk(newRoot(cli.Env{Out: io.Discard, Err: io.Discard, Getenv: func(string) string { return "" }}))
 }
 
 func TestWhatIfRefusesKeysThatItCannotAssume(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{})
 	for _, assignment := range []string{"failover_after=5s", "failover_after=0", "failed_after=5m"} {
 		_, stderr, code := cairn(t, at, "what-if", "replicas=5", assignment)
-		if code != exitUsage || !strings.Contains(stderr, "be assumed") {
+		if code != cli.ExitUsage || !strings.Contains(stderr, "be assumed") {
 			t.Errorf("%s: got exit code %d, stderr %q; want a refusal", assignment, code, stderr)
 		}
 	}

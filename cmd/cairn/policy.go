@@ -12,11 +12,12 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
 // newPolicy returns the commands for policies.
-func newPolicy(e env) *cobra.Command {
+func newPolicy(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "policy",
 		Short: "Show and change cluster policies",
@@ -31,13 +32,13 @@ the cluster. Cairn's own keyspaces (root, meta and sys) have their own number of
 // policyScope holds the flags that select the policy of the cluster, a keyspace or a shard.
 type policyScope struct{ keyspace, shard string }
 
-func addPolicyScope(c *cobra.Command, e env, action string) *policyScope {
+func addPolicyScope(c *cobra.Command, e cli.Env, action string) *policyScope {
 	s := new(policyScope)
 	c.Flags().StringVar(&s.keyspace, "keyspace", "", action+" the keyspace `NAME` (default: the cluster)")
 	c.Flags().StringVar(&s.shard, "shard", "", action+" one `SHARD`, such as orders/112")
 	c.MarkFlagsMutuallyExclusive("keyspace", "shard")
-	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
-	completeFlag(c, "shard", completer(e, listShards))
+	cli.CompleteFlag(c, "keyspace", cli.Completer(e, listAllKeyspaces))
+	cli.CompleteFlag(c, "shard", cli.Completer(e, listShards))
 	return s
 }
 
@@ -50,7 +51,7 @@ func (s *policyScope) get(
 	if s.shard != "" {
 		group, n, err := parseShard(s.shard)
 		if err != nil {
-			return nil, nil, joinUsageErrors(err)
+			return nil, nil, cli.JoinUsageErrors(err)
 		}
 		req.Keyspace, req.Shard = group, &n
 	}
@@ -75,10 +76,10 @@ func (s *policyScope) buildChange(
 	for _, a := range assignments {
 		problems = append(problems, policy.Set(req.Policy, a))
 	}
-	return current.Stored, req, joinUsageErrors(problems...)
+	return current.Stored, req, cli.JoinUsageErrors(problems...)
 }
 
-func newPolicyShow(e env) *cobra.Command {
+func newPolicyShow(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "show",
 		Short: "Show a policy",
@@ -97,11 +98,11 @@ func newPolicyShow(e env) *cobra.Command {
 		}
 		return out.policy(scope.name(), resp.Stored, resp.Effective)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
-func newPolicySet(e env) *cobra.Command {
+func newPolicySet(e cli.Env) *cobra.Command {
 	var keys strings.Builder
 	for _, k := range policy.Keys() {
 		scope := ""
@@ -144,11 +145,11 @@ the current nodes cannot satisfy is rejected. If they can satisfy it only in par
 			return err
 		}
 		for _, w := range resp.Warnings {
-			fmt.Fprintf(e.err, "warning: %s\n", w)
+			fmt.Fprintf(e.Err, "warning: %s\n", w)
 		}
 		return out.policyChange(scope.name(), before, resp.Policy, resp.Warnings, *dry)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -184,11 +185,11 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 	for _, s := range stored.GetShards() {
 		v.Shards = append(v.Shards, s.Shard)
 	}
-	if err := p.rows(v, rows); err != nil || p.json || len(v.Shards) == 0 {
+	if err := p.Rows(v, rows); err != nil || p.JSON || len(v.Shards) == 0 {
 		return err
 	}
-	return p.value(nil, "\nshards with their own policy: %s (cairn policy show --shard %s)\n",
-		strings.Trim(fmt.Sprint(v.Shards), "[]"), shardName(ks, v.Shards[0]))
+	return p.Value(nil, "\nshards with their own policy: %s (cairn policy show --shard %s)\n",
+		strings.Trim(fmt.Sprint(v.Shards), "[]"), cli.ShardName(ks, v.Shards[0]))
 }
 
 // policyChangeView is the output of a policy change. Scripts rely on its JSON: fields may only be added.
@@ -215,8 +216,8 @@ func (p printer) policyChange(ks string, before, after *metapb.PolicyRecord, war
 			fmt.Fprintf(&b, "%s: %s -> %s\n", k.Name, old, now)
 		}
 	}
-	if p.json {
-		return p.encode(v)
+	if p.JSON {
+		return p.Encode(v)
 	}
 	switch {
 	case len(v.Changed) == 0:
@@ -224,6 +225,6 @@ func (p printer) policyChange(ks string, before, after *metapb.PolicyRecord, war
 	case dry:
 		b.WriteString("dry run: nothing was changed\n")
 	}
-	_, err := io.WriteString(p.writer, b.String())
+	_, err := io.WriteString(p.Writer, b.String())
 	return err
 }

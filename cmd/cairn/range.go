@@ -9,18 +9,19 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 )
 
 // newRange returns the commands for ranges.
-func newRange(e env) *cobra.Command {
+func newRange(e cli.Env) *cobra.Command {
 	c := &cobra.Command{Use: "range", Short: "List, show, split, merge and move ranges"}
 	c.AddCommand(newRangeLs(e), newRangeShow(e), newWhy(e, rangeSubject), newRangeSplit(e),
 		newRangeMerge(e), newMove(e, rangeSubject), newTransfer(e, rangeSubject))
 	return c
 }
 
-func newRangeLs(e env) *cobra.Command {
+func newRangeLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the ranges of one keyspace, or of all",
@@ -36,7 +37,7 @@ STATE shows the progress of a merge:
 		Args: cobra.NoArgs,
 	}
 	ks := c.Flags().String("keyspace", "", "list only the ranges of the keyspace `NAME`")
-	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
+	cli.CompleteFlag(c, "keyspace", cli.Completer(e, listAllKeyspaces))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: *ks})
 		if err != nil {
@@ -44,18 +45,18 @@ STATE shows the progress of a merge:
 		}
 		return out.ranges(resp.Ranges)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
-func newRangeShow(e env) *cobra.Command {
+func newRangeShow(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "show ID",
 		Short:   "Show one range",
 		Example: `  cairn range show r104`,
 		Args:    cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listRanges)
+	cli.CompleteArgs(c, e, listRanges)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		id, err := parseOnlyArg(args, func(text string) (uint64, error) { return resolveRange(ctx, cl, text) })
 		if err != nil {
@@ -72,11 +73,11 @@ func newRangeShow(e env) *cobra.Command {
 		}
 		return fmt.Errorf("no range r%d in the index: list all ranges with cairn range ls", id)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
-func newRangeSplit(e env) *cobra.Command {
+func newRangeSplit(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "split",
 		Short: "Split a range at a key",
@@ -98,11 +99,11 @@ high load.`,
 			{Keyspace: *ks, Descriptor_: resp.Right},
 		})
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
-func newRangeMerge(e env) *cobra.Command {
+func newRangeMerge(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "merge",
 		Short: "Merge a range with its right neighbour",
@@ -129,13 +130,13 @@ trips. Small, idle neighbours are merged automatically, except if they were spli
 const mergeTimeout = 2 * time.Minute
 
 // addKeyFlags adds the flags of a command that selects a range by keyspace and key.
-func addKeyFlags(c *cobra.Command, e env, aboutKey string) (ks, key *string, dry *bool) {
+func addKeyFlags(c *cobra.Command, e cli.Env, aboutKey string) (ks, key *string, dry *bool) {
 	ks = c.Flags().String("keyspace", "", "`NAME` of the keyspace (required)")
 	key = c.Flags().String("key", "", aboutKey)
 	dry = dryRunFlag(c)
 	_ = c.MarkFlagRequired("keyspace") // the flag was defined above
 	_ = c.MarkFlagRequired("key")
-	completeFlag(c, "keyspace", completer(e, listKeyspaces))
+	cli.CompleteFlag(c, "keyspace", cli.Completer(e, listKeyspaces))
 	return ks, key, dry
 }
 
@@ -185,7 +186,7 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 			Subsuming:  d.GetAbsorbing(),
 			Replicas:   []replicaPlace{},
 		}
-		name := rangeName(r.Descriptor_)
+		name := cli.RangeName(r.Descriptor_)
 		if base.RangeID(v.ID) == ^base.RangeID(0) { // a dry run returns this ID for the range that it would create
 			v.ID, name = 0, "(new)"
 		}
@@ -193,7 +194,7 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 		for _, rep := range d.GetReplicas() {
 			role := toRoleView(d, rep)
 			v.Replicas = append(v.Replicas, replicaPlace{Node: rep.NodeId, Replica: rep.ReplicaId, roleView: role})
-			places = append(places, p.nodes.name(rep.NodeId)+role.suffix())
+			places = append(places, p.nodes.Name(rep.NodeId)+role.suffix())
 		}
 		views = append(views, v)
 		rows = append(rows, []string{
@@ -201,5 +202,5 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 			v.state(), strings.Join(places, " "),
 		})
 	}
-	return p.rows(views, rows)
+	return p.Rows(views, rows)
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -25,7 +26,7 @@ const rangeSubject, shardSubject subject = false, true
 // adapt sets the help and the arguments of a command, and returns the function that resolves its range. A range command
 // without arguments gets --range.
 func (s subject) adapt(
-	c *cobra.Command, e env,
+	c *cobra.Command, e cli.Env,
 ) func(context.Context, clusterpb.ClusterClient, []string) (uint64, error) {
 	resolve, flag := resolveRange, new(string)
 	switch {
@@ -44,13 +45,13 @@ func (s subject) adapt(
 		c.Use = c.Name() + " SHARD"
 		c.Short, c.Long, c.Example = words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
 		c.Args, resolve = cobra.ExactArgs(1), resolveShard
-		completeArgs(c, e, listShards)
+		cli.CompleteArgs(c, e, listShards)
 	case c.Use == c.Name(): // the command takes no arguments
 		c.Flags().StringVar(flag, "range", "", "`ID` of the range, such as r104 (required)")
 		_ = c.MarkFlagRequired("range") // the flag was just defined
-		completeFlag(c, "range", completer(e, listRanges))
+		cli.CompleteFlag(c, "range", cli.Completer(e, listRanges))
 	default:
-		completeArgs(c, e, listRanges)
+		cli.CompleteArgs(c, e, listRanges)
 	}
 	return func(ctx context.Context, cl clusterpb.ClusterClient, args []string) (uint64, error) {
 		if len(args) > 0 {
@@ -60,7 +61,7 @@ func (s subject) adapt(
 	}
 }
 
-func newMove(e env, s subject) *cobra.Command {
+func newMove(e cli.Env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "move",
 		Short: "Move a range to other nodes",
@@ -82,25 +83,25 @@ constraints (cairn policy set).`,
 	w := addWaitFlags(c)
 	leader := c.Flags().String("leader", "", "the target `NODE` that becomes the leader (default: any)")
 	requireNodes(c, e, "to")
-	completeFlag(c, "leader", completer(e, listNodes))
+	cli.CompleteFlag(c, "leader", cli.Completer(e, listNodes))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE}
 		var rangeErr, nodesErr, leaderErr error
 		op.RangeId, rangeErr = resolve(ctx, cl, args)
-		op.Voters, nodesErr = out.nodes.parseAll(*to)
+		op.Voters, nodesErr = out.nodes.ParseAll(*to)
 		if *leader != "" {
-			op.Leader, leaderErr = out.nodes.parse(*leader)
+			op.Leader, leaderErr = out.nodes.Parse(*leader)
 		}
-		if err := joinUsageErrors(rangeErr, nodesErr, leaderErr); err != nil {
+		if err := cli.JoinUsageErrors(rangeErr, nodesErr, leaderErr); err != nil {
 			return err
 		}
 		return w.start(ctx, e, cl, op, out)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
-func newTransfer(e env, s subject) *cobra.Command {
+func newTransfer(e cli.Env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "transfer",
 		Short: "Transfer the leadership of a range",
@@ -115,7 +116,7 @@ preference (cairn policy).`,
 	to := c.Flags().String("to", "", "`NODE` of the new leader (required)")
 	dry := dryRunFlag(c)
 	requireNodes(c, e, "to")
-	force, timeout := false, changeTimeout
+	force, timeout := false, cli.ChangeTimeout
 	if s == shardSubject {
 		timeout = shardTransferTimeout
 		c.Flags().BoolVar(&force, "force", false,
@@ -123,8 +124,8 @@ preference (cairn policy).`,
 	}
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		r, rangeErr := resolve(ctx, cl, args)
-		n, nodeErr := out.nodes.parse(*to)
-		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
+		n, nodeErr := out.nodes.Parse(*to)
+		if err := cli.JoinUsageErrors(rangeErr, nodeErr); err != nil {
 			return err
 		}
 		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry, Force: force}
@@ -144,16 +145,16 @@ preference (cairn policy).`,
 		}
 		view := map[string]any{"range": r, "from": resp.FromNode, "to": resp.ToNode, "dry_run": *dry}
 		if resp.FromNode == resp.ToNode {
-			return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.rangeLabel(r))
+			return out.Value(view, "%s already leads %s\n", out.nodes.Name(n), out.rangeLabel(r))
 		}
-		return out.value(view, "%s the leadership of %s from %s to %s\n",
-			verb, out.rangeLabel(r), out.nodes.name(resp.FromNode), out.nodes.name(n))
+		return out.Value(view, "%s the leadership of %s from %s to %s\n",
+			verb, out.rangeLabel(r), out.nodes.Name(resp.FromNode), out.nodes.Name(n))
 	}
 	runWithClient(c, e, timeout, action)
 	return c
 }
 
-func newWhy(e env, s subject) *cobra.Command {
+func newWhy(e cli.Env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "why ID",
 		Short: "Explain the placement of a range",
@@ -174,15 +175,15 @@ appears next to the first rule that excludes it. If all nodes are excluded, the 
 	resolve := s.adapt(c, e)
 	from := c.Flags().String("from", "",
 		"explain moving the replica off `NODE` (default: the replica that the planner would move first)")
-	completeFlag(c, "from", completer(e, listNodes))
+	cli.CompleteFlag(c, "from", cli.Completer(e, listNodes))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		req := new(clusterpb.ExplainRangeRequest)
 		var rangeErr, nodeErr error
 		req.RangeId, rangeErr = resolve(ctx, cl, args)
 		if *from != "" {
-			req.FromNode, nodeErr = out.nodes.parse(*from)
+			req.FromNode, nodeErr = out.nodes.Parse(*from)
 		}
-		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
+		if err := cli.JoinUsageErrors(rangeErr, nodeErr); err != nil {
 			return err
 		}
 		resp, err := cl.ExplainRange(ctx, req)
@@ -191,7 +192,7 @@ appears next to the first rule that excludes it. If all nodes are excluded, the 
 		}
 		return out.explanation(req.RangeId, resp, shardStatus(ctx, cl, resp.Explanation.GetRange()))
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
@@ -210,9 +211,9 @@ func shardStatus(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.Rang
 }
 
 // requireNodes marks a flag for nodes as required, and sets its completion.
-func requireNodes(c *cobra.Command, e env, flag string) {
+func requireNodes(c *cobra.Command, e cli.Env, flag string) {
 	_ = c.MarkFlagRequired(flag) // the flag exists
-	completeFlag(c, flag, completer(e, listNodes))
+	cli.CompleteFlag(c, flag, cli.Completer(e, listNodes))
 }
 
 // whyView is the output of cairn range why. Scripts rely on its JSON: fields may only be added.
@@ -296,10 +297,10 @@ func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, st *clusterpb.Sh
 // explanation prints the output of cairn range why and cairn shard why. st may be nil.
 func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, st *clusterpb.ShardStatus) error {
 	v := toWhyView(id, resp, st)
-	if p.json {
-		return p.encode(v)
+	if p.JSON {
+		return p.Encode(v)
 	}
-	decision := cmp.Or(p.nodes.withNames(v.Decision), "none")
+	decision := cmp.Or(p.nodes.WithNames(v.Decision), "none")
 	if v.Goal != "" {
 		decision += " (" + v.Goal + ")"
 	}
@@ -310,41 +311,41 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, st
 	}
 	scheduler := "none"
 	if v.Scheduler != 0 {
-		scheduler = p.nodes.name(v.Scheduler)
+		scheduler = p.nodes.Name(v.Scheduler)
 	}
 	nodes := p.replicaList(descriptor)
 	head := [][]string{
 		{noun, fmt.Sprintf("%s, generation %d, on %s", p.rangeLabel(id), v.Generation, nodes)},
 		{"scheduler", scheduler},
 		{"decision", decision},
-		{"reason", orDash(p.nodes.withNames(v.Reason))},
-		{"in progress", cmp.Or(p.nodes.withNames(v.InProgress), "none")},
+		{"reason", orDash(p.nodes.WithNames(v.Reason))},
+		{"in progress", cmp.Or(p.nodes.WithNames(v.InProgress), "none")},
 	}
 	if v.Span != nil {
 		head = append(slices.Insert(head, 1, []string{"span", v.Span.sentence()}), p.splitRows(v.splitsView)...)
 	}
 	if v.Outage != "" {
-		head = slices.Insert(head, 1, []string{"outage", p.nodes.withNames(v.Outage)})
+		head = slices.Insert(head, 1, []string{"outage", p.nodes.WithNames(v.Outage)})
 	}
-	if err := p.rows(nil, head); err != nil {
+	if err := p.Rows(nil, head); err != nil {
 		return err
 	}
 	rows := [][]string{{"NODE", "REPLICA", "ELIGIBLE", "SCORE", "FOR", "AGAINST"}}
 	for _, c := range v.Candidates {
 		rows = append(rows, []string{
-			p.nodes.name(c.Node),
+			p.nodes.Name(c.Node),
 			yesNo(c.Holds),
 			yesNo(c.Allowed),
 			strconv.FormatFloat(c.Score, 'f', 3, 64),
-			orDash(p.nodes.withNames(strings.Join(c.InFavour, "; "))),
-			orDash(p.nodes.withNames(strings.Join(c.Against, "; "))),
+			orDash(p.nodes.WithNames(strings.Join(c.InFavour, "; "))),
+			orDash(p.nodes.WithNames(strings.Join(c.Against, "; "))),
 		})
 	}
 	if len(v.Candidates) > 0 {
-		if _, err := io.WriteString(p.writer, "\n"); err != nil {
+		if _, err := io.WriteString(p.Writer, "\n"); err != nil {
 			return err
 		}
-		if err := p.rows(nil, rows); err != nil {
+		if err := p.Rows(nil, rows); err != nil {
 			return err
 		}
 	}
@@ -356,7 +357,7 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, st
 		if i == 0 {
 			blankLine = "\n"
 		}
-		if _, err := fmt.Fprintf(p.writer, "%shint: %s\n", blankLine, p.nodes.withNames(a)); err != nil {
+		if _, err := fmt.Fprintf(p.Writer, "%shint: %s\n", blankLine, p.nodes.WithNames(a)); err != nil {
 			return err
 		}
 	}
@@ -370,13 +371,13 @@ func (p printer) placementRules(v *whyView) error {
 	}
 	head := "A NODE CAN TAKE ANOTHER REPLICA IF IT"
 	if v.From != 0 {
-		head = "A NODE CAN REPLACE " + p.nodes.name(v.From) + " IF IT"
+		head = "A NODE CAN REPLACE " + p.nodes.Name(v.From) + " IF IT"
 	}
 	rows := [][]string{nil, {head, "EXCLUDED"}}
 	for _, r := range v.Rules {
-		rows = append(rows, []string{r.Text, orDash(p.nodes.list(r.Excluded))})
+		rows = append(rows, []string{r.Text, orDash(p.nodes.List(r.Excluded))})
 	}
-	return p.rows(nil, rows)
+	return p.Rows(nil, rows)
 }
 
 // candidateRank returns a sort key. Nodes that have a replica come first, then eligible nodes, then all others.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
 )
@@ -61,8 +62,8 @@ func TestRangeGolden(t *testing.T) {
 		{"range show r101", "range.txt"},
 		{"range merge --keyspace shards --key a", "merged.txt"},
 	} {
-		stdout, stderr, code := cairn(t, map[string]string{hostEnv: address}, strings.Fields(c.args)...)
-		if code != exitOK || stderr != "" {
+		stdout, stderr, code := cairn(t, map[string]string{cli.HostEnv: address}, strings.Fields(c.args)...)
+		if code != cli.ExitOK || stderr != "" {
 			t.Fatalf("%s: got exit code %d, stderr %q; want 0 and none", c.args, code, stderr)
 		}
 		golden(t, c.file, stdout)
@@ -71,18 +72,18 @@ func TestRangeGolden(t *testing.T) {
 		t.Errorf("merge: got request %v, want keyspace shards, key a, no dry run", r)
 	}
 	if _, _, code := cairn(t, nil, "range", "merge", "--keyspace", "shards", "--key", "a",
-		"--dry-run", "--host", address); code != exitOK || !f.mergeRequest.DryRun {
+		"--dry-run", "--host", address); code != cli.ExitOK || !f.mergeRequest.DryRun {
 		t.Errorf("merge --dry-run: got exit code %d, request %v; want 0 and a dry run", code, f.mergeRequest)
 	}
-	if _, stderr, code := cairn(t, nil, "range", "show", "r5", "--host", address); code != exitFailed ||
+	if _, stderr, code := cairn(t, nil, "range", "show", "r5", "--host", address); code != cli.ExitFailed ||
 		!strings.Contains(stderr, "cairn range ls") {
-		t.Errorf("show an unknown range: got exit code %d, %q; want %d and a hint", code, stderr, exitFailed)
+		t.Errorf("show an unknown range: got exit code %d, %q; want %d and a hint", code, stderr, cli.ExitFailed)
 	}
 	f.err = status.Error(codes.FailedPrecondition, "r100 has no right neighbour")
 	const want = "cairn: range merge: r100 has no right neighbour\n"
 	if _, stderr, code := cairn(t, nil, "range", "merge", "--keyspace", "shards", "--key", "a",
-		"--host", address); code != exitFailed || stderr != want {
-		t.Errorf("rejected merge: got exit code %d, %q; want %d, %q", code, stderr, exitFailed, want)
+		"--host", address); code != cli.ExitFailed || stderr != want {
+		t.Errorf("rejected merge: got exit code %d, %q; want %d, %q", code, stderr, cli.ExitFailed, want)
 	}
 }
 
@@ -126,8 +127,8 @@ func TestShardGolden(t *testing.T) {
 		{"shard-group create orders --shards 3 --acks async --constraint +region=eu:2", "shard-groups.txt"},
 		{"range show orders/2", "shard-range.txt"},
 	} {
-		stdout, stderr, code := cairn(t, map[string]string{hostEnv: address}, strings.Fields(c.args)...)
-		if code != exitOK || stderr != "" {
+		stdout, stderr, code := cairn(t, map[string]string{cli.HostEnv: address}, strings.Fields(c.args)...)
+		if code != cli.ExitOK || stderr != "" {
 			t.Fatalf("%s: got exit code %d, stderr %q; want 0 and none", c.args, code, stderr)
 		}
 		golden(t, c.file, stdout)
@@ -144,14 +145,14 @@ func TestShardGolden(t *testing.T) {
 		args, want string
 		code       int
 	}{
-		{"range why orders/9", "no shard orders/9", exitFailed},
-		{"events --kind boom", "valid: leader-changed, possible-loss", exitUsage},
-		{"shard why r100", "want GROUP/NUMBER", exitUsage},
-		{"range why orders/x", "want GROUP/NUMBER", exitUsage},
-		{"shard-group create orders --shards 3 --acks some", "valid: majority, in-sync, async", exitUsage},
-		{"shard-group drop orders", "--yes-delete-all-of orders", exitUsage},
+		{"range why orders/9", "no shard orders/9", cli.ExitFailed},
+		{"events --kind boom", "valid: leader-changed, possible-loss", cli.ExitUsage},
+		{"shard why r100", "want GROUP/NUMBER", cli.ExitUsage},
+		{"range why orders/x", "want GROUP/NUMBER", cli.ExitUsage},
+		{"shard-group create orders --shards 3 --acks some", "valid: majority, in-sync, async", cli.ExitUsage},
+		{"shard-group drop orders", "--yes-delete-all-of orders", cli.ExitUsage},
 	} {
-		if _, stderr, code := cairn(t, map[string]string{hostEnv: address},
+		if _, stderr, code := cairn(t, map[string]string{cli.HostEnv: address},
 			strings.Fields(c.args)...); code != c.code || !strings.Contains(stderr, c.want) {
 			t.Errorf("%s: got exit code %d, %q; want %d, %q", c.args, code, stderr, c.code, c.want)
 		}
@@ -226,17 +227,4 @@ func (f *shardNode) ListEvents(
 		resp.Unreachable = []uint64{1}
 	}
 	return resp, nil
-}
-
-func TestShardsAreNamedInTexts(t *testing.T) {
-	names := directoryOf([]*metapb.NodeRecord{{NodeId: 2, Name: "db2"}})
-	names.groups = func() []*metapb.KeyspaceRecord {
-		return []*metapb.KeyspaceRecord{
-			{Name: "orders", First: &metapb.RangeDescriptor{RangeId: 101}, ShardGroup: &metapb.ShardGroup{Shards: 3}},
-		}
-	}
-	got := names.withNames("r100, r101 of orders and r104 of users on n2: see /var/n2/log, or cairn range why r103")
-	if want := "r100, orders/0 and r104 of users on db2: see /var/n2/log, or cairn shard why orders/2"; got != want {
-		t.Errorf("got %q, want %q", got, want)
-	}
 }

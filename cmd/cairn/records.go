@@ -8,15 +8,15 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -29,7 +29,7 @@ var recordKinds = map[string]func() proto.Message{
 	"alarm":    func() proto.Message { return &pb.AlarmMember{} },
 }
 
-func newDebugRecords(e env) *cobra.Command {
+func newDebugRecords(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "records [KIND]",
 		Short: "Show the cluster's metadata records",
@@ -56,7 +56,7 @@ sys, but cannot write it.`,
 		}
 		return out.records(resp.Kvs)
 	}
-	runWithConn(c, e, statusTimeout, action)
+	runWithConn(c, e, cli.StatusTimeout, action)
 	return c
 }
 
@@ -75,7 +75,7 @@ func (p printer) records(kvs []*mvccpb.KeyValue) error {
 		views = append(views, v)
 		rows = append(rows, []string{v.Key, fmt.Sprint(v.Revision), recordText(v.Value)})
 	}
-	return p.rows(views, rows)
+	return p.Rows(views, rows)
 }
 
 // recordKey formats a key as in "node/3". Keyspaces and counters are stored by name, other records by 8-byte id.

@@ -21,6 +21,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/recovery"
@@ -29,7 +30,7 @@ import (
 )
 
 // newRecover returns the commands that restore the quorum of ranges after most of their replicas were permanently lost.
-func newRecover(e env) *cobra.Command {
+func newRecover(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "recover",
 		Short: "Recover ranges that permanently lost their quorum, from the surviving replicas",
@@ -54,7 +55,7 @@ const surveyTimeout = time.Minute
 // link that loses a packet.
 const lostProbeTimeout = 5 * time.Second
 
-func newRecoverPlan(e env) *cobra.Command {
+func newRecoverPlan(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "plan FILE",
 		Short: "Plan a recovery, and write the plan to a file",
@@ -77,11 +78,11 @@ lost nodes are down, and that they stay down.`,
   cairn recover plan plan.json --lost n2,n3 --store /var/lib/cairn   # the node is stopped`,
 		Args: cobra.ExactArgs(1),
 	}
-	host := addHostFlags(c, e)
+	host := cli.AddHostFlags(c, e)
 	stores := c.Flags().StringArray("store", nil, "read the store of a stopped node in `DIR`; can be repeated")
 	lost := c.Flags().StringSlice("lost", nil, "`NODES` whose stores are permanently lost, such as n2,n3 (required)")
 	_ = c.MarkFlagRequired("lost") // the flag was just defined
-	completeFlag(c, "lost", completer(e, listNodes))
+	cli.CompleteFlag(c, "lost", cli.Completer(e, listNodes))
 	dry := dryRunFlag(c)
 	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
@@ -99,19 +100,19 @@ lost nodes are down, and that they stay down.`,
 		}
 		if len(*stores) == 0 || c.Flags().Changed("host") {
 			if err := s.survey(c.Context(), host, noRelay); err != nil {
-				return host.explain("recover plan", err)
+				return host.Explain("recover plan", err)
 			}
-			s.relayed = host.isStore()
+			s.relayed = host.IsStore()
 		}
 		out.nodes = s.names()
-		s.lost, err = out.nodes.parseAll(*lost)
+		s.lost, err = out.nodes.ParseAll(*lost)
 		if err != nil {
 			return err
 		}
 		s.surveyKnown(c.Context(), host)
 		if running := s.probeLost(c.Context(), host); len(running) > 0 {
 			return fmt.Errorf("recover plan: declared lost, but still running: %s: a recovery now would allow two "+
-				"leaders; repair the network, or stop these nodes and their databases", out.nodes.list(running))
+				"leaders; repair the network, or stop these nodes and their databases", out.nodes.List(running))
 		}
 		plan, err := s.plan()
 		if err != nil {
@@ -120,7 +121,7 @@ lost nodes are down, and that they stay down.`,
 		if err := out.plan(plan); err != nil || *dry || len(plan.Steps) == 0 {
 			return err
 		}
-		return writePlan(e.err, args[0], plan, out.nodes)
+		return writePlan(e.Err, args[0], plan, out.nodes)
 	}
 	return c
 }
@@ -139,10 +140,10 @@ const noRelay = ""
 
 // survey adds the survey of the node at host. Unless address is noRelay, that node instead relays the survey of the
 // node at address.
-func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) error {
+func (s *surveyor) survey(ctx context.Context, host *cli.Host, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
-	conn, err := host.dial()
+	conn, err := host.Dial()
 	if err != nil {
 		return err
 	}
@@ -156,7 +157,7 @@ func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) e
 		}
 	}
 	if !errors.Is(err, io.EOF) {
-		return streamError(stream, err)
+		return cli.StreamError(stream, err)
 	}
 	if !s.hasSurveyed(result.NodeId) {
 		s.surveys = append(s.surveys, result)
@@ -165,12 +166,12 @@ func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) e
 }
 
 // names returns the names of all nodes that appear in the surveys.
-func (s *surveyor) names() *nodeDirectory {
+func (s *surveyor) names() *cli.Directory {
 	var records []*metapb.NodeRecord
 	for _, survey := range s.surveys {
 		records = append(records, survey.Nodes...)
 	}
-	return directoryOf(records)
+	return cli.DirectoryOf(records)
 }
 
 func (s *surveyor) hasSurveyed(node uint64) bool {
@@ -178,7 +179,7 @@ func (s *surveyor) hasSurveyed(node uint64) bool {
 }
 
 // surveyKnown surveys every node that a survey mentions, until it finds no new nodes.
-func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
+func (s *surveyor) surveyKnown(ctx context.Context, host *cli.Host) {
 	for i := 0; i < len(s.surveys); i++ {
 		for _, n := range s.surveys[i].Nodes {
 			if _, tried := s.failed[n.NodeId]; tried || liveness.IsFinal(n.State) ||
@@ -194,7 +195,7 @@ func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 }
 
 // probeLost returns the lost nodes that answer. A new node at the address of a lost one does not count.
-func (s *surveyor) probeLost(ctx context.Context, host *hostFlag) []uint64 {
+func (s *surveyor) probeLost(ctx context.Context, host *cli.Host) []uint64 {
 	ctx, cancel := context.WithTimeout(ctx, lostProbeTimeout)
 	defer cancel()
 	probes := map[uint64]*surveyor{}
@@ -215,14 +216,14 @@ func (s *surveyor) probeLost(ctx context.Context, host *hostFlag) []uint64 {
 }
 
 // surveyOther adds the survey of a node other than the one at --host.
-func (s *surveyor) surveyOther(ctx context.Context, host *hostFlag, address string) error {
+func (s *surveyor) surveyOther(ctx context.Context, host *cli.Host, address string) error {
 	if s.relayed {
 		return s.survey(ctx, host, address)
 	}
-	other := host.withAddress(address)
+	other := host.WithAddress(address)
 	err := s.survey(ctx, other, noRelay)
 	if err != nil {
-		if problem := other.handshakeProblem(); problem != "" {
+		if problem := other.HandshakeProblem(); problem != "" {
 			return fmt.Errorf("the node is running, so it is not lost, but it %s", problem)
 		}
 	}
@@ -257,22 +258,6 @@ func (s *surveyor) plan() (*clusterpb.Plan, error) {
 	return plan, nil
 }
 
-// stepView is the output for a step of a plan. Scripts rely on its JSON: fields may only be added.
-type stepView struct {
-	Range     uint64 `json:"range"`
-	Keyspace  string `json:"keyspace"`
-	Start     string `json:"start"`
-	End       string `json:"end"`
-	Node      uint64 `json:"node"`       // the range is rebuilt from this node's replica
-	Survivors uint64 `json:"survivors"`  // number of surviving replicas; 0: the range restarts empty
-	Index     uint64 `json:"index"`      // last log entry of that replica
-	LastWrite string `json:"last_write"` // later writes may be lost
-
-	// Only for a shard.
-	Candidates []survivorView `json:"candidates,omitempty"`
-	Loss       string         `json:"loss,omitempty"`
-}
-
 func (p printer) plan(plan *clusterpb.Plan) error {
 	views := []stepView{}
 	rows := [][]string{{"RANGE", "KEYSPACE", "START", "END", "RECOVER ON", "SURVIVORS", "INDEX", "LAST WRITE"}}
@@ -291,7 +276,7 @@ func (p printer) plan(plan *clusterpb.Plan) error {
 		}
 		if d.Shard != nil { // the log of its range has none of its writes
 			v.Candidates, v.Loss, v.LastWrite = toSurvivorViews(s), describeLoss(s), ""
-			candidates = append(candidates, p.candidateRows(rangeName(d), &v)...)
+			candidates = append(candidates, p.candidateRows(cli.RangeName(d), &v)...)
 		}
 		views = append(views, v)
 		write := cmp.Or(v.LastWrite, "unknown")
@@ -301,17 +286,17 @@ func (p printer) plan(plan *clusterpb.Plan) error {
 		if d.Shard != nil {
 			v.Start, v.End = "", ""
 		}
-		rows = append(rows, []string{rangeName(d), v.Keyspace, orDash(v.Start), orDash(v.End), p.nodes.name(v.Node),
+		rows = append(rows, []string{cli.RangeName(d), v.Keyspace, orDash(v.Start), orDash(v.End), p.nodes.Name(v.Node),
 			fmt.Sprint(v.Survivors), fmt.Sprint(v.Index), write})
 	}
-	if len(views) == 0 && !p.json {
-		_, err := fmt.Fprintln(p.writer, "nothing to recover: every range has a quorum")
+	if len(views) == 0 && !p.JSON {
+		_, err := fmt.Fprintln(p.Writer, "nothing to recover: every range has a quorum")
 		return err
 	}
 	if len(candidates) > 0 {
 		rows = slices.Concat(rows, [][]string{nil, {"SHARD", "CANDIDATE", "ROLE", "POSITION", "LOSS"}}, candidates)
 	}
-	return p.rows(views, rows)
+	return p.Rows(views, rows)
 }
 
 // planNodes returns the nodes whose stores a plan changes.
@@ -325,7 +310,7 @@ func planNodes(plan *clusterpb.Plan) (nodes []uint64) {
 	return nodes
 }
 
-func writePlan(notices io.Writer, path string, plan *clusterpb.Plan, names *nodeDirectory) error {
+func writePlan(notices io.Writer, path string, plan *clusterpb.Plan, names *cli.Directory) error {
 	raw, err := protojson.MarshalOptions{Multiline: true}.Marshal(plan)
 	if err != nil {
 		return err
@@ -339,7 +324,7 @@ func writePlan(notices io.Writer, path string, plan *clusterpb.Plan, names *node
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "\nWrites after LAST WRITE may be lost. To apply the plan, do this on each of %s:\n",
-		names.list(planNodes(plan)))
+		names.List(planNodes(plan)))
 	fmt.Fprintf(&b, "  1. stop the node\n  2. cairn recover apply %s --store DIR\n  3. start the node\n", path)
 	b.WriteString(
 		"If none refuses the plan, do the same on any other survivor, so that it refuses the lost nodes too.\n")
@@ -355,7 +340,7 @@ func writePlan(notices io.Writer, path string, plan *clusterpb.Plan, names *node
 	return err
 }
 
-func newRecoverApply(e env) *cobra.Command {
+func newRecoverApply(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "apply FILE",
 		Short: "Apply a recovery plan to the store of a stopped node",
@@ -399,8 +384,8 @@ If the command is interrupted, run it again.`,
 			"before":    done.Already,
 			"dry_run":   *dry,
 		}
-		return out.value(view, "%s: %s %s, %d already recovered\n",
-			done.Node, verb, plural(done.Done, "range", "ranges"), done.Already)
+		return out.Value(view, "%s: %s %s, %d already recovered\n",
+			done.Node, verb, cli.Plural(done.Done, "range", "ranges"), done.Already)
 	}
 	return c
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -35,10 +34,6 @@ func toSurvivorViews(s *clusterpb.Step) (views []survivorView) {
 		views = append(views, v)
 	}
 	return views
-}
-
-func positionString(p *metapb.ShardPosition) string {
-	return fmt.Sprintf("%d:%d", p.GetEpoch(), p.GetOffset())
 }
 
 // describeLoss describes the writes that a shard loses. It never says "none", which no survivor can know.
@@ -71,8 +66,24 @@ func (p printer) candidateRows(name string, v *stepView) (rows [][]string) {
 			loss = v.Loss
 		}
 		rows = append(rows, []string{
-			name, p.nodes.name(c.Node), kind, orDash(c.Position), cmp.Or(loss, "(not chosen)"),
+			name, p.nodes.Name(c.Node), kind, orDash(c.Position), cmp.Or(loss, "(not chosen)"),
 		})
 	}
 	return rows
+}
+
+// stepView is the output for a step of a plan. Scripts rely on its JSON: fields may only be added.
+type stepView struct {
+	Range     uint64 `json:"range"`
+	Keyspace  string `json:"keyspace"`
+	Start     string `json:"start"`
+	End       string `json:"end"`
+	Node      uint64 `json:"node"`       // the range is rebuilt from this node's replica
+	Survivors uint64 `json:"survivors"`  // number of surviving replicas; 0: the range restarts empty
+	Index     uint64 `json:"index"`      // last log entry of that replica
+	LastWrite string `json:"last_write"` // later writes may be lost
+
+	// Only for a shard.
+	Candidates []survivorView `json:"candidates,omitempty"`
+	Loss       string         `json:"loss,omitempty"`
 }

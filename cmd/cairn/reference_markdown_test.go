@@ -8,6 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // markdown converts the plain text of the help to Markdown. Each block starts with an empty line.
@@ -22,7 +24,7 @@ var (
 )
 
 func (m *markdown) paragraph(text string) {
-	if lines := wrapWords(text, helpWidth); len(lines) > 0 {
+	if lines := cli.WrapWords(text, cli.HelpWidth); len(lines) > 0 {
 		fmt.Fprintf(m, "\n%s\n", strings.Join(lines, "\n"))
 	}
 }

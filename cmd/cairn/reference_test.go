@@ -18,6 +18,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/cmd/cairn/internal/start"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/server"
@@ -58,8 +60,8 @@ func TestHelpFitsItsWidth(t *testing.T) {
 	for _, c := range withDescendants(referenceRoot()) {
 		help, _, _ := cairn(t, nil, strings.Fields(c.CommandPath() + " --help")[1:]...)
 		for line := range strings.SplitSeq(help, "\n") {
-			if n := len([]rune(line)); n > helpWidth {
-				t.Errorf("%s: got %d columns, want at most %d: %s", c.CommandPath(), n, helpWidth, line)
+			if n := len([]rune(line)); n > cli.HelpWidth {
+				t.Errorf("%s: got %d columns, want at most %d: %s", c.CommandPath(), n, cli.HelpWidth, line)
 			}
 		}
 	}
@@ -70,9 +72,9 @@ func referenceRoot() *cobra.Command {
 	return newRoot(referenceEnv())
 }
 
-func referenceEnv() env {
-	variables := map[string]string{hostEnv: defaultAddress}
-	return env{getenv: func(name string) string { return variables[name] }}
+func referenceEnv() cli.Env {
+	variables := map[string]string{cli.HostEnv: cli.DefaultAddress}
+	return cli.Env{Getenv: func(name string) string { return variables[name] }}
 }
 
 func withDescendants(c *cobra.Command) []*cobra.Command {
@@ -96,12 +98,12 @@ func commandReference(root *cobra.Command) string {
 		}
 	}
 	common := &cobra.Command{}
-	addHostFlags(common, referenceEnv())
+	cli.AddHostFlags(common, referenceEnv())
 	addOutputFlag(common)
 	m.paragraph("## Common flags")
 	m.paragraph(
 		"Most commands connect to a node, and any node of the cluster will do. If a secure node on this machine " +
-			"has its store in `" + usualStore + "`, that path is the default of `--host`.")
+			"has its store in `" + cli.UsualStore + "`, that path is the default of `--host`.")
 	m.flags(common, &pflag.FlagSet{})
 	for _, c := range withDescendants(root)[1:] {
 		m.paragraph(strings.Repeat("#", len(strings.Fields(c.CommandPath()))) + " " + c.CommandPath())
@@ -133,7 +135,7 @@ func commandLink(page string, c *cobra.Command) string {
 }
 
 func settingReference() string {
-	c := newStart(env{})
+	c := start.Command(cli.Env{})
 	c.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = false })
 	var m markdown
 	for _, group := range flagGroups(c)[1:] { // the introduction describes --settings, which has no group
@@ -146,7 +148,7 @@ func settingReference() string {
 			if f.Name != "token" {
 				fmt.Fprintf(&m, "- Flag: `%s`\n", strings.TrimSpace(flagSyntax(f)))
 			}
-			fmt.Fprintf(&m, "- Variable: `%s`\n- Type: %s\n", variableName(f), inline(wantedValue(f)))
+			fmt.Fprintf(&m, "- Variable: `%s`\n- Type: %s\n", start.VariableName(f), inline(start.WantedValue(f)))
 			if value := flagDefault(f); value != "" {
 				fmt.Fprintf(&m, "- Default: `%s`\n", value)
 			}
@@ -182,7 +184,7 @@ func exitCodeReference(root *cobra.Command) string {
 	for _, c := range withDescendants(root) {
 		var rows markdown
 		for code := range 256 {
-			if meaning := c.Annotations[exitAnnotation(code)]; meaning != "" {
+			if meaning := c.Annotations[cli.ExitAnnotation(code)]; meaning != "" {
 				rows.row(fmt.Sprint(code), inline(meaning))
 			}
 		}

@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/placement"
@@ -56,7 +57,7 @@ type replay struct {
 	view   replayView
 }
 
-func newReplay(e env) *cobra.Command {
+func newReplay(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "replay FILE",
 		Short: "Show the events before an incident, and replay the placement decisions",
@@ -69,16 +70,16 @@ apply only to events. No cluster is needed.`,
   cairn replay incident.zip -o json | jq '.passes[] | select(.same | not)'`,
 		Args: cobra.ExactArgs(1),
 	}
-	describeExit(c, exitDiffers, "The planner decides differently than it did in the recording.")
+	cli.DescribeExit(c, exitDiffers, "The planner decides differently than it did in the recording.")
 	var f eventFlags
 	f.register(c)
 	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "cover the `DURATION` that precedes --until")
 	until := c.Flags().String("until", "",
 		"end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
-	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *clusterpb.Event) string {
-		return nodes.name(e.NodeId)
+	cli.CompleteFlag(c, "node", bundleCompleter(func(nodes *cli.Directory, e *clusterpb.Event) string {
+		return nodes.Name(e.NodeId)
 	}))
-	completeFlag(c, "range", bundleCompleter(func(_ *nodeDirectory, e *clusterpb.Event) string {
+	cli.CompleteFlag(c, "range", bundleCompleter(func(_ *cli.Directory, e *clusterpb.Event) string {
 		return fmt.Sprintf("r%d", e.RangeId)
 	}))
 	output := addOutputFlag(c)
@@ -102,7 +103,7 @@ apply only to events. No cluster is needed.`,
 		end := m.Created
 		if *until != "" {
 			if end, err = time.Parse(time.RFC3339, *until); err != nil {
-				return usageErrorf("--until: %q is not a time such as 2026-12-25T12:43:00Z", *until)
+				return cli.UsageErrorf("--until: %q is not a time such as 2026-12-25T12:43:00Z", *until)
 			}
 			r.until = end.UnixMicro()
 		}
@@ -120,7 +121,7 @@ apply only to events. No cluster is needed.`,
 
 // bundleCompleter returns a completion that opens the bundle given on the command line, and offers the result of name
 // for each of its events.
-func bundleCompleter(name func(*nodeDirectory, *clusterpb.Event) string) cobra.CompletionFunc {
+func bundleCompleter(name func(*cli.Directory, *clusterpb.Event) string) cobra.CompletionFunc {
 	return func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		names := map[string]bool{}
 		if bundle, m, err := openBundle(strings.Join(args, " ")); err == nil {
@@ -154,12 +155,12 @@ func openBundle(file string) (*zip.ReadCloser, *manifest, error) {
 	return bundle, m, nil
 }
 
-func (m *manifest) directory() *nodeDirectory {
+func (m *manifest) directory() *cli.Directory {
 	var records []*metapb.NodeRecord
 	for _, n := range m.Nodes {
 		records = append(records, &metapb.NodeRecord{NodeId: n.ID, Name: n.Name})
 	}
-	return directoryOf(records)
+	return cli.DirectoryOf(records)
 }
 
 // read reads the records of a node. A damaged file is added to the view's Problems, and the other files are still read.
@@ -222,7 +223,7 @@ func (r *replay) replayPass(node uint64, file string) error {
 func (r *replay) describe(decisions []allocator.Decision) []string {
 	lines := []string{}
 	for _, d := range decisions {
-		lines = append(lines, r.out.nodes.withNames(fmt.Sprintf("%s: %s (%s)",
+		lines = append(lines, r.out.nodes.WithNames(fmt.Sprintf("%s: %s (%s)",
 			d.Range, scheduler.Describe(&d), scheduler.GoalName(d.Goal))))
 	}
 	slices.Sort(lines)
@@ -233,7 +234,7 @@ func (r *replay) print() error {
 	slices.SortStableFunc(r.events, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
 	slices.SortStableFunc(r.view.Passes, func(a, b passView) int { return cmp.Compare(a.Time, b.Time) })
 	var text bytes.Buffer
-	table := printer{resultOutput: resultOutput{writer: &text}, nodes: r.out.nodes}
+	table := printer{Output: cli.Output{Writer: &text}, nodes: r.out.nodes}
 	_ = table.events(r.events) // writes to memory
 	for _, e := range r.events {
 		r.view.Events = append(r.view.Events, r.out.eventView(e))
@@ -250,22 +251,22 @@ func (r *replay) print() error {
 		decisions += len(p.Recorded)
 		if !p.Same {
 			differing++
-			fmt.Fprintf(&text, "%s  %s\n", p.Time, r.out.nodes.name(p.Node))
+			fmt.Fprintf(&text, "%s  %s\n", p.Time, r.out.nodes.Name(p.Node))
 			writeDifference(&text, "only recorded", p.Recorded, p.Replayed)
 			writeDifference(&text, "only replayed", p.Replayed, p.Recorded)
 		}
 	}
-	passes := plural(len(r.view.Passes), "pass", "passes")
+	passes := cli.Plural(len(r.view.Passes), "pass", "passes")
 	if len(r.view.Passes) == 0 {
 		text.WriteString("no input of the planner was recorded in this period\n")
 	} else if differing == 0 {
 		fmt.Fprintf(&text, "the replay matches the recording: %s in %s\n",
-			plural(decisions, "decision", "decisions"), passes)
+			cli.Plural(decisions, "decision", "decisions"), passes)
 	}
-	if err := r.out.value(r.view, "%s", &text); err != nil || differing == 0 {
+	if err := r.out.Value(r.view, "%s", &text); err != nil || differing == 0 {
 		return err
 	}
-	return exitErrorf(exitDiffers, "the planner decides differently in %d of %s", differing, passes)
+	return cli.ExitErrorf(exitDiffers, "the planner decides differently in %d of %s", differing, passes)
 }
 
 // writeDifference writes each element of lines that is not in others.

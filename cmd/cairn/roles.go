@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -64,7 +65,7 @@ func (v roleView) suffix() string {
 func (p printer) replicaList(d *metapb.RangeDescriptor) string {
 	var parts []string
 	for _, r := range d.GetReplicas() {
-		parts = append(parts, p.nodes.name(r.NodeId)+toRoleView(d, r).suffix())
+		parts = append(parts, p.nodes.Name(r.NodeId)+toRoleView(d, r).suffix())
 	}
 	return strings.Join(parts, ",")
 }
@@ -73,11 +74,11 @@ func (p printer) replicaList(d *metapb.RangeDescriptor) string {
 func (p printer) roleWarnings(d *metapb.RangeDescriptor) (warnings []string) {
 	if desc.Alone(d) {
 		warnings = append(warnings, fmt.Sprintf("only the copy on %s is in sync, so no other copy can take over",
-			p.nodes.list(desc.InSyncNodes(d))))
+			p.nodes.List(desc.InSyncNodes(d))))
 	}
-	records, _ := p.nodes.records() // without them, the zones are unknown
+	records, _ := p.nodes.Records() // without them, the zones are unknown
 	if witness, zone := policy.MisplacedWitness(d, records); witness != 0 {
-		warnings = append(warnings, fmt.Sprintf("the witness on %s shares %s with a copy", p.nodes.name(witness), zone))
+		warnings = append(warnings, fmt.Sprintf("the witness on %s shares %s with a copy", p.nodes.Name(witness), zone))
 	}
 	return warnings
 }
@@ -98,4 +99,12 @@ func missingMajority(st *clusterpb.ShardStatus) string {
 		return ""
 	}
 	return fmt.Sprintf("no majority: %d of %d copies are reachable", reachable, voters)
+}
+
+// copyOn returns a node's report on its copy, or nil.
+func copyOn(st *clusterpb.ShardStatus, node uint64) *clusterpb.CopyStatus {
+	if i := slices.IndexFunc(st.Copies, func(c *clusterpb.CopyStatus) bool { return c.NodeId == node }); i >= 0 {
+		return st.Copies[i]
+	}
+	return nil
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/rollout"
@@ -51,14 +52,14 @@ func addRolloutFlags(c *cobra.Command) *rolloutFlags {
 		"wait for `DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
 	fs.BoolVar(&f.force, "force", false,
 		"change a node even if some ranges or shards may become unavailable without it")
-	completeValues(c, "on-failure", "rollback", "pause")
-	completeValues(c, "stages", "1,zone,25%", "1,10%,50%", "1")
+	cli.CompleteValues(c, "on-failure", "rollback", "pause")
+	cli.CompleteValues(c, "stages", "1,zone,25%", "1,10%,50%", "1")
 	return f
 }
 
 // start starts a rollout, whose policy it builds from the flags.
 func (f *rolloutFlags) start(
-	ctx context.Context, e env, cl clusterpb.ClusterClient, r *metapb.Rollout, out printer,
+	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, r *metapb.Rollout, out printer,
 ) error {
 	var problems []error
 	if f.onFailure != "rollback" && f.onFailure != "pause" {
@@ -68,7 +69,7 @@ func (f *rolloutFlags) start(
 		problems = append(problems,
 			errors.New("--settle, --bake and --deadline must be positive, and --max-slowdown must not be negative"))
 	}
-	if err := joinUsageErrors(problems...); err != nil {
+	if err := cli.JoinUsageErrors(problems...); err != nil {
 		return err
 	}
 	r.Policy = &metapb.RolloutPolicy{
@@ -88,7 +89,7 @@ func (f *rolloutFlags) start(
 		&metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
 }
 
-func newRestart(e env) *cobra.Command {
+func newRestart(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "restart",
 		Short: "Restart nodes, one at a time",
@@ -107,17 +108,17 @@ a node restarts.
 	nodes := c.Flags().StringSlice("nodes", nil, "restart these `NODES`")
 	c.MarkFlagsOneRequired("all", "zone", "nodes")
 	c.MarkFlagsMutuallyExclusive("all", "zone", "nodes")
-	completeFlag(c, "nodes", completer(e, listNodes))
-	completeFlag(c, "zone", completer(e, listLocalities))
+	cli.CompleteFlag(c, "nodes", cli.Completer(e, listNodes))
+	cli.CompleteFlag(c, "zone", cli.Completer(e, listLocalities))
 	f := addRolloutFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		scope, err := out.nodes.parseAll(*nodes)
+		scope, err := out.nodes.ParseAll(*nodes)
 		if *zone != "" {
-			scope, err = out.nodes.inLocality(*zone)
+			scope, err = out.nodes.InLocality(*zone)
 		}
 		// If a script passes an empty variable to --nodes or --zone, that must not restart all nodes.
 		if all, _ := c.Flags().GetBool("all"); err == nil && !all && len(scope) == 0 {
-			err = usageErrorf("no nodes given: name some, or use --all")
+			err = cli.UsageErrorf("no nodes given: name some, or use --all")
 		}
 		if err != nil {
 			return err
@@ -125,30 +126,13 @@ a node restarts.
 		restart := &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_RESTART, Scope: scope}
 		return f.start(ctx, e, cl, restart, out)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
-}
-
-// inLocality returns the members that are in a locality. tier is KEY=VALUE, or just the name of a zone.
-func (n *nodeDirectory) inLocality(tier string) (ids []uint64, err error) {
-	records, err := n.records()
-	for _, r := range records {
-		matches := func(t *metapb.LocalityTier) bool {
-			return t.Key+"="+t.Value == tier || t.Key == "zone" && t.Value == tier
-		}
-		if !liveness.IsFinal(r.State) && slices.ContainsFunc(r.Locality, matches) {
-			ids = append(ids, r.NodeId)
-		}
-	}
-	if err == nil && len(ids) == 0 {
-		err = usageErrorf("--zone: no node is in %q: see the localities with cairn node ls", tier)
-	}
-	return ids, err
 }
 
 func listLocalities(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
 	resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
-	for _, r := range recordsOf(resp) {
+	for _, r := range cli.RecordsOf(resp) {
 		for _, t := range r.Locality {
 			out = append(out, t.Key+"="+t.Value)
 		}
@@ -181,6 +165,6 @@ func activeRollout(
 // rolloutLine describes an active rollout in one line.
 func (p printer) rolloutLine(op *metapb.Operation) string {
 	v := toOpView(op)
-	return p.nodes.withNames(fmt.Sprintf("operation %d (%s) is %s: %s",
+	return p.nodes.WithNames(fmt.Sprintf("operation %d (%s) is %s: %s",
 		op.OpId, operation.Describe(op), v.State, v.detail()))
 }

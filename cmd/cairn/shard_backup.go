@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
@@ -33,7 +34,7 @@ type backupProgress struct {
 	runningSince, listedAt int64
 }
 
-func newShardBackup(e env) *cobra.Command {
+func newShardBackup(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "backup SHARD",
 		Short: "Take a backup of a shard now",
@@ -47,7 +48,7 @@ backups, set the policies full_backups and incremental_backups.`,
   cairn shard backup pg/0 --dry-run    # check that the leader can read the repository`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listShards)
+	cli.CompleteArgs(c, e, listShards)
 	incremental := c.Flags().Bool("incremental", false, "store only the changes since the previous backup")
 	flags := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
@@ -58,7 +59,7 @@ backups, set the policies full_backups and incremental_backups.`,
 		}
 		resp, err := requestBackup(ctx, cl, req)
 		if err == nil && *flags.wait && !req.DryRun {
-			ctx, cancel := context.WithTimeout(ctx, cmp.Or(*flags.limit, waitTimeout))
+			ctx, cancel := context.WithTimeout(ctx, cmp.Or(*flags.limit, cli.WaitTimeout))
 			defer cancel()
 			resp, err = newShardWait(e, cl, out).awaitBackup(ctx, req, resp)
 		}
@@ -67,14 +68,14 @@ backups, set the policies full_backups and incremental_backups.`,
 		}
 		return out.backupRequest(req, resp)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
 func requestBackup(
 	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.BackUpShardRequest,
 ) (*clusterpb.BackUpShardResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
 	defer cancel()
 	return cl.BackUpShard(ctx, req)
 }
@@ -84,7 +85,7 @@ func requestBackup(
 func (w *shardWait) awaitBackup(
 	ctx context.Context, req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse,
 ) (*clusterpb.BackUpShardResponse, error) {
-	ctx, name := withoutNotices(ctx), shardName(req.Group, req.Shard)
+	ctx, name := cli.WithoutNotices(ctx), cli.ShardName(req.Group, req.Shard)
 	var seen backupProgress
 	askedAt, pause := time.Now(), waitPause
 	for failures := 0; resp.Waiting != ""; w.report(name) {
@@ -93,9 +94,9 @@ func (w *shardWait) awaitBackup(
 		case <-ctx.Done():
 		}
 		if ctx.Err() != nil || failures == waitTries {
-			return nil, exitErrorf(exitStillRunning,
+			return nil, cli.ExitErrorf(exitStillRunning,
 				"stopped waiting for the backup: %s: see cairn shard show %s",
-				w.names.withNames(cmp.Or(w.reason, resp.Waiting)), name)
+				w.names.WithNames(cmp.Or(w.reason, resp.Waiting)), name)
 		}
 		current, err := w.backupProgress(ctx, req)
 		if current.epoch != 0 && (current != seen || time.Since(askedAt) > pause) {
@@ -120,7 +121,7 @@ func (w *shardWait) awaitBackup(
 }
 
 func (w *shardWait) backupProgress(ctx context.Context, req *clusterpb.BackUpShardRequest) (backupProgress, error) {
-	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
 	defer cancel()
 	resp, err := w.client.ListShards(ctx, &clusterpb.ListShardsRequest{Group: req.Group, First: req.Shard, Limit: 1})
 	if err != nil {
@@ -136,21 +137,21 @@ func (w *shardWait) backupProgress(ctx context.Context, req *clusterpb.BackUpSha
 
 func (p printer) backupRequest(req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse) error {
 	v := backupRequestView{
-		Shard:      shardName(req.Group, req.Shard),
+		Shard:      cli.ShardName(req.Group, req.Shard),
 		Node:       resp.NodeId,
 		Repository: resp.Repository,
 		DryRun:     req.DryRun,
 		Backup:     toBackupView(resp.Backup),
 	}
-	node, kind := p.nodes.name(v.Node), backup.KindName(req.Incremental)
+	node, kind := p.nodes.Name(v.Node), backup.KindName(req.Incremental)
 	switch {
 	case resp.Failure != "":
-		return exitErrorf(exitUnsuccessful, "%s on %s: %s\n  hint: check the repository (%s) from %[2]s, "+
+		return cli.ExitErrorf(exitUnsuccessful, "%s on %s: %s\n  hint: check the repository (%s) from %[2]s, "+
 			"and run this command again", v.Shard, node, oneLine(resp.Failure), v.Repository)
 	case v.DryRun:
-		return p.value(v, "%s would take the %s backup of %s into %s\n", node, kind, v.Shard, v.Repository)
+		return p.Value(v, "%s would take the %s backup of %s into %s\n", node, kind, v.Shard, v.Repository)
 	case v.Backup == nil:
-		return p.value(v, "%s takes the %s backup of %s: follow it with cairn shard show %[3]s\n", node, kind, v.Shard)
+		return p.Value(v, "%s takes the %s backup of %s: follow it with cairn shard show %[3]s\n", node, kind, v.Shard)
 	}
-	return p.value(v, "backed up %s: %s\n", v.Shard, v.Backup)
+	return p.Value(v, "backed up %s: %s\n", v.Shard, v.Backup)
 }

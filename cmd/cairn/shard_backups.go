@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
@@ -34,7 +35,7 @@ type backupStatusView struct {
 	UnarchivedBytes uint64      `json:"unarchived_bytes"`
 }
 
-func newShardBackups(e env) *cobra.Command {
+func newShardBackups(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "backups SHARD",
 		Short: "List the backups of a shard",
@@ -46,7 +47,7 @@ upgrade. cairn shard show prints the times to which the other backups can be res
   cairn shard backups pg/0 -o json | jq -r 'last.finished'`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listShards)
+	cli.CompleteArgs(c, e, listShards)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		group, n, err := parseShard(args[0])
 		if err != nil {
@@ -67,9 +68,9 @@ upgrade. cairn shard show prints the times to which the other backups can be res
 				v.Name, kind, v.Started, v.Finished, byteCount(v.Bytes),
 			})
 		}
-		return out.rows(views, rows)
+		return out.Rows(views, rows)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 

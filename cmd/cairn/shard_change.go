@@ -6,9 +6,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
-func newShardPause(e env) *cobra.Command {
+func newShardPause(e cli.Env) *cobra.Command {
 	return changeShard(e, "paused", &clusterpb.ChangeShardRequest{Paused: new(true)}, &cobra.Command{
 		Use:   "pause SHARD",
 		Short: "Keep Cairn from changing a shard while you work on it",
@@ -21,13 +22,13 @@ cairn shard resume.`,
 	})
 }
 
-func newShardResume(e env) *cobra.Command {
+func newShardResume(e cli.Env) *cobra.Command {
 	return changeShard(e, "resumed", &clusterpb.ChangeShardRequest{Paused: new(false)}, &cobra.Command{
 		Use: "resume SHARD", Short: "End the pause of a shard", Example: `  cairn shard resume orders/112`,
 	})
 }
 
-func newShardRecover(e env) *cobra.Command {
+func newShardRecover(e cli.Env) *cobra.Command {
 	c := changeShard(e, "allowed to continue with its remaining copies",
 		&clusterpb.ChangeShardRequest{AcceptLoss: new(true)}, &cobra.Command{
 			Use:   "recover SHARD",
@@ -47,7 +48,7 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 	accepted := c.Flags().Bool("accept-data-loss", false, "confirm that acknowledged writes may be lost")
 	c.PreRunE = func(*cobra.Command, []string) error {
 		if !*accepted {
-			return usageErrorf("this may lose acknowledged writes: confirm with --accept-data-loss")
+			return cli.UsageErrorf("this may lose acknowledged writes: confirm with --accept-data-loss")
 		}
 		return nil
 	}
@@ -55,9 +56,9 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 }
 
 // changeShard sets up c to send req for the shard that its argument names, and then to print "<shard> is <result>".
-func changeShard(e env, result string, req *clusterpb.ChangeShardRequest, c *cobra.Command) *cobra.Command {
+func changeShard(e cli.Env, result string, req *clusterpb.ChangeShardRequest, c *cobra.Command) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)
-	completeArgs(c, e, listShards)
+	cli.CompleteArgs(c, e, listShards)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
 		req.Group, req.Shard, err = parseShard(args[0])
 		if err != nil {
@@ -73,8 +74,8 @@ func changeShard(e env, result string, req *clusterpb.ChangeShardRequest, c *cob
 			"paused":      state.GetPaused(),
 			"accept_loss": state.GetAcceptLoss(),
 		}
-		return out.value(view, "%s is %s\n", args[0], result)
+		return out.Value(view, "%s is %s\n", args[0], result)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -36,7 +37,7 @@ type groupFlags struct {
 	constraints, witnessConstraints, observerConstraints, leaders []string
 }
 
-func newShardGroupCreate(e env) *cobra.Command {
+func newShardGroupCreate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create a group of shards",
@@ -60,12 +61,12 @@ func newShardGroupCreate(e env) *cobra.Command {
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		group, groupProblems := flags.group()
 		placement, placementProblems := flags.placement(c.Flags().Changed("replicas"))
-		if err := joinUsageErrors(append(placementProblems, groupProblems...)...); err != nil {
+		if err := cli.JoinUsageErrors(append(placementProblems, groupProblems...)...); err != nil {
 			return err
 		}
 		if group.Shards > manyShards && !*dry {
-			fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
-			ctx = withoutNotices(ctx) // a notice would report the new shards as leaderless
+			fmt.Fprintf(e.Err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
+			ctx = cli.WithoutNotices(ctx) // a notice would report the new shards as leaderless
 		}
 		resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{
 			Name:       args[0],
@@ -77,8 +78,8 @@ func newShardGroupCreate(e env) *cobra.Command {
 			return err
 		}
 		if *dry {
-			return out.value(map[string]any{"name": args[0], "shards": group.Shards, "dry_run": true},
-				"would create shard group %s with %s\n", args[0], plural(int(group.Shards), "shard", "shards"))
+			return out.Value(map[string]any{"name": args[0], "shards": group.Shards, "dry_run": true},
+				"would create shard group %s with %s\n", args[0], cli.Plural(int(group.Shards), "shard", "shards"))
 		}
 		if *wait {
 			if err := newShardWait(e, cl, out).awaitComplete(ctx, args[0]); err != nil {
@@ -120,10 +121,10 @@ func (f *groupFlags) register(c *cobra.Command) {
 	set.StringSliceVar(&f.leaders, "leaders", nil, "prefer leaders on nodes that match `PREFERENCE`, such as +zone=a")
 	c.MarkFlagsOneRequired("shards", "storage", "partition")
 	c.MarkFlagsMutuallyExclusive("election", "storage")
-	completeValues(c, "storage", "postgres", "etcd", "none")
-	completeValues(c, "partition", "modulo", "key", "hash")
-	completeValues(c, "acks", "majority", "in-sync", "async")
-	completeValues(c, "election", "cairn", "database")
+	cli.CompleteValues(c, "storage", "postgres", "etcd", "none")
+	cli.CompleteValues(c, "partition", "modulo", "key", "hash")
+	cli.CompleteValues(c, "acks", "majority", "in-sync", "async")
+	cli.CompleteValues(c, "election", "cairn", "database")
 }
 
 func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -44,7 +45,7 @@ type agentView struct {
 	QPS      float64 `json:"rate"`
 }
 
-func newShardGroupShow(e env) *cobra.Command {
+func newShardGroupShow(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "show NAME",
 		Short: "Show the settings and the storage agents of a shard group",
@@ -52,7 +53,7 @@ func newShardGroupShow(e env) *cobra.Command {
   cairn shard-group show orders -o json | jq .leaderless`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listShardGroups)
+	cli.CompleteArgs(c, e, listShardGroups)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0], Limit: anyShard})
 		if err != nil {
@@ -68,7 +69,7 @@ func newShardGroupShow(e env) *cobra.Command {
 			v.Settings[name], rows = value, append(rows, []string{name, orDash(value)})
 		}
 		add("state", enumString("KEYSPACE_STATE_", rec.GetState().String()))
-		if isPartitioned(rec) {
+		if cli.IsPartitioned(rec) {
 			add("partition", partitionName(rec))
 		}
 		add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
@@ -76,7 +77,7 @@ func newShardGroupShow(e env) *cobra.Command {
 		if v.Following > 0 {
 			add("follows", v.Upstream)
 		}
-		policyCtx, cancel := context.WithTimeout(ctx, directoryTimeout)
+		policyCtx, cancel := context.WithTimeout(ctx, cli.DirectoryTimeout)
 		defer cancel()
 		p, err := cl.GetPolicy(policyCtx, &clusterpb.GetPolicyRequest{Keyspace: v.Name})
 		for _, k := range policy.Keys() {
@@ -94,14 +95,14 @@ func newShardGroupShow(e env) *cobra.Command {
 		rows = append(rows, nil, []string{"NODE", "ENDPOINT", "COPIES", "LEADERS", "SIZE", "QPS", "AGENT"})
 		for _, a := range v.Agents {
 			rows = append(rows, []string{
-				out.nodes.name(a.Node), a.Endpoint, fmt.Sprint(a.Copies), fmt.Sprint(a.Leaders),
+				out.nodes.Name(a.Node), a.Endpoint, fmt.Sprint(a.Copies), fmt.Sprint(a.Leaders),
 				byteCount(a.Bytes), fmt.Sprintf("%.0f", a.QPS),
 				cmp.Or(a.Problem, "attached"),
 			})
 		}
-		return out.rows(v, rows)
+		return out.Rows(v, rows)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -165,7 +166,7 @@ func (p printer) groupRows(groups []groupStatusView) [][]string {
 		}
 		rows = append(rows, []string{
 			g.Name, fmt.Sprint(g.Shards), fmt.Sprint(g.Leaderless),
-			fmt.Sprint(len(g.Agents)), orDash(p.nodes.list(detached)),
+			fmt.Sprint(len(g.Agents)), orDash(p.nodes.List(detached)),
 		})
 	}
 	return rows

@@ -6,9 +6,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
-func newShardPromote(e env) *cobra.Command {
+func newShardPromote(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "promote SHARD",
 		Short: "Stop following a foreign primary, and let a copy lead",
@@ -23,7 +24,7 @@ lost. Otherwise the promotion needs --accept-data-loss.`,
   cairn shard promote pg/0 --accept-data-loss    # the primary has crashed, and will not return`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listShards)
+	cli.CompleteArgs(c, e, listShards)
 	accepted := c.Flags().Bool("accept-data-loss", false, "promote even if the copies may lack writes of the primary")
 	wait := c.Flags().Bool("wait", false, "return only when the shard serves clients")
 	dry := dryRunFlag(c)
@@ -53,7 +54,7 @@ lost. Otherwise the promotion needs --accept-data-loss.`,
 func (p printer) promotion(name string, best *clusterpb.CopyStatus, dryRun bool) error {
 	view := map[string]any{"shard": name, "dry_run": dryRun}
 	if best == nil {
-		return p.value(view, "%s is already promoted\n", name)
+		return p.Value(view, "%s is already promoted\n", name)
 	}
 	view["position"], view["lossless"] = positionString(best.Position), best.UpstreamShutDown
 	verb, loss := "promoted", "any later write of the former primary is lost"
@@ -63,5 +64,5 @@ func (p printer) promotion(name string, best *clusterpb.CopyStatus, dryRun bool)
 	if best.UpstreamShutDown {
 		loss = "it has all writes up to the shutdown of the former primary"
 	}
-	return p.value(view, "%s %s at position %s: %s\n", verb, name, view["position"], loss)
+	return p.Value(view, "%s %s at position %s: %s\n", verb, name, view["position"], loss)
 }

@@ -9,28 +9,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/shard"
 )
 
 // replaceCheckTimeout limits the checks before a restore or an upgrade, which may read the schema of a large database.
 const replaceCheckTimeout = time.Hour
 
-// replacementView is the request for a restore or an upgrade. Scripts rely on its JSON: fields may only be added.
-type replacementView struct {
-	Kind    string            `json:"kind"` // "restore" or "upgrade"
-	Shard   string            `json:"shard"`
-	Options map[string]string `json:"options"`
-}
-
-func toReplacementView(r *metapb.Replacement) *replacementView {
-	if r == nil {
-		return nil
-	}
-	return &replacementView{Kind: r.Kind, Shard: shardName(r.Group, r.Shard), Options: r.Options}
-}
-
-func newShardRestore(e env) *cobra.Command {
+func newShardRestore(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "restore SHARD (--to-time TIME | --to-lsn LSN | --latest)",
 		Short: "Restore a shard from its backups, to a point in time",
@@ -62,13 +48,13 @@ or cluster, create the group first.`,
 			options["latest"] = "true"
 		}
 		if len(options) != 1 {
-			return nil, usageErrorf("give exactly one of --to-time, --to-lsn and --latest")
+			return nil, cli.UsageErrorf("give exactly one of --to-time, --to-lsn and --latest")
 		}
 		return options, err
 	})
 }
 
-func newShardUpgrade(e env) *cobra.Command {
+func newShardUpgrade(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "upgrade SHARD --bin-dir DIR",
 		Short: "Upgrade a shard to a new major version of its database",
@@ -84,7 +70,7 @@ back ends with the switch, just before the shard accepts its first write.`,
 	dir := c.Flags().String("bin-dir", "", "the `DIR` with the programs of the new version, on the shard's nodes")
 	return asReplacement(c, e, shard.Upgrade, func() (map[string]string, error) {
 		if !path.IsAbs(*dir) {
-			return nil, usageErrorf("--bin-dir must be an absolute path, such as /usr/lib/postgresql/18/bin")
+			return nil, cli.UsageErrorf("--bin-dir must be an absolute path, such as /usr/lib/postgresql/18/bin")
 		}
 		return map[string]string{"bin-dir": *dir}, nil
 	})
@@ -92,10 +78,10 @@ back ends with the switch, just before the shard accepts its first write.`,
 
 // asReplacement makes a command start a restore or an upgrade. parseFlags returns the options from its own flags.
 func asReplacement(
-	c *cobra.Command, e env, kind shard.ReplacementKind, parseFlags func() (map[string]string, error),
+	c *cobra.Command, e cli.Env, kind shard.ReplacementKind, parseFlags func() (map[string]string, error),
 ) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)
-	completeArgs(c, e, listShards)
+	cli.CompleteArgs(c, e, listShards)
 	extra := c.Flags().StringToString("option", map[string]string{}, "pass `KEY=VALUE` to the storage (repeatable)")
 	w := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
@@ -118,7 +104,7 @@ func asReplacement(
 		return w.follow(ctx, e, cl,
 			&clusterpb.StartOperationResponse{Operation: resp.Operation, Steps: resp.Steps}, out)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
@@ -132,6 +118,7 @@ func parseTargetTime(s string) (string, error) {
 			}
 		}
 	}
-	return "", usageErrorf("--to-time: invalid time %q: want a date, a time, and the time zone as UTC or an offset, "+
-		"such as 2026-03-01T14:05:00Z or '2026-03-01 15:05:00+01'", s)
+	return "", cli.UsageErrorf(
+		"--to-time: invalid time %q: want a date, a time, and the time zone as UTC or an offset, "+
+			"such as 2026-03-01T14:05:00Z or '2026-03-01 15:05:00+01'", s)
 }

@@ -11,54 +11,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
 // shownEvents is the number of events in cairn shard show.
 const shownEvents = 10
 
-// shardView is the output for a shard. Scripts rely on its JSON: fields may only be added.
-type shardView struct {
-	descriptor *metapb.RangeDescriptor
-
-	Shard    uint32   `json:"shard"`
-	Range    uint64   `json:"range"`
-	State    string   `json:"state"`
-	Paused   bool     `json:"paused"`
-	Leader   uint64   `json:"leader"` // the leader's node; 0 if no copy serves
-	Endpoint string   `json:"endpoint"`
-	Epoch    uint64   `json:"epoch"`
-	Bytes    uint64   `json:"bytes"` // size of the largest copy
-	QPS      float64  `json:"rate"`
-	Copies   []uint64 `json:"copies"` // the nodes that have a copy, apart from observers
-
-	Witnesses []uint64 `json:"witnesses,omitempty"`
-	Observers []uint64 `json:"observers,omitempty"`
-	InSync    []uint64 `json:"in_sync,omitempty"`  // only for a shard with an in-sync set
-	Upstream  string   `json:"upstream,omitempty"` // the foreign primary that the shard follows
-	splitsView
-
-	// Only in cairn shard show.
-	Members  []copyView        `json:"members,omitempty"`
-	Backups  *backupStatusView `json:"backups,omitempty"`
-	Warnings []string          `json:"warnings,omitempty"`
-	Events   []eventView       `json:"events,omitempty"`
-}
-
-type copyView struct {
-	Node uint64 `json:"node"`
-	roleView
-	State    string   `json:"state"`
-	Position string   `json:"position"` // EPOCH:OFFSET; empty: unknown
-	Bytes    uint64   `json:"bytes"`
-	Lag      *uint64  `json:"lag_bytes"`        // null: unknown
-	Replay   *uint64  `json:"replay_lag_bytes"` // includes Lag
-	Waiting  string   `json:"waiting"`
-	Warnings []string `json:"warnings,omitempty"`
-}
-
-func newShardLs(e env) *cobra.Command {
+func newShardLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls GROUP", Aliases: []string{"list"},
 		Short: "List the shards of a group",
@@ -76,11 +36,11 @@ STATE:
   cairn shard ls orders -o json | jq '.[] | select(.leader == 0)'`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listShardGroups)
+	cli.CompleteArgs(c, e, listShardGroups)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		var views []shardView
 		for first, more := uint32(0), true; more; {
-			reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
+			reqCtx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
 			resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{
 				Group: args[0],
 				First: first,
@@ -100,7 +60,7 @@ STATE:
 				return bytes.Compare(a.descriptor.GetStart(), b.descriptor.GetStart())
 			})
 		}
-		return out.rows(views, out.shardRows(args[0], views...))
+		return out.Rows(views, out.shardRows(args[0], views...))
 	}
 	runWithClient(c, e, groupTimeout, action)
 	return c
@@ -108,14 +68,14 @@ STATE:
 
 // nextPage returns where a listing continues after the page that starts at first, or false after the last page.
 func nextPage(first uint32, resp *clusterpb.ListShardsResponse) (next uint32, more bool) {
-	if isPartitioned(resp.Group.GetRecord()) {
+	if cli.IsPartitioned(resp.Group.GetRecord()) {
 		return resp.Next, resp.Next != 0
 	}
 	next = first + uint32(len(resp.Shards)) // a node of version 0.2 does not set resp.Next
 	return next, next < shardCount(resp.Group)
 }
 
-func newShardShow(e env) *cobra.Command {
+func newShardShow(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "show SHARD",
 		Short: "Show the copies and the latest events of a shard",
@@ -140,7 +100,7 @@ partitioned group, it prints the split or merge that created the shard, and whet
   cairn shard show orders/112 -o json | jq .members`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listShards)
+	cli.CompleteArgs(c, e, listShards)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		group, n, err := parseShard(args[0])
 		if err != nil {
@@ -167,90 +127,8 @@ partitioned group, it prints the split or merge that created the shard, and whet
 		}
 		return out.shard(group, resp.Shards[0], events)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
-}
-
-func toShardView(st *clusterpb.ShardStatus) shardView {
-	d, l := st.Descriptor_, st.Descriptor_.GetShardLeader()
-	v := shardView{
-		Shard:  st.Shard,
-		Range:  d.GetRangeId(),
-		State:  "no leader",
-		Paused: d.GetShard().GetPaused(),
-		Epoch:  l.GetEpoch(),
-		Copies: desc.NodesOfKind(d, desc.Copy),
-
-		Witnesses:  desc.NodesOfKind(d, desc.Witness),
-		Observers:  desc.NodesOfKind(d, desc.Observer),
-		InSync:     desc.InSyncNodes(d),
-		Upstream:   d.GetShard().GetUpstream(),
-		splitsView: toSplitsView(st),
-		descriptor: d,
-	}
-	for _, c := range st.Copies {
-		v.Bytes = max(v.Bytes, c.Bytes)
-	}
-	switch c := copyOn(st, l.GetNodeId()); {
-	case c.GetServes():
-		v.State, v.Leader, v.Endpoint, v.QPS = "led", l.NodeId, l.Endpoint, c.Rate
-	case v.Upstream != "":
-		v.State = "following"
-	case desc.IsStopped(d):
-		v.State = "stopped"
-	case c != nil && d.GetShard().GetUnsettled():
-		v.State = "opening"
-	case c != nil && l.Closed && !desc.BeginsLineage(d):
-		v.State = "handing over"
-	}
-	return v
-}
-
-// copyOn returns a node's report on its copy, or nil.
-func copyOn(st *clusterpb.ShardStatus, node uint64) *clusterpb.CopyStatus {
-	if i := slices.IndexFunc(st.Copies, func(c *clusterpb.CopyStatus) bool { return c.NodeId == node }); i >= 0 {
-		return st.Copies[i]
-	}
-	return nil
-}
-
-func toCopyView(d *metapb.RangeDescriptor, r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
-	v := copyView{
-		Node:     r.NodeId,
-		roleView: toRoleView(d, r),
-		State:    "complete",
-		Bytes:    c.GetBytes(),
-		Waiting:  c.GetWaiting(),
-		Warnings: c.GetWarnings(),
-	}
-	for _, p := range c.GetBackupProblems() {
-		v.Warnings = append(v.Warnings, p.Cause)
-	}
-	for _, f := range leader.GetFollowers() {
-		if f.ReplicaId == r.ReplicaId {
-			v.Replay = new(f.BytesLeft + f.BytesUnapplied)
-			v.State, v.Lag = "behind", &f.BytesLeft
-			if f.Stalled {
-				v.State = "stalled"
-			} else if f.CaughtUp {
-				v.State = "caught up"
-			}
-		}
-	}
-	switch {
-	case r.Kind == desc.Witness && c != nil:
-		v.State = "voting"
-		return v
-	case c.GetPosition() == nil:
-		v.State = "no data"
-		return v
-	case c == leader:
-		v.State = "leading"
-	case !c.Whole:
-		v.State = "copying"
-	}
-	v.Position = fmt.Sprintf("%d:%d", c.Position.Epoch, c.Position.Offset)
-	return v
 }
 
 func (p printer) shardRows(group string, views ...shardView) [][]string {
@@ -261,7 +139,7 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 	for _, v := range views {
 		leader := "-"
 		if v.Leader != 0 {
-			leader = p.nodes.name(v.Leader)
+			leader = p.nodes.Name(v.Leader)
 		}
 		if v.Paused {
 			v.State += ", paused"
@@ -270,7 +148,7 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 			v.State += ", hot"
 		}
 		row := []string{
-			shardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes),
+			cli.ShardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes),
 			fmt.Sprintf("%.0f", v.QPS), orDash(p.replicaList(v.descriptor)),
 		}
 		if v.Span != nil {
@@ -304,24 +182,24 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 	if splits := p.splitRows(v.splitsView); len(splits) > 0 {
 		rows = slices.Concat(rows, [][]string{nil}, splits)
 	}
-	if err := p.rows(v, rows); err != nil || p.json {
+	if err := p.Rows(v, rows); err != nil || p.JSON {
 		return err
 	}
 	gap := "\n"
 	for _, w := range v.Warnings {
-		fmt.Fprintf(p.writer, "%swarning: %s\n", gap, w)
+		fmt.Fprintf(p.Writer, "%swarning: %s\n", gap, w)
 		gap = ""
 	}
 	for _, c := range v.Members {
 		for _, w := range c.Warnings {
-			fmt.Fprintf(p.writer, "%swarning: %s: %s\n", gap, p.nodes.name(c.Node), oneLine(w))
+			fmt.Fprintf(p.Writer, "%swarning: %s: %s\n", gap, p.nodes.Name(c.Node), oneLine(w))
 			gap = ""
 		}
 	}
 	if len(v.Events) == 0 {
 		return nil
 	}
-	fmt.Fprintln(p.writer)
+	fmt.Fprintln(p.Writer)
 	return p.events(events.Events)
 }
 
@@ -363,8 +241,8 @@ func (p printer) copyRows(st *clusterpb.ShardStatus, copies []copyView) [][]stri
 		if c.Lag != nil {
 			lag, replay = byteCount(*c.Lag), byteCount(*c.Replay)
 		}
-		addRow(p.nodes.name(c.Node), role, orDash(c.Sync), state, position, size, lag, replay,
-			orDash(oneLine(p.nodes.withNames(c.Waiting))))
+		addRow(p.nodes.Name(c.Node), role, orDash(c.Sync), state, position, size, lag, replay,
+			orDash(oneLine(p.nodes.WithNames(c.Waiting))))
 	}
 	return rows
 }

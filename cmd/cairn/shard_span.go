@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 )
@@ -46,14 +47,9 @@ type splitsView struct {
 	origin, running, cancelled string
 }
 
-// isPartitioned reports whether a keyspace is a shard group whose shards can split. rec may be nil.
-func isPartitioned(rec *metapb.KeyspaceRecord) bool {
-	return desc.PartitionedGroup(rec.GetShardGroup())
-}
-
 // partitionName returns the value of --partition with which a group was created.
 func partitionName(rec *metapb.KeyspaceRecord) string {
-	if !isPartitioned(rec) {
+	if !cli.IsPartitioned(rec) {
 		return "modulo"
 	}
 	return enumString("SHARD_PARTITION_", rec.ShardGroup.Partition.String())
@@ -124,7 +120,34 @@ func (p printer) splitRows(v splitsView) [][]string {
 		{"in progress", v.running}, {"cancelled", v.cancelled}, {"created by", v.origin}, {"size and load", v.Triggers},
 	}
 	for _, row := range rows {
-		row[1] = oneLine(p.nodes.withNames(row[1]))
+		row[1] = oneLine(p.nodes.WithNames(row[1]))
 	}
 	return slices.DeleteFunc(rows, func(row []string) bool { return row[1] == "" })
+}
+
+// reshardView is the output for an attempt to split or merge. Scripts rely on its JSON: fields may only be added.
+type reshardView struct {
+	Group string `json:"group"`
+	cutView
+	State   string `json:"state"` // planned, running, committed, done or cancelled
+	Waiting string `json:"waiting,omitempty"`
+	Refusal string `json:"refusal,omitempty"` // why it was cancelled
+	DryRun  bool   `json:"dry_run"`
+}
+
+func toReshardView(partition metapb.ShardPartition, r *clusterpb.Reshard) *reshardView {
+	v := &reshardView{
+		Group:   r.Group,
+		cutView: toCutView(partition, r.Cut),
+		State:   enumString("RESHARD_STATE_", r.State.String()),
+		Waiting: r.Waiting,
+		Refusal: r.Refusal,
+		DryRun:  r.State == reshard.Planned,
+	}
+	if v.DryRun {
+		for i := range v.To {
+			v.To[i].Shard = nil
+		}
+	}
+	return v
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
@@ -20,22 +21,12 @@ import (
 // hashBytes is the length of a boundary in a hash group.
 const hashBytes = 8
 
-// reshardView is the output for an attempt to split or merge. Scripts rely on its JSON: fields may only be added.
-type reshardView struct {
-	Group string `json:"group"`
-	cutView
-	State   string `json:"state"` // planned, running, committed, done or cancelled
-	Waiting string `json:"waiting,omitempty"`
-	Refusal string `json:"refusal,omitempty"` // why it was cancelled
-	DryRun  bool   `json:"dry_run"`
-}
-
 // startReshard requests the split or merge of a shard.
 type startReshard func(
 	ctx context.Context, cl clusterpb.ClusterClient, group *metapb.KeyspaceRecord, id uint32, dryRun bool,
 ) (*clusterpb.Reshard, error)
 
-func newShardSplit(e env) *cobra.Command {
+func newShardSplit(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "split SHARD",
 		Short: "Split a shard in two while it serves",
@@ -57,10 +48,11 @@ manually to prepare for a load, or to isolate a tenant. Only cairn shard merge r
 	var boundary []byte
 	c.PreRunE = func(*cobra.Command, []string) (err error) {
 		if boundary, err = hex.DecodeString(strings.TrimPrefix(*digits, "0x")); err != nil {
-			return usageErrorf("--hex: invalid bytes %q: want pairs of hexadecimal digits, such as 3f80", *digits)
+			return cli.UsageErrorf("--hex: invalid bytes %q: want pairs of hexadecimal digits, such as 3f80", *digits)
 		}
 		if (c.Flags().Changed("key") || c.Flags().Changed("hex")) && *key == "" && len(boundary) == 0 {
-			return usageErrorf("the split key is empty: give a key, or omit the flag to let the database choose one")
+			return cli.UsageErrorf(
+				"the split key is empty: give a key, or omit the flag to let the database choose one")
 		}
 		return nil
 	}
@@ -78,7 +70,7 @@ manually to prepare for a load, or to isolate a tenant. Only cairn shard merge r
 	})
 }
 
-func newShardMerge(e env) *cobra.Command {
+func newShardMerge(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "merge SHARD",
 		Short: "Merge a shard with its right neighbour",
@@ -100,16 +92,16 @@ exceeds split_size or split_load: see cairn policy set --help.`,
 }
 
 // reshardCommand sets up c to start a split or merge of the shard that its argument names, and to print the result.
-func reshardCommand(c *cobra.Command, e env, start startReshard) *cobra.Command {
+func reshardCommand(c *cobra.Command, e cli.Env, start startReshard) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)
-	completeArgs(c, e, listPartitionedShards)
+	cli.CompleteArgs(c, e, listPartitionedShards)
 	flags := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		name, id, err := parseShard(args[0])
 		if err != nil {
 			return err
 		}
-		startCtx, cancel := context.WithTimeout(ctx, changeTimeout)
+		startCtx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
 		defer cancel()
 		group, err := findShardGroup(startCtx, cl, name)
 		if err != nil {
@@ -124,7 +116,7 @@ func reshardCommand(c *cobra.Command, e env, start startReshard) *cobra.Command 
 		}
 		return out.reshard(group.ShardGroup.Partition, r)
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
@@ -132,14 +124,14 @@ func reshardCommand(c *cobra.Command, e env, start startReshard) *cobra.Command 
 func (w *shardWait) awaitReshard(
 	ctx context.Context, r *clusterpb.Reshard, limit time.Duration,
 ) (*clusterpb.Reshard, error) {
-	ctx, cancel := withWaitLimit(withoutNotices(ctx), limit)
+	ctx, cancel := withWaitLimit(cli.WithoutNotices(ctx), limit)
 	defer cancel()
 	for failures := 0; r.State != reshard.Done && r.State != reshard.Cancelled; {
 		w.reason = r.Waiting
 		if w.reason != "" {
 			w.report("the " + cutTitle(r.Group, r.Cut))
 		}
-		reqCtx, cancel := context.WithTimeout(ctx, changeTimeout)
+		reqCtx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
 		resp, err := w.client.AwaitReshard(reqCtx, &clusterpb.AwaitReshardRequest{Reshard: r})
 		cancel()
 		if err == nil {
@@ -156,44 +148,27 @@ func (w *shardWait) awaitReshard(
 		}
 		failures++
 		if failures == waitTries || ctx.Err() != nil {
-			return nil, exitErrorf(exitStillRunning,
+			return nil, cli.ExitErrorf(exitStillRunning,
 				"stopped waiting (%s), but the %s may still complete: see cairn shard show %s",
-				status.Convert(err).Message(), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard))
+				status.Convert(err).Message(), cutTitle(r.Group, r.Cut), cli.ShardName(r.Group, r.Shard))
 		}
 	}
 	return r, nil
 }
 
-func toReshardView(partition metapb.ShardPartition, r *clusterpb.Reshard) *reshardView {
-	v := &reshardView{
-		Group:   r.Group,
-		cutView: toCutView(partition, r.Cut),
-		State:   enumString("RESHARD_STATE_", r.State.String()),
-		Waiting: r.Waiting,
-		Refusal: r.Refusal,
-		DryRun:  r.State == reshard.Planned,
-	}
-	if v.DryRun {
-		for i := range v.To {
-			v.To[i].Shard = nil
-		}
-	}
-	return v
-}
-
 // reshard prints a split or merge. It returns an error if the attempt was cancelled.
 func (p printer) reshard(partition metapb.ShardPartition, r *clusterpb.Reshard) error {
-	v, title, source := toReshardView(partition, r), cutTitle(r.Group, r.Cut), shardName(r.Group, r.Shard)
+	v, title, source := toReshardView(partition, r), cutTitle(r.Group, r.Cut), cli.ShardName(r.Group, r.Shard)
 	if r.State == reshard.Cancelled {
-		return cmp.Or(p.rows(v, nil), exitErrorf(exitUnsuccessful,
+		return cmp.Or(p.Rows(v, nil), cli.ExitErrorf(exitUnsuccessful,
 			"the %s was cancelled, and no keys have changed their shard: %s. "+
 				"Check the copies with cairn shard show %s, and try again",
-			title, oneLine(p.nodes.withNames(r.Refusal)), source))
+			title, oneLine(p.nodes.WithNames(r.Refusal)), source))
 	}
 	verb, footer := "started", "see its outcome with cairn events --follow --shard "+source
 	switch r.State {
 	case reshard.Planned:
-		verb, footer = "would start", p.nodes.withNames(r.Waiting)
+		verb, footer = "would start", p.nodes.WithNames(r.Waiting)
 	case reshard.Done:
 		verb, footer = "completed", ""
 	}
@@ -201,12 +176,12 @@ func (p printer) reshard(partition metapb.ShardPartition, r *clusterpb.Reshard) 
 	for _, part := range v.To {
 		name := "(new)"
 		if part.Shard != nil {
-			name = shardName(r.Group, *part.Shard)
+			name = cli.ShardName(r.Group, *part.Shard)
 		}
 		rows = append(rows, append([]string{name}, part.cells()...))
 	}
 	if footer != "" {
 		rows = append(rows, []string{footer})
 	}
-	return p.rows(v, rows)
+	return p.Rows(v, rows)
 }

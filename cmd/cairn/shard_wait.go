@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -31,7 +32,7 @@ const (
 // shardWait waits for shards, and reports the reason whenever it changes.
 type shardWait struct {
 	client clusterpb.ClusterClient
-	names  *nodeDirectory
+	names  *cli.Directory
 	stderr io.Writer
 
 	reason     string    // the latest reason for waiting
@@ -39,8 +40,8 @@ type shardWait struct {
 	reportedAt time.Time // when it was printed; initially the start of the wait
 }
 
-func newShardWait(e env, cl clusterpb.ClusterClient, out printer) *shardWait {
-	return &shardWait{client: cl, names: out.nodes, stderr: e.err, reportedAt: time.Now()}
+func newShardWait(e cli.Env, cl clusterpb.ClusterClient, out printer) *shardWait {
+	return &shardWait{client: cl, names: out.nodes, stderr: e.Err, reportedAt: time.Now()}
 }
 
 // awaitComplete waits until all shards of a group serve and have all their copies.
@@ -74,7 +75,7 @@ func (w *shardWait) transfer(
 		case <-reporting.Done():
 		}
 	})
-	resp, err := w.client.TransferRange(withoutNotices(ctx), req)
+	resp, err := w.client.TransferRange(cli.WithoutNotices(ctx), req)
 	stop()
 	reporter.Wait()
 	if err != nil {
@@ -108,7 +109,7 @@ func (w *shardWait) poll(
 	ctx context.Context, req *clusterpb.ListShardsRequest, check func(*clusterpb.ListShardsResponse) (string, bool),
 ) error {
 	for {
-		resp, err := w.client.ListShards(withoutNotices(ctx), req)
+		resp, err := w.client.ListShards(cli.WithoutNotices(ctx), req)
 		if err == nil {
 			reason, done := check(resp)
 			if done {
@@ -120,7 +121,7 @@ func (w *shardWait) poll(
 		} else if ctx.Err() == nil {
 			w.reason = status.Convert(err).Message()
 		}
-		name := shardName(req.Group, req.First)
+		name := cli.ShardName(req.Group, req.First)
 		w.report(name)
 		select {
 		case <-time.After(shardPollInterval):
@@ -135,7 +136,7 @@ func (w *shardWait) poll(
 func (w *shardWait) report(name string) {
 	if w.reason != w.reported && time.Since(w.reportedAt) > progressInterval {
 		w.reported, w.reportedAt = w.reason, time.Now()
-		fmt.Fprintf(w.stderr, "waiting for %s: %s\n", name, w.names.withNames(w.reason))
+		fmt.Fprintf(w.stderr, "waiting for %s: %s\n", name, w.names.WithNames(w.reason))
 	}
 }
 

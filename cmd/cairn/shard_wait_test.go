@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // stuckShard is a cluster whose only shard is led by n1. Its copy on n2 cannot follow, and a transfer never ends.
@@ -56,8 +57,8 @@ func TestShardWaitReportsItsReasonOnce(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			var got strings.Builder
-			names := directoryOf([]*metapb.NodeRecord{{NodeId: 2, Name: "db2"}})
-			err := wait(ctx, newShardWait(env{err: &got}, stuckShard{}, printer{nodes: names}))
+			names := cli.DirectoryOf([]*metapb.NodeRecord{{NodeId: 2, Name: "db2"}})
+			err := wait(ctx, newShardWait(cli.Env{Err: &got}, stuckShard{}, printer{nodes: names}))
 			if err == nil || got.String() != want {
 				t.Errorf("got %q, error %v; want %q, and an error", &got, err, want)
 			}

@@ -7,9 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"runtime"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,12 +15,12 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/node/maintenance"
 )
 
 // newSnapshot returns the commands for snapshots of client data.
-func newSnapshot(e env) *cobra.Command {
+func newSnapshot(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "snapshot",
 		Short: "Back up client data, and restore it into a new cluster",
@@ -34,7 +32,7 @@ cluster's nodes, policies and operations.`,
 	return c
 }
 
-func newSnapshotSave(e env) *cobra.Command {
+func newSnapshotSave(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "save FILE",
 		Short: "Save a snapshot of all client data",
@@ -50,7 +48,7 @@ current each replica was.`,
   cairn snapshot save /backup/n1.snap --store /var/lib/cairn`,
 		Args: cobra.ExactArgs(1),
 	}
-	host := addHostFlags(c, e)
+	host := cli.AddHostFlags(c, e)
 	local := c.Flags().Bool("local", false,
 		"save only the replicas of the node at --host, without a quorum; they may be stale")
 	dir := c.Flags().String("store", "",
@@ -70,7 +68,7 @@ current each replica was.`,
 			write = source.localSnapshot
 		case *dir != "":
 			write = func(ctx context.Context, w io.Writer) error {
-				return maintenance.SaveStopped(ctx, *dir, version, w)
+				return maintenance.SaveStopped(ctx, *dir, cli.Version, w)
 			}
 		}
 		contents, err := saveSnapshot(c.Context(), args[0], write)
@@ -78,7 +76,7 @@ current each replica was.`,
 			return err
 		}
 		if !*local && *dir == "" {
-			source.warnOfShardGroups(c.Context(), e.err)
+			source.warnOfShardGroups(c.Context(), e.Err)
 		}
 		return out.snapshotContents(args[0], contents)
 	}
@@ -86,17 +84,17 @@ current each replica was.`,
 }
 
 // snapshotSource is a running node from which cairn snapshot save reads.
-type snapshotSource struct{ host *hostFlag }
+type snapshotSource struct{ host *cli.Host }
 
 // warnOfShardGroups warns that a snapshot omits shard groups, so that users do not mistake it for a backup of their
 // database.
 func (s snapshotSource) warnOfShardGroups(ctx context.Context, w io.Writer) {
-	conn, err := s.host.dial()
+	conn, err := s.host.Dial()
 	if err != nil {
 		return
 	}
 	defer func() { _ = conn.Close() }()
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
 	defer cancel()
 	// Ignore errors, because the snapshot is valid without the warning.
 	if names, _ := listShardGroups(ctx, clusterpb.NewClusterClient(conn)); len(names) > 0 {
@@ -121,57 +119,9 @@ func saveSnapshot(
 	return contents, err
 }
 
-// writeSnapshot writes a temporary file, syncs it, and then renames it to path.
-func writeSnapshot(path string, write func(*os.File) error) error {
-	part := path + ".part"
-	unlock, err := lockPart(part)
-	if err != nil {
-		return err
-	}
-	defer unlock()
-	f, err := os.OpenFile(part, os.O_CREATE|os.O_TRUNC|os.O_RDWR, 0o600)
-	if err != nil {
-		return err
-	}
-	defer os.Remove(part) // no effect after the rename
-	defer f.Close()
-	if err := write(f); err != nil {
-		return err
-	}
-	if err := errors.Join(f.Sync(), f.Close()); err != nil { // Windows cannot rename an open file
-		return err
-	}
-	return maintenance.PlaceSnapshot(part, path)
-}
-
-// lockPart keeps other commands from writing the temporary file part. It locks a separate file, because bbolt locks the
-// snapshot itself while writing it, and because a locked file cannot be read on an SMB share. If the file system does
-// not support locks, lockPart succeeds without one.
-func lockPart(part string) (unlock func(), err error) {
-	name := part + ".lock"
-	f, err := os.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
-	if err != nil {
-		return nil, err
-	}
-	busy := errors.Is(platform.TryLock(f), platform.ErrLocked)
-	opened, _ := f.Stat() // after an error, SameFile is false
-	named, _ := os.Stat(name)
-	if busy || !os.SameFile(opened, named) { // the previous holder may have removed the file since it was opened
-		_ = f.Close()
-		return nil, fmt.Errorf("another command is writing %s: wait for it, or give another name", part)
-	}
-	return func() {
-		_ = os.Remove(name) // a leftover is harmless
-		_ = f.Close()
-		if runtime.GOOS == "windows" {
-			_ = os.Remove(name) // Windows removes a file only if no process has it open
-		}
-	}, nil
-}
-
 // snapshot reads a snapshot of the whole cluster from the node.
 func (s snapshotSource) snapshot(ctx context.Context, w io.Writer) error {
-	conn, err := s.host.dial()
+	conn, err := s.host.Dial()
 	if err != nil {
 		return err
 	}
@@ -181,7 +131,7 @@ func (s snapshotSource) snapshot(ctx context.Context, w io.Writer) error {
 		resp, err := stream.Recv()
 		return resp.GetBlob(), err
 	})
-	if err != nil && s.host.printedNotice() {
+	if err != nil && s.host.PrintedNotice() {
 		err = fmt.Errorf("%w; to save only the replicas of this node, use --local", err)
 	}
 	return err
@@ -189,7 +139,7 @@ func (s snapshotSource) snapshot(ctx context.Context, w io.Writer) error {
 
 // localSnapshot reads a snapshot of the node's own replicas.
 func (s snapshotSource) localSnapshot(ctx context.Context, w io.Writer) error {
-	conn, err := s.host.dial()
+	conn, err := s.host.Dial()
 	if err != nil {
 		return err
 	}
@@ -215,12 +165,13 @@ func (s snapshotSource) receive(w io.Writer, stream grpc.ClientStream, err error
 		return nil
 	}
 	if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) { // etcd's error does not name the role
-		return fmt.Errorf("snapshot save: permission denied: a snapshot needs the role admin%s", s.host.localAdminHint())
+		return fmt.Errorf("snapshot save: permission denied: a snapshot needs the role admin%s",
+			s.host.LocalAdminHint())
 	}
-	return s.host.explain("snapshot save", streamError(stream, err))
+	return s.host.Explain("snapshot save", cli.StreamError(stream, err))
 }
 
-func newSnapshotStatus(e env) *cobra.Command {
+func newSnapshotStatus(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "status FILE",
 		Short:   "Verify a snapshot, and show its contents",
@@ -242,7 +193,7 @@ func newSnapshotStatus(e env) *cobra.Command {
 	return c
 }
 
-func newSnapshotRestore(e env) *cobra.Command {
+func newSnapshotRestore(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "restore FILE",
 		Short: "Create the store of a new cluster from a snapshot",
@@ -271,22 +222,22 @@ users, roles, passwords or configuration documents: create them again.`,
 		}
 		cfg.File = args[0]
 		if err := cfg.Validate(); err != nil {
-			return &usageError{problems: flatten(err)}
+			return &cli.UsageError{Problems: cli.Flatten(err)}
 		}
 		restored, err := maintenance.Restore(cfg)
 		if err != nil {
 			return fmt.Errorf("restore %s: %w", args[0], err)
 		}
-		warnOfRestore(e.err, args[0], restored)
+		warnOfRestore(e.Err, args[0], restored)
 		keyspaces := len(restored.File.Keyspaces)
 		view := map[string]any{
 			"store":      cfg.Dir,
 			"cluster_id": fmt.Sprintf("%x", restored.ClusterID),
 			"keyspaces":  keyspaces,
 		}
-		return out.value(view,
+		return out.Value(view,
 			"restored %s into new cluster %x: start its first node with cairn start --store %s --advertise HOST:PORT\n",
-			plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir)
+			cli.Plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir)
 	}
 	return c
 }
@@ -380,13 +331,13 @@ func (p printer) snapshotContents(file string, c *maintenance.Contents) error {
 			fmt.Sprint(k.Versions), fmt.Sprint(k.Leases),
 		})
 	}
-	if !p.json {
-		if _, err := fmt.Fprintf(p.writer, "%s: %d bytes, taken %s from cluster %s, sha256 %s\n",
+	if !p.JSON {
+		if _, err := fmt.Fprintf(p.Writer, "%s: %d bytes, taken %s from cluster %s, sha256 %s\n",
 			file, v.Bytes, v.Taken, v.ClusterID, v.SHA256); err != nil {
 			return err
 		}
 	}
-	if err := p.rows(v, rows); err != nil || p.json || v.OnlyNode == 0 {
+	if err := p.Rows(v, rows); err != nil || p.JSON || v.OnlyNode == 0 {
 		return err
 	}
 	return p.snapshotReplicas(&v)
@@ -395,7 +346,7 @@ func (p printer) snapshotContents(file string, c *maintenance.Contents) error {
 // snapshotReplicas describes a snapshot that was taken without a quorum. It prints the applied index of each replica,
 // and the spans of keys that are missing.
 func (p printer) snapshotReplicas(v *snapshotView) error {
-	if _, err := fmt.Fprintf(p.writer, "\nRead only from n%d, without a quorum. The newest writes may be missing:\n",
+	if _, err := fmt.Fprintf(p.Writer, "\nRead only from n%d, without a quorum. The newest writes may be missing:\n",
 		v.OnlyNode); err != nil {
 		return err
 	}
@@ -418,13 +369,5 @@ func (p printer) snapshotReplicas(v *snapshotView) error {
 			rows = append(rows, []string{k.Name, "missing", orDash(next), "-", "-", "-"})
 		}
 	}
-	return p.rows(nil, rows)
-}
-
-// timeString formats a time, or returns an empty string for 0.
-func timeString(unixMicros int64) string {
-	if unixMicros == 0 {
-		return ""
-	}
-	return time.UnixMicro(unixMicros).UTC().Format(time.RFC3339)
+	return p.Rows(nil, rows)
 }

@@ -8,13 +8,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/etcdsnap"
 	"github.com/cairndb/cairn/kv/snapfile"
 	"github.com/cairndb/cairn/node/maintenance"
 )
 
-func newSnapshotConvert(e env) *cobra.Command {
+func newSnapshotConvert(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "convert FILE NEW_FILE",
 		Short: "Convert a snapshot of etcd to one of Cairn, or back",
@@ -45,7 +46,7 @@ converted. The command holds all data in memory. docs/how-to/replace-etcd.md has
 		if err != nil {
 			return fmt.Errorf("convert %s: %w", args[0], err)
 		}
-		return out.value(map[string]any{"file": args[1], "format": format, "revision": revision},
+		return out.Value(map[string]any{"file": args[1], "format": format, "revision": revision},
 			"%s: snapshot for %s at revision %d, without users and roles\n", args[1], format, revision)
 	}
 	return c
@@ -72,7 +73,7 @@ func convertSnapshot(from, to, keyspace string) (format string, revision base.Re
 		return "", 0, err
 	}
 	return "cairn", data.Revision, writeSnapshot(to, func(f *os.File) error {
-		if err := data.WriteCairn(f, version, time.Now()); err != nil {
+		if err := data.WriteCairn(f, cli.Version, time.Now()); err != nil {
 			return err
 		}
 		_, err := maintenance.Inspect(f.Name())

@@ -15,15 +15,13 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// statusTimeout limits a status request. The node itself waits up to 2 s for the others.
-const statusTimeout = 10 * time.Second
-
-func newStatus(e env) *cobra.Command {
+func newStatus(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "status",
 		Short: "Show the cluster's nodes and ranges",
@@ -46,7 +44,7 @@ them now. It queries all other nodes. The last lines name each problem that it f
   cairn status --ranges -o json | jq '.ranges[].leader.node'`,
 		Args: cobra.NoArgs,
 	}
-	describeExit(c, exitOK, "The status was printed, even if it names problems.")
+	cli.DescribeExit(c, cli.ExitOK, "The status was printed, even if it names problems.")
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		d, err := collectStatus(ctx, cl, *ranges)
@@ -55,16 +53,16 @@ them now. It queries all other nodes. The last lines name each problem that it f
 		}
 		v := toStatusView(d.status)
 		v.Problems = d.diagnose()
-		if out.json {
-			return out.encode(v)
+		if out.JSON {
+			return out.Encode(v)
 		}
-		out.nodes = statusNames(d.status)
+		out.nodes = cli.StatusNames(d.status)
 		if err := out.status(v, *ranges); err != nil {
 			return err
 		}
 		return out.problems(v.Problems)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
@@ -72,7 +70,7 @@ them now. It queries all other nodes. The last lines name each problem that it f
 // unavailable.
 func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool) (d diagnosis, err error) {
 	d.members, err = cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
-	if _, unreachable := errors.AsType[*noResponseError](err); unreachable {
+	if _, unreachable := errors.AsType[*cli.NoResponseError](err); unreachable {
 		return d, err
 	}
 	var wg sync.WaitGroup
@@ -81,7 +79,7 @@ func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool)
 	// cluster.
 	if !ranges && quorumInDoubt(d.members) {
 		wg.Go(func() {
-			withRanges, _ = cl.Status(withoutNotices(ctx), &clusterpb.StatusRequest{Ranges: true})
+			withRanges, _ = cl.Status(cli.WithoutNotices(ctx), &clusterpb.StatusRequest{Ranges: true})
 		})
 	}
 	start := time.Now()
@@ -106,7 +104,7 @@ func listSmallGroups(
 		if n := shardCount(g); n <= left {
 			left -= n
 			req := &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: max(n, anyShard)}
-			if list, err := cl.ListShards(withoutNotices(ctx), req); err == nil {
+			if list, err := cl.ListShards(cli.WithoutNotices(ctx), req); err == nil {
 				lists = append(lists, list)
 			}
 		}
@@ -123,15 +121,6 @@ func quorumInDoubt(members *clusterpb.ListNodesResponse) bool {
 		}
 	}
 	return members != nil && members.ToldBy == 0 || down > 1
-}
-
-// statusNames returns a directory of the nodes in a status, which may be nil.
-func statusNames(resp *clusterpb.StatusResponse) *nodeDirectory {
-	records := make([]*metapb.NodeRecord, len(resp.GetNodes()))
-	for i, n := range resp.GetNodes() {
-		records[i] = n.Node
-	}
-	return directoryOf(records)
 }
 
 // statusView is the output of cairn status. Scripts rely on its JSON: fields may only be added.
@@ -213,7 +202,7 @@ func toStatusView(s *clusterpb.StatusResponse) *statusView {
 	for _, r := range s.Ranges {
 		d := r.Descriptor_
 		rv := rangeView{
-			name:       rangeName(d),
+			name:       cli.RangeName(d),
 			ID:         d.GetRangeId(),
 			Keyspace:   r.Keyspace,
 			Start:      keyString(d.GetStart()),
@@ -253,26 +242,11 @@ func (p printer) insecureNodes(v *statusView) (err error) {
 		}
 	}
 	if len(ids) > 0 {
-		_, err = fmt.Fprintf(p.writer,
+		_, err = fmt.Fprintf(p.Writer,
 			"\nINSECURE: anyone who can reach %s can read and change everything: see cairn ca init --help\n",
-			p.nodes.list(ids))
+			p.nodes.List(ids))
 	}
 	return err
-}
-
-func enumString(prefix, name string) string { return strings.ToLower(strings.TrimPrefix(name, prefix)) }
-
-func localityString(tiers []*metapb.LocalityTier) string {
-	var parts []string
-	for _, t := range tiers {
-		parts = append(parts, t.Key+"="+t.Value)
-	}
-	return strings.Join(parts, ",")
-}
-
-func keyString(k []byte) string {
-	q := strconv.Quote(string(k))
-	return q[1 : len(q)-1]
 }
 
 func (p printer) status(v *statusView, ranges bool) error {
@@ -283,27 +257,27 @@ func (p printer) status(v *statusView, ranges bool) error {
 		case n.State == "left" || n.State == "replaced":
 			reachable = "-"
 		case !n.Reachable:
-			reachable = "no: " + p.nodes.withNames(n.Problem)
+			reachable = "no: " + p.nodes.WithNames(n.Problem)
 		}
 		rows = append(rows, []string{
-			p.nodes.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality),
+			p.nodes.Name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality),
 			n.State, orDash(n.Version), reachable,
 		})
 	}
-	if err := p.rows(nil, append(rows, p.groupRows(v.ShardGroups)...)); err != nil {
+	if err := p.Rows(nil, append(rows, p.groupRows(v.ShardGroups)...)); err != nil {
 		return err
 	}
 	if err := p.insecureNodes(v); err != nil || !ranges {
 		return err
 	}
-	if _, err := fmt.Fprintln(p.writer); err != nil {
+	if _, err := fmt.Fprintln(p.Writer); err != nil {
 		return err
 	}
 	rows = [][]string{{"RANGE", "KEYSPACE", "START", "END", "GENERATION", "LEADER", "TERM", "LEASE", "QPS", "REPLICAS"}}
 	for _, r := range v.Ranges {
 		leader := "none"
 		if r.Leader.Node != 0 {
-			leader = p.nodes.name(r.Leader.Node)
+			leader = p.nodes.Name(r.Leader.Node)
 		}
 		if strings.Contains(r.name, "/") { // the keys of a shard only encode its number
 			r.Start, r.End = "", ""
@@ -313,7 +287,7 @@ func (p printer) status(v *statusView, ranges bool) error {
 			fmt.Sprint(r.Leader.Term), p.lease(r.Lease), qpsString(r), orDash(p.replicas(r.Replicas)),
 		})
 	}
-	return p.rows(nil, rows)
+	return p.Rows(nil, rows)
 }
 
 // lease formats the time left on a lease and the nodes that support it, such as "182ms n2 n3".
@@ -326,7 +300,7 @@ func (p printer) lease(l leaseView) string {
 		s = (time.Duration(l.LeftMicros) * time.Microsecond).Round(time.Millisecond).String()
 	}
 	for _, n := range l.Supporters {
-		s += " " + p.nodes.name(n)
+		s += " " + p.nodes.Name(n)
 	}
 	if l.Quiescent {
 		s += " quiescent"
@@ -346,18 +320,11 @@ func qpsString(r rangeView) string {
 func (p printer) replicas(rs []replicaView) string {
 	var parts []string
 	for _, r := range rs {
-		s := fmt.Sprintf("%s:%d", p.nodes.name(r.Node), r.Applied)
+		s := fmt.Sprintf("%s:%d", p.nodes.Name(r.Node), r.Applied)
 		if r.Applied == 0 {
-			s = p.nodes.name(r.Node) + ":?" // its node did not respond
+			s = p.nodes.Name(r.Node) + ":?" // its node did not respond
 		}
 		parts = append(parts, s+r.suffix())
 	}
 	return strings.Join(parts, " ")
-}
-
-func orDash(s string) string {
-	if s == "" {
-		return "-"
-	}
-	return s
 }

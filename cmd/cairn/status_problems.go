@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -41,14 +42,14 @@ type diagnosis struct {
 	shards         []*clusterpb.ListShardsResponse // from listSmallGroups
 	statusDuration time.Duration                   // duration of the status request
 
-	names     *nodeDirectory
+	names     *cli.Directory
 	reachable map[uint64]bool
 	problems  []problemView
 }
 
 // diagnose returns the problems, the worst first.
 func (d diagnosis) diagnose() []problemView {
-	d.names, d.reachable = statusNames(d.status), map[uint64]bool{}
+	d.names, d.reachable = cli.StatusNames(d.status), map[uint64]bool{}
 	for _, n := range d.status.Nodes {
 		d.reachable[n.Node.NodeId] = n.Reachable
 	}
@@ -91,7 +92,7 @@ func (d *diagnosis) checkQuorum() {
 	if lost > 0 {
 		d.add("start these nodes or repair the network. Only if their disks are gone for good: cairn recover --help",
 			"no quorum for %d of %d ranges and shards without %s",
-			lost, len(d.ranges), d.names.list(slices.Sorted(maps.Keys(missing))))
+			lost, len(d.ranges), d.names.List(slices.Sorted(maps.Keys(missing))))
 	} else if d.members != nil && d.members.ToldBy == 0 {
 		d.add("if it has just started, ask again; otherwise ask another node with --host",
 			"the node at --host has no recent health data, so STATE may be out of date")
@@ -124,7 +125,7 @@ func (d *diagnosis) checkNodes() {
 		case n.Reachable || liveness.IsFinal(n.Node.State):
 		case len(heardBy[id]) > 0:
 			d.add("check the network between the two: cairn node matrix",
-				"the node at --host cannot reach %s, which is heard by %s", d.names.name(id), d.names.list(heardBy[id]))
+				"the node at --host cannot reach %s, which is heard by %s", d.names.Name(id), d.names.List(heardBy[id]))
 		default:
 			byReason[n.Error] = append(byReason[n.Error], id)
 		}
@@ -135,7 +136,7 @@ func (d *diagnosis) checkNodes() {
 		if strings.HasPrefix(reason, "accepts connections") { // see membership.ExplainUnreachable
 			next = "check the machine's load and disk. If ps shows the process in state T, continue it with kill -CONT"
 		}
-		d.add(next, "cannot reach %s: %s", d.names.list(byReason[reason]), d.names.withNames(reason))
+		d.add(next, "cannot reach %s: %s", d.names.List(byReason[reason]), d.names.WithNames(reason))
 	}
 }
 
@@ -151,7 +152,7 @@ func (d *diagnosis) checkWarnings() {
 }
 
 func (d *diagnosis) addWarning(node uint64, w *clusterpb.Warning) {
-	subject := d.names.name(node)
+	subject := d.names.Name(node)
 	if w.Subject != "" {
 		subject = w.Subject + " on " + subject
 	}
@@ -167,7 +168,7 @@ func (d *diagnosis) checkDatabases() {
 			for _, a := range v.Agents {
 				if others := heardBy[a.Node]; !d.reachable[a.Node] && len(others) > 0 {
 					next = fmt.Sprintf("%s may lead them: ask %s with --host",
-						d.names.name(a.Node), d.names.name(others[0]))
+						d.names.Name(a.Node), d.names.Name(others[0]))
 				}
 			}
 			d.add(next, "no reachable leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
@@ -176,7 +177,7 @@ func (d *diagnosis) checkDatabases() {
 		for _, a := range g.Agents {
 			d.checkBackups(a)
 			for _, id := range a.HotShards {
-				name := shardName(v.Name, id)
+				name := cli.ShardName(v.Name, id)
 				d.add("cairn shard why "+name+" shows its keys. Cache or spread their requests, or raise split_load",
 					"%s is hot, and splits cannot spread its load", name)
 			}
@@ -191,13 +192,13 @@ func (d *diagnosis) checkDatabases() {
 			d.add(
 				"start the database there. If it runs, check that it listens on the socket in --agent, "+
 					"and whether it refuses the node: cairn events --kind refused,agent-detached",
-				"the database of %s is not attached on %s, although Cairn runs there", v.Name, d.names.list(detached))
+				"the database of %s is not attached on %s, although Cairn runs there", v.Name, d.names.List(detached))
 		}
 	}
 	for _, n := range d.status.Nodes {
 		if problem := n.Report.GetProblem(); problem != "" && !d.isDetached(n.Node.NodeId) {
 			d.add("read the warnings of its copies (cairn shard show), or the log of the database",
-				"the database on %s is not healthy: %s", d.names.name(n.Node.NodeId), problem)
+				"the database on %s is not healthy: %s", d.names.Name(n.Node.NodeId), problem)
 		}
 	}
 }
@@ -221,7 +222,7 @@ func (d *diagnosis) checkInSync(v groupStatusView) {
 // checkBackups reports the problems of one node's backups and archives.
 func (d *diagnosis) checkBackups(a *clusterpb.AgentStatus) {
 	for _, p := range a.BackupProblems {
-		name, node, others := shardName(a.Group, p.Shard), d.names.name(a.NodeId), ""
+		name, node, others := cli.ShardName(a.Group, p.Shard), d.names.Name(a.NodeId), ""
 		if p.Shards > 1 {
 			others = fmt.Sprintf(" (and %d more)", p.Shards-1)
 		}
@@ -251,13 +252,13 @@ func (d *diagnosis) checkHealth() {
 		if liveness.IsFinal(n.Record.State) {
 			continue
 		}
-		name := d.names.name(n.Record.NodeId)
+		name := d.names.Name(n.Record.NodeId)
 		if l := n.Health.GetLoad(); l.GetDiskBytes() > 0 && l.DiskUsed*100/l.DiskBytes >= fullDiskPercent {
 			d.add("free space on it, before writes are refused",
 				"the disk of %s was %d%% full at its last heartbeat", name, l.DiskUsed*100/l.DiskBytes)
 		}
 		if problem, remedy := liveness.FrequentFailovers(n.Health); problem != "" {
-			d.add(remedy, "%s %s", name, d.names.withNames(problem))
+			d.add(remedy, "%s %s", name, d.names.WithNames(problem))
 		}
 		if slow := n.Health.GetSlow(); slow != "" && d.reachable[n.Record.NodeId] {
 			d.add("check its disk and CPU. To take load off it: cairn node drain "+name, "%s is slow: %s", name, slow)
@@ -270,9 +271,9 @@ func (d *diagnosis) checkHealth() {
 func (d *diagnosis) checkLinks() {
 	notHeardBy := d.reporters(false /* support */)
 	for _, id := range slices.Sorted(maps.Keys(notHeardBy)) {
-		if name := d.names.name(id); d.reachable[id] {
+		if name := d.names.Name(id); d.reachable[id] {
 			d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix",
-				"%s is not heard by %s", name, d.names.list(notHeardBy[id]))
+				"%s is not heard by %s", name, d.names.List(notHeardBy[id]))
 		}
 	}
 }
@@ -303,7 +304,7 @@ func (d *diagnosis) checkClocks() {
 			direction = "behind"
 		}
 		d.add("correct the clock with NTP. Until then, the node uses the time on which a majority agrees, if any",
-			"the clock of %s is %s %s the others", d.names.name(id), wrong[id].Abs(), direction)
+			"the clock of %s is %s %s the others", d.names.Name(id), wrong[id].Abs(), direction)
 	}
 	for _, a := range d.status.Ahead {
 		aheadBy := time.UnixMicro(a.LeadMicros).Sub(time.UnixMicro(0)).Round(time.Minute)
@@ -323,7 +324,7 @@ func (d *diagnosis) checkCopies() {
 			name := fmt.Sprintf("%s/%d", list.Group.GetRecord().GetName(), st.Shard)
 			for _, c := range st.Copies {
 				for _, warning := range c.Warnings {
-					d.add("cairn shard show "+name, "%s on %s: %s", name, d.names.name(c.NodeId), warning)
+					d.add("cairn shard show "+name, "%s on %s: %s", name, d.names.Name(c.NodeId), warning)
 				}
 			}
 		}
@@ -346,7 +347,7 @@ func (d *diagnosis) checkSymptoms() {
 		d.add("ask again, or ask another node with --host", "the health of the nodes and their disks is unknown")
 	}
 	for _, n := range d.status.Nodes {
-		name, state := d.names.name(n.Node.NodeId), n.Node.State
+		name, state := d.names.Name(n.Node.NodeId), n.Node.State
 		inService := state == metapb.NodeState_NODE_STATE_ACTIVE || state == metapb.NodeState_NODE_STATE_LEAVING
 		if n.Reachable && !inService {
 			d.add("if it has just started, ask again; otherwise see cairn node ls, and read its log",
@@ -374,7 +375,7 @@ func (p printer) problems(problems []problemView) error {
 	if more := len(problems) - shownProblems; more > 0 {
 		fmt.Fprintf(&b, "%d more: list all problems with -o json\n", more)
 	}
-	_, err := fmt.Fprint(p.writer, "\n",
+	_, err := fmt.Fprint(p.Writer, "\n",
 		cmp.Or(b.String(), "No problems found with nodes, links, disks, clocks, databases or alarms.\n"))
 	return err
 }

@@ -8,10 +8,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-func newNodeMatrix(e env) *cobra.Command {
+func newNodeMatrix(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "matrix",
 		Short: "Show the round trips between nodes, and the support on which leases depend",
@@ -35,15 +36,15 @@ supporting node, and each column a supported one:
 		if err != nil {
 			return err
 		}
-		if err := out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp))); err != nil || out.json {
+		if err := out.Rows(supportPairs(resp), supportMatrix(resp, cli.StatusNames(resp))); err != nil || out.JSON {
 			return err
 		}
-		_, err = fmt.Fprintln(out.writer,
+		_, err = fmt.Fprintln(out.Writer,
 			"\nEach cell shows whether the row's node supports the column's node; "+
 				"a time is their round trip. See --help.")
 		return err
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
@@ -84,7 +85,7 @@ func supportPairs(s *clusterpb.StatusResponse) []supportPair {
 
 // supportMatrix returns the pairs as a table, with supporters in rows and supported nodes in columns. It omits removed
 // nodes, because a replacement may have the same name.
-func supportMatrix(s *clusterpb.StatusResponse, names *nodeDirectory) [][]string {
+func supportMatrix(s *clusterpb.StatusResponse, names *cli.Directory) [][]string {
 	pairs := map[[2]uint64]supportPair{}
 	for _, p := range supportPairs(s) {
 		pairs[[2]uint64{p.Supporter, p.Requester}] = p
@@ -94,10 +95,10 @@ func supportMatrix(s *clusterpb.StatusResponse, names *nodeDirectory) [][]string
 	})
 	rows := [][]string{{"SUPPORTER"}}
 	for _, n := range nodes {
-		rows[0] = append(rows[0], names.name(n.Node.NodeId))
+		rows[0] = append(rows[0], names.Name(n.Node.NodeId))
 	}
 	for _, a := range nodes {
-		row := []string{names.name(a.Node.NodeId)}
+		row := []string{names.Name(a.Node.NodeId)}
 		for _, b := range nodes {
 			p, ok := pairs[[2]uint64{a.Node.NodeId, b.Node.NodeId}]
 			row = append(row, supportCell(p, ok, a == b, a.Reachable || b.Reachable))

@@ -3,24 +3,17 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
-	"path/filepath"
-	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 
-// tokenEnv holds the join token of cairn start. A flag would show it to every user of the machine.
-const tokenEnv = "CAIRN_TOKEN"
-
-func newToken(e env) *cobra.Command {
+func newToken(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "token",
 		Short: "Create, list and revoke join tokens",
@@ -32,17 +25,7 @@ when it expires, when it is revoked, and by default when any node is removed.`,
 	return c
 }
 
-// runWithTrust is like runWithClient, for the service Trust.
-func runWithTrust(
-	c *cobra.Command, e env, f func(ctx context.Context, cl clusterpb.TrustClient, args []string, out printer) error,
-) {
-	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		return f(ctx, clusterpb.NewTrustClient(conn), args, out)
-	}
-	runWithConn(c, e, changeTimeout, action)
-}
-
-func newTokenCreate(e env) *cobra.Command {
+func newTokenCreate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "create",
 		Short: "Create a join token",
@@ -74,12 +57,12 @@ nodes counted by --bootstrap-expect or listed in --join, and expires one hour af
 		}
 		v := toTokenView(resp.Record)
 		v.Token = resp.Token
-		return out.value(v, "%s\n", v.Token)
+		return out.Value(v, "%s\n", v.Token)
 	})
 	onCluster := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if *ttl <= 0 || *uses == 0 {
-			return usageErrorf("--ttl %s and --uses %d must be positive", *ttl, *uses)
+			return cli.UsageErrorf("--ttl %s and --uses %d must be positive", *ttl, *uses)
 		}
 		if !*bootstrap {
 			return onCluster(c, args)
@@ -89,12 +72,12 @@ nodes counted by --bootstrap-expect or listed in --join, and expires one hour af
 			return err
 		}
 		t := pki.NewToken()
-		return out.value(map[string]string{"id": t.ID, "token": t.Text()}, "%s\n", t.Text())
+		return out.Value(map[string]string{"id": t.ID, "token": t.Text()}, "%s\n", t.Text())
 	}
 	return c
 }
 
-func newTokenLs(e env) *cobra.Command {
+func newTokenLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
@@ -113,12 +96,12 @@ func newTokenLs(e env) *cobra.Command {
 			views = append(views, v)
 			rows = append(rows, []string{v.ID, fmt.Sprintf("%d of %d", v.Used, v.Uses), v.Expires})
 		}
-		return out.rows(views, rows)
+		return out.Rows(views, rows)
 	})
 	return c
 }
 
-func newTokenRevoke(e env) *cobra.Command {
+func newTokenRevoke(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "revoke ID",
 		Short:   "Revoke a join token",
@@ -126,13 +109,14 @@ func newTokenRevoke(e env) *cobra.Command {
 		Example: `  cairn token revoke 5f0c19ab`,
 		Args:    cobra.ExactArgs(1),
 	}
-	c.ValidArgsFunction = connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (ids []string, err error) {
+	listTokens := func(ctx context.Context, conn *grpc.ClientConn) (ids []string, err error) {
 		resp, err := clusterpb.NewTrustClient(conn).ListTokens(ctx, &clusterpb.ListTokensRequest{})
 		for _, t := range resp.GetTokens() {
 			ids = append(ids, t.Id+"\texpires "+formatExpiry(t.ExpiresUnixMicros))
 		}
 		return ids, err
-	})
+	}
+	c.ValidArgsFunction = cli.ConnCompleter(e, listTokens)
 	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, args []string, out printer) error {
 		id := args[0]
 		if t, err := pki.ParseToken(id); err == nil {
@@ -141,7 +125,7 @@ func newTokenRevoke(e env) *cobra.Command {
 		if _, err := cl.RevokeToken(ctx, &clusterpb.RevokeTokenRequest{Id: id}); err != nil {
 			return err
 		}
-		return out.value(map[string]string{"revoked": id}, "revoked token %s\n", id)
+		return out.Value(map[string]string{"revoked": id}, "revoked token %s\n", id)
 	})
 	return c
 }
@@ -157,26 +141,4 @@ type tokenView struct {
 
 func toTokenView(t *clusterpb.TokenRecord) tokenView {
 	return tokenView{ID: t.Id, Uses: t.Uses, Used: len(t.UsedBy), Expires: formatExpiry(t.ExpiresUnixMicros)}
-}
-
-func formatExpiry(unixMicros int64) string {
-	return time.UnixMicro(unixMicros).UTC().Format(time.RFC3339)
-}
-
-// showFirstToken explains how to add nodes, if this node has just created a secure cluster. It prints the token itself
-// only to a terminal, so that the token does not end up in a log.
-func showFirstToken(e env, cfg *node.Config) {
-	path := filepath.Join(cfg.StoreDir, authn.TokenFile)
-	info, err := os.Stat(path)
-	if err != nil || time.Since(info.ModTime()) > authn.TokenLifetime {
-		return
-	}
-	cfg.Logger.Info("other nodes can join with the token in this file",
-		"file", path, "until", info.ModTime().Add(authn.TokenLifetime))
-	if token, err := os.ReadFile(path); err == nil && isTerminal(e.out) {
-		fmt.Fprintf(e.out,
-			"\nTo add a node, run on its machine:\n\n  %s=%s \\\n"+
-				"    cairn start --store %s --advertise HOST:PORT --join %s\n\n",
-			tokenEnv, strings.TrimSpace(string(token)), cfg.StoreDir, cfg.Advertise)
-	}
 }

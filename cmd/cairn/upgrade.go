@@ -12,10 +12,11 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // newUpgrade returns the commands for upgrades.
-func newUpgrade(e env) *cobra.Command {
+func newUpgrade(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "upgrade",
 		Short: "Change the version of Cairn on all nodes",
@@ -43,7 +44,7 @@ type versionView struct {
 	Binaries  []string `json:"binaries"` // the versions that are installed on the node
 }
 
-func newUpgradeStatus(e env) *cobra.Command {
+func newUpgradeStatus(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "status",
 		Short:   "Show the version of each node, and of the cluster",
@@ -63,7 +64,7 @@ func newUpgradeStatus(e env) *cobra.Command {
 		rows := [][]string{{"NODE", "RUNS", "INSTALLED", "REACHABLE"}}
 		for _, n := range nodes {
 			node := versionView{
-				n.Node.NodeId, out.nodes.name(n.Node.NodeId), n.Node.Version, n.Reachable,
+				n.Node.NodeId, out.nodes.Name(n.Node.NodeId), n.Node.Version, n.Reachable,
 				append([]string{}, n.Report.GetBinaries()...),
 			}
 			v.Nodes = append(v.Nodes, node)
@@ -76,7 +77,7 @@ func newUpgradeStatus(e env) *cobra.Command {
 		case status.Code(err) == codes.Unavailable:
 			next = "without a quorum, it is unknown whether an upgrade can be finalized"
 		case err != nil:
-			next += out.nodes.withNames(status.Convert(err).Message())
+			next += out.nodes.WithNames(status.Convert(err).Message())
 		case final.Version == cluster.Version:
 			next = "all nodes run it" + mixedPatchesHint(v.Nodes)
 		default:
@@ -90,12 +91,12 @@ func newUpgradeStatus(e env) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		if err := out.rows(v, rows); err != nil || out.json {
+		if err := out.Rows(v, rows); err != nil || out.JSON {
 			return err
 		}
-		return out.value(v, "cluster version %s; %s\n", cluster.Version, next)
+		return out.Value(v, "cluster version %s; %s\n", cluster.Version, next)
 	}
-	runWithClient(c, e, statusTimeout, action)
+	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
 }
 
@@ -110,7 +111,7 @@ func mixedPatchesHint(nodes []versionView) string {
 	return ""
 }
 
-func newUpgradeStart(e env) *cobra.Command {
+func newUpgradeStart(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "start VERSION",
 		Short: "Restart all nodes with another binary",
@@ -123,7 +124,7 @@ again. To go back before the upgrade is finalized, give the former version.
   cairn upgrade start 0.3.0 --wait && cairn upgrade finalize`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, func(ctx context.Context, cl clusterpb.ClusterClient) (versions []string, err error) {
+	cli.CompleteArgs(c, e, func(ctx context.Context, cl clusterpb.ClusterClient) (versions []string, err error) {
 		nodes, err := fetchMembers(ctx, cl)
 		for _, n := range nodes {
 			versions = append(versions, n.Report.GetBinaries()...)
@@ -150,11 +151,11 @@ again. To go back before the upgrade is finalized, give the former version.
 		}
 		return err
 	}
-	runWithClient(c, e, waitTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
-func newUpgradeFinalize(e env) *cobra.Command {
+func newUpgradeFinalize(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "finalize",
 		Short: "Switch on the features of the version that all nodes run",
@@ -173,12 +174,12 @@ finalize_after does the same automatically.`,
 		view := map[string]any{"previous": resp.Previous, "cluster_version": resp.Version, "dry_run": *dry}
 		switch {
 		case resp.Previous == resp.Version:
-			return out.value(view, "cluster version %s is already finalized\n", resp.Version)
+			return out.Value(view, "cluster version %s is already finalized\n", resp.Version)
 		case *dry:
-			return out.value(view, "would raise the cluster version from %s to %s\n", resp.Previous, resp.Version)
+			return out.Value(view, "would raise the cluster version from %s to %s\n", resp.Previous, resp.Version)
 		}
-		return out.value(view, "cluster version %s finalized; %s can no longer run\n", resp.Version, resp.Previous)
+		return out.Value(view, "cluster version %s finalized; %s can no longer run\n", resp.Version, resp.Previous)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }

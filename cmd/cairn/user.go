@@ -14,13 +14,14 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 
-func newUser(e env) *cobra.Command {
+func newUser(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "user",
 		Short: "Manage users, their roles and their limits",
@@ -43,25 +44,26 @@ returns when all live nodes enforce it.`,
 }
 
 // addRoleFlags adds the flags that select a role.
-func addRoleFlags(c *cobra.Command, e env) (role, keyspace *string) {
+func addRoleFlags(c *cobra.Command, e cli.Env) (role, keyspace *string) {
 	role = c.Flags().String("role", "",
 		"the `ROLE`: viewer, operator, admin, or a role of the keyspace, such as readwrite or root (required)")
 	_ = c.MarkFlagRequired("role") // the flag was just defined
-	completeValues(c, "role", "readwrite", "root", "viewer", "operator", "admin")
+	cli.CompleteValues(c, "role", "readwrite", "root", "viewer", "operator", "admin")
 	return role, addKeyspaceFlag(c, e,
 		"apply the role to the keyspace `NAME` instead of \"default\"; omit it for viewer, operator and admin")
 }
 
-func addKeyspaceFlag(c *cobra.Command, e env, usage string) *string {
+func addKeyspaceFlag(c *cobra.Command, e cli.Env, usage string) *string {
 	keyspace := c.Flags().String("keyspace", "", usage)
-	completeFlag(c, "keyspace", completer(e, func(ctx context.Context, cl clusterpb.ClusterClient) ([]string, error) {
+	list := func(ctx context.Context, cl clusterpb.ClusterClient) ([]string, error) {
 		names, err := listKeyspaces(ctx, cl)
 		return append(names, base.KeyspaceDefault.String()), err
-	}))
+	}
+	cli.CompleteFlag(c, "keyspace", cli.Completer(e, list))
 	return keyspace
 }
 
-func newUserAdd(e env) *cobra.Command {
+func newUserAdd(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "add USER",
 		Short: "Create a user with a role and a certificate",
@@ -78,26 +80,26 @@ from your own CA, use cairn user grant.`,
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		if err := pki.CheckUser(args[0]); err != nil {
-			return &usageError{problems: []error{err}}
+			return &cli.UsageError{Problems: []error{err}}
 		}
 		grant := &clusterpb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}
 		if _, err := clusterpb.NewUsersClient(conn).GrantRole(ctx, grant); err != nil {
 			return err
 		}
-		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
+		record, err := issueCertificate(ctx, conn, args[0], *dir, e.Out, *ttl)
 		if err != nil || *dir == toStdout {
 			return err
 		}
 		until := formatExpiry(record.ExpiresUnixMicros)
-		return out.value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
+		return out.Value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
 			"user %s has the role %s, and a certificate until %s\nTo use it: . %s\n",
 			args[0], *role, until, strings.TrimSuffix(*dir, "/")+"/env")
 	}
-	runWithConn(c, e, changeTimeout, action)
+	runWithConn(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
-func newUserGrant(e env) *cobra.Command {
+func newUserGrant(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "grant USER",
 		Short: "Give a role to a user",
@@ -112,7 +114,7 @@ user's previous one.`,
 		isNew := noUserMatches(ctx, cl, func(u *clusterpb.UserInfo) bool { return u.Name == user })
 		_, err := cl.GrantRole(ctx, &clusterpb.GrantRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
 		if err == nil && isNew {
-			fmt.Fprintf(e.err, "created user %s; if it needs a certificate, run cairn cert create %[1]s --out DIR\n",
+			fmt.Fprintf(e.Err, "created user %s; if it needs a certificate, run cairn cert create %[1]s --out DIR\n",
 				user)
 		}
 		return err
@@ -120,14 +122,7 @@ user's previous one.`,
 	return c
 }
 
-// noUserMatches reports whether no user matches. If the users cannot be listed, it returns false, because callers use
-// the result only to print a hint.
-func noUserMatches(ctx context.Context, cl clusterpb.UsersClient, match func(*clusterpb.UserInfo) bool) bool {
-	resp, err := cl.ListUsers(ctx, &clusterpb.ListUsersRequest{})
-	return err == nil && !slices.ContainsFunc(resp.Users, match)
-}
-
-func newUserRevoke(e env) *cobra.Command {
+func newUserRevoke(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "revoke USER",
 		Short: "Take a role from a user",
@@ -144,7 +139,7 @@ again.`,
 	return c
 }
 
-func newUserLimit(e env) *cobra.Command {
+func newUserLimit(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "limit [USER]",
 		Short: "Limit the load that users may put on a keyspace",
@@ -186,7 +181,7 @@ and nothing else is limited.`, authz.DefaultStreams, authz.DefaultWatches),
 // runWithUsers makes a command call change, and then print the user's roles and limits. The user is the command's
 // argument, or "" if there is none.
 func runWithUsers(
-	c *cobra.Command, e env, change func(ctx context.Context, cl clusterpb.UsersClient, user string) error,
+	c *cobra.Command, e cli.Env, change func(ctx context.Context, cl clusterpb.UsersClient, user string) error,
 ) {
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		cl, user := clusterpb.NewUsersClient(conn), strings.Join(args, "")
@@ -195,16 +190,16 @@ func runWithUsers(
 		}
 		resp, err := cl.ListUsers(ctx, &clusterpb.ListUsersRequest{})
 		if status.Code(err) == codes.PermissionDenied {
-			return out.value([]userView{}, "done: you are no longer an admin\n")
+			return out.Value([]userView{}, "done: you are no longer an admin\n")
 		} else if err != nil {
 			return err
 		}
 		return out.users(slices.DeleteFunc(resp.Users, func(u *clusterpb.UserInfo) bool { return u.Name != user }))
 	}
-	runWithConn(c, e, changeTimeout, action)
+	runWithConn(c, e, cli.ChangeTimeout, action)
 }
 
-func newUserRm(e env) *cobra.Command {
+func newUserRm(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "rm USER", Aliases: []string{"remove"},
 		Short: "Remove a user, and revoke its certificates",
@@ -232,14 +227,14 @@ is interrupted, run it again.`,
 			"certificates": len(revoked.Revoked),
 			"nodes_behind": behind,
 		}
-		return out.value(view, "removed user %s, and revoked %s\n%s",
-			args[0], plural(len(revoked.Revoked), "certificate", "certificates"), note)
+		return out.Value(view, "removed user %s, and revoked %s\n%s",
+			args[0], cli.Plural(len(revoked.Revoked), "certificate", "certificates"), note)
 	}
-	runWithConn(c, e, changeTimeout, action)
+	runWithConn(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
-func newUserLs(e env) *cobra.Command {
+func newUserLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the users with their roles and limits",
@@ -247,18 +242,19 @@ func newUserLs(e env) *cobra.Command {
   cairn user ls -o json | jq '.[] | select(.roles | index("admin")) | .user'`,
 		Args: cobra.NoArgs,
 	}
-	runWithConn(c, e, statusTimeout, func(ctx context.Context, conn *grpc.ClientConn, _ []string, out printer) error {
+	action := func(ctx context.Context, conn *grpc.ClientConn, _ []string, out printer) error {
 		resp, err := clusterpb.NewUsersClient(conn).ListUsers(ctx, &clusterpb.ListUsersRequest{})
 		if err != nil {
 			return err
 		}
 		return out.users(resp.Users)
-	})
+	}
+	runWithConn(c, e, cli.StatusTimeout, action)
 	return c
 }
 
-func completeUsers(e env) cobra.CompletionFunc {
-	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (names []string, err error) {
+func completeUsers(e cli.Env) cobra.CompletionFunc {
+	return cli.ConnCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (names []string, err error) {
 		resp, err := clusterpb.NewUsersClient(conn).ListUsers(ctx, &clusterpb.ListUsersRequest{})
 		for _, u := range resp.GetUsers() {
 			if u.Name != "" && !slices.Contains(names, u.Name) {
@@ -304,5 +300,5 @@ func (p printer) users(users []*clusterpb.UserInfo) error {
 			password, orDash(strings.Join(limits, " ")),
 		})
 	}
-	return p.rows(views, rows)
+	return p.Rows(views, rows)
 }

@@ -7,27 +7,24 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
-// version is the version of this binary. The linker can replace it: -X main.version=0.2.1.
-var version = base.Release
-
-func newVersion(e env) *cobra.Command {
+func newVersion(e cli.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:     "version",
 		Short:   "Print the version of this binary",
 		Example: "  cairn version",
 		Args:    cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			_, err := fmt.Fprintln(e.out, "cairn", versionText())
+			_, err := fmt.Fprintln(e.Out, "cairn", versionText())
 			return err
 		},
 	}
 }
 
 func versionText() string {
-	return fmt.Sprintf("%s%s, %s %s/%s", version, commit(), runtime.Version(), runtime.GOOS, runtime.GOARCH)
+	return fmt.Sprintf("%s%s, %s %s/%s", cli.Version, commit(), runtime.Version(), runtime.GOOS, runtime.GOARCH)
 }
 
 // commit returns the source commit of the binary in parentheses, or an empty string if the Go tool did not record it.

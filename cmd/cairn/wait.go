@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/operation"
 )
 
@@ -24,9 +24,6 @@ const (
 	exitUnsuccessful = 4 // the operation failed or was cancelled
 	exitStillRunning = 5 // the timeout passed or the node became unreachable; the operation is still running
 )
-
-// waitTimeout limits the wait for an operation. Decommissioning a large node takes hours.
-const waitTimeout = 30 * 24 * time.Hour
 
 // waitPause is the delay before a broken watch is restarted, and waitTries the maximum number of consecutive restarts.
 const (
@@ -41,9 +38,9 @@ type waitFlags struct {
 }
 
 func describeWaitExits(c *cobra.Command) {
-	describeExit(c, exitOK, "The operation succeeded or, if the command does not wait, has started.")
-	describeExit(c, exitUnsuccessful, "The operation failed or was cancelled while the command waited.")
-	describeExit(c, exitStillRunning, "The command stopped waiting, but the operation is still running.")
+	cli.DescribeExit(c, cli.ExitOK, "The operation succeeded or, if the command does not wait, has started.")
+	cli.DescribeExit(c, exitUnsuccessful, "The operation failed or was cancelled while the command waited.")
+	cli.DescribeExit(c, exitStillRunning, "The command stopped waiting, but the operation is still running.")
 }
 
 func addWaitFlags(c *cobra.Command) waitFlags {
@@ -57,9 +54,9 @@ func addWaitFlags(c *cobra.Command) waitFlags {
 
 // start starts an operation, prints it, and with --wait waits until it has finished.
 func (w waitFlags) start(
-	ctx context.Context, e env, cl clusterpb.ClusterClient, op *metapb.Operation, out printer,
+	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, op *metapb.Operation, out printer,
 ) error {
-	reqCtx, cancel := context.WithTimeout(ctx, changeTimeout)
+	reqCtx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
 	defer cancel()
 	resp, err := cl.StartOperation(reqCtx, &clusterpb.StartOperationRequest{Operation: op, DryRun: *w.dryRun})
 	if err != nil {
@@ -70,44 +67,44 @@ func (w waitFlags) start(
 
 // follow prints an operation that has just started or, with --wait, waits until it has finished.
 func (w waitFlags) follow(
-	ctx context.Context, e env, cl clusterpb.ClusterClient, resp *clusterpb.StartOperationResponse, out printer,
+	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, resp *clusterpb.StartOperationResponse, out printer,
 ) error {
 	if *w.wait && !*w.dryRun {
 		return awaitOperation(ctx, e, cl, resp.Operation.OpId, *w.limit, out)
 	}
-	if out.json {
-		return out.encode(struct {
+	if out.JSON {
+		return out.Encode(struct {
 			opView
 			Steps []string `json:"steps"`
 		}{toOpView(resp.Operation), append([]string{}, resp.Steps...)})
 	}
 	var b strings.Builder
 	if *w.dryRun {
-		fmt.Fprintf(&b, "would start: %s\n", out.nodes.withNames(operation.Describe(resp.Operation)))
+		fmt.Fprintf(&b, "would start: %s\n", out.nodes.WithNames(operation.Describe(resp.Operation)))
 	} else if resp.Operation.Generation > 1 && resp.Operation.Rollout != nil { // the rollout existed already
 		fmt.Fprintf(&b, "operation %d: %s\n",
-			resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
+			resp.Operation.OpId, out.nodes.WithNames(operation.Describe(resp.Operation)))
 	} else {
 		fmt.Fprintf(&b, "started operation %d: %s\n",
-			resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
+			resp.Operation.OpId, out.nodes.WithNames(operation.Describe(resp.Operation)))
 	}
 	for _, s := range resp.Steps {
-		fmt.Fprintf(&b, "  %s\n", out.nodes.withNames(s))
+		fmt.Fprintf(&b, "  %s\n", out.nodes.WithNames(s))
 	}
 	if !*w.dryRun {
 		fmt.Fprintf(&b, "show its progress with cairn op watch %d\n", resp.Operation.OpId)
 	}
-	_, err := io.WriteString(out.writer, b.String())
+	_, err := io.WriteString(out.Writer, b.String())
 	return err
 }
 
 // awaitOperation watches an operation until it has finished, then prints it.
 func awaitOperation(
-	ctx context.Context, e env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
+	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
 ) error {
 	ctx, cancel := withWaitLimit(ctx, limit)
 	defer cancel()
-	p := newProgress(e.err, out.nodes)
+	p := newProgress(e.Err, out.nodes)
 	last, err := watchOperation(ctx, cl, id, p.show)
 	p.end()
 	switch {
@@ -118,15 +115,15 @@ func awaitOperation(
 		if ctx.Err() != nil { // gRPC may report another error
 			cause = context.Cause(ctx).Error()
 		}
-		return exitErrorf(exitStillRunning,
+		return cli.ExitErrorf(exitStillRunning,
 			"stopped waiting (%s), but operation %d is still running: see cairn op show %[2]d", cause, id)
 	}
 	if err := out.operation(last); err != nil {
 		return err
 	}
 	if last.State != metapb.OperationState_OPERATION_STATE_DONE {
-		return exitErrorf(exitUnsuccessful,
-			"operation %d did not succeed: %s", id, out.nodes.withNames(last.Outcome))
+		return cli.ExitErrorf(exitUnsuccessful,
+			"operation %d did not succeed: %s", id, out.nodes.WithNames(last.Outcome))
 	}
 	return nil
 }
@@ -180,24 +177,14 @@ func watchOperation(
 // progress shows the progress of an operation: as a bar on a terminal, otherwise as one line per change.
 type progress struct {
 	stderr   io.Writer
-	nodes    *nodeDirectory
+	nodes    *cli.Directory
 	bar      bool
 	lastLine string
 	shown    []string // a rollout's verdicts and failures that were already printed
 }
 
-func newProgress(w io.Writer, nodes *nodeDirectory) *progress {
-	return &progress{stderr: w, nodes: nodes, bar: isTerminal(w)}
-}
-
-// isTerminal reports whether w is a terminal.
-func isTerminal(w io.Writer) bool {
-	f, ok := w.(*os.File)
-	if !ok {
-		return false
-	}
-	st, err := f.Stat()
-	return err == nil && st.Mode()&os.ModeCharDevice != 0
+func newProgress(w io.Writer, nodes *cli.Directory) *progress {
+	return &progress{stderr: w, nodes: nodes, bar: cli.IsTerminal(w)}
 }
 
 // barWidth is the width of the bar in characters, so that bar and text fit on a line.
@@ -222,7 +209,7 @@ func (p *progress) show(op *metapb.Operation) {
 		}
 	}
 	if v.Waiting != "" {
-		line += "  " + p.nodes.withNames(v.Waiting)
+		line += "  " + p.nodes.WithNames(v.Waiting)
 	}
 	if r := op.Rollout; r != nil {
 		line = p.reportRollout(&v)
@@ -257,13 +244,13 @@ func (p *progress) reportRollout(v *opView) string {
 			if p.bar {
 				fmt.Fprint(p.stderr, "\r\x1b[K")
 			}
-			fmt.Fprintf(p.stderr, "operation %d: %s\n", v.ID, p.nodes.withNames(news))
+			fmt.Fprintf(p.stderr, "operation %d: %s\n", v.ID, p.nodes.WithNames(news))
 		}
 	}
 	if v.Waiting == "" {
 		return ""
 	}
-	return strings.TrimSpace(v.Stage + "  " + p.nodes.withNames(v.Waiting))
+	return strings.TrimSpace(v.Stage + "  " + p.nodes.WithNames(v.Waiting))
 }
 
 // end moves to the line after the bar.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 )
 
 // shownForecasts is the maximum number of unavailable or blocked ranges that cairn what-if prints as text.
@@ -49,7 +50,7 @@ type rangeForecastView struct {
 	Blocked     string   `json:"blocked"`
 }
 
-func newWhatIf(e env) *cobra.Command {
+func newWhatIf(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "what-if [KEY=VALUE…]",
 		Short: "Show what the planner would do if nodes left or a placement changed",
@@ -66,19 +67,19 @@ is a policy on placement, such as replicas or witnesses, as in cairn policy set.
 	drain := c.Flags().StringSlice("drain", nil, "assume that these `NODES` are drained")
 	decommission := c.Flags().StringSlice("decommission", nil, "assume that these `NODES` are decommissioned")
 	for _, flag := range []string{"stop", "drain", "decommission"} {
-		completeFlag(c, flag, completer(e, listNodes))
+		cli.CompleteFlag(c, flag, cli.Completer(e, listNodes))
 	}
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		req := new(clusterpb.WhatIfRequest)
 		var problems [3]error
-		req.Stopped, problems[0] = out.nodes.parseAll(*stop)
-		req.Drained, problems[1] = out.nodes.parseAll(*drain)
-		req.Decommissioned, problems[2] = out.nodes.parseAll(*decommission)
-		if err := joinUsageErrors(problems[:]...); err != nil {
+		req.Stopped, problems[0] = out.nodes.ParseAll(*stop)
+		req.Drained, problems[1] = out.nodes.ParseAll(*drain)
+		req.Decommissioned, problems[2] = out.nodes.ParseAll(*decommission)
+		if err := cli.JoinUsageErrors(problems[:]...); err != nil {
 			return err
 		}
 		if slices.ContainsFunc(args, func(a string) bool { return strings.HasPrefix(a, "failover_after=") }) {
-			return joinUsageErrors(errors.New("failover_after cannot be assumed: it does not affect placement"))
+			return cli.JoinUsageErrors(errors.New("failover_after cannot be assumed: it does not affect placement"))
 		}
 		if len(args) > 0 {
 			before, change, err := scope.buildChange(ctx, cl, args)
@@ -87,7 +88,7 @@ is a policy on placement, such as replicas or witnesses, as in cairn policy set.
 			}
 			empty := &metapb.ClusterPolicy{}
 			if !proto.Equal(cmp.Or(before.Cluster, empty), cmp.Or(change.Policy.Cluster, empty)) {
-				return usageErrorf(
+				return cli.UsageErrorf(
 					"only keys on placement, such as replicas, constraints and leaders, can be assumed")
 			}
 			req.Keyspace, req.Shard = change.Keyspace, change.Shard
@@ -99,7 +100,7 @@ is a policy on placement, such as replicas or witnesses, as in cairn policy set.
 		}
 		return out.forecast(resp)
 	}
-	runWithClient(c, e, changeTimeout, action)
+	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
 }
 
@@ -120,15 +121,15 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 			[2]uint64{n.LeadersBefore, n.LeadersAfter},
 		})
 		rows = append(rows, []string{
-			p.nodes.name(n.NodeId),
+			p.nodes.Name(n.NodeId),
 			fmt.Sprint(n.ReplicasBefore, " -> ", n.ReplicasAfter),
 			fmt.Sprint(n.LeadersBefore, " -> ", n.LeadersAfter),
 		})
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would be unavailable, and %d would be blocked\n",
-		plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
-		plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
+		cli.Plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
+		cli.Plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
 	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
 	if v.Unavailable == 0 { // otherwise the outage needs no further failure
 		fmt.Fprintf(&b,
@@ -141,13 +142,13 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 		})
 		name, problem := fmt.Sprintf("r%d of %s", r.RangeId, r.Keyspace), r.Blocked
 		if r.Shard != nil {
-			name = shardName(r.Keyspace, *r.Shard)
+			name = cli.ShardName(r.Keyspace, *r.Shard)
 		}
 		if r.Unavailable {
 			problem = cmp.Or(problem, "no quorum")
 		}
 		if problem != "" && i < shownForecasts {
-			fmt.Fprintf(&b, "  %s: %s\n", name, p.nodes.withNames(problem))
+			fmt.Fprintf(&b, "  %s: %s\n", name, p.nodes.WithNames(problem))
 		}
 	}
 	if v.Unavailable+v.Blocked > shownForecasts {
@@ -156,8 +157,8 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 	if v.Incomplete {
 		b.WriteString("warning: the planner ran out of time, and would make further changes\n")
 	}
-	if err := p.rows(v, rows); err != nil || p.json {
+	if err := p.Rows(v, rows); err != nil || p.JSON {
 		return err
 	}
-	return p.value(nil, "%s", &b)
+	return p.Value(nil, "%s", &b)
 }

@@ -225,6 +225,9 @@ func Main() { main() }
 func processArgs([]string) []string { return syscall.Sim.Args() }
 `
 	}
+	// The files of cairn start that use os.Args already import syscall.
+	start := filepath.Join(root, "cmd", "cairn", "internal", "start", "*.go")
+	errs = append(errs, s.substitute(start, "os.Args", "syscall.Sim.Args()"))
 	return errors.Join(errs...)
 }
 

@@ -212,7 +212,8 @@ func TestUpgradeByRolloutUnderLoad(t *testing.T) {
 	this, _ := base.ParseRelease(base.Release)
 	next := base.Version{Major: this.Major, Minor: this.Minor + 1}
 	good, broken, binaries := next.String()+".1", next.String()+".0", t.TempDir()
-	build := exec.Command("go", "build", "-ldflags", "-X main.version="+good,
+	build := exec.Command("go", "build", "-ldflags",
+		"-X github.com/cairndb/cairn/cmd/cairn/internal/cli.Version="+good,
 		"-o", filepath.Join(binaries, good, "cairn"), "github.com/cairndb/cairn/cmd/cairn")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {

@@ -57,9 +57,11 @@ func goType(d protoreflect.MessageDescriptor) string {
 	return reflect.TypeOf(newMessage(d)).Elem().String()
 }
 
-// requestsIn returns the generated types named …Request that a package's code mentions, in the form of goType.
+// requestsIn returns the generated types named …Request that a command's code mentions, in the form of goType.
 func requestsIn(t *testing.T, dir string) (types []string) {
 	files, _ := filepath.Glob(dir + "/*.go") // the caller checks the result
+	internal, _ := filepath.Glob(dir + "/internal/*/*.go")
+	files = append(files, internal...)
 	for _, name := range slices.DeleteFunc(files, func(name string) bool {
 		return strings.HasSuffix(name, "_test.go")
 	}) {

@@ -43,6 +43,7 @@ func (t *target) compile(version string) error {
 	ldflags := "-s -w" // stack traces and profiles do not need the symbol table
 	if version != "" {
 		ldflags += " -X main.version=" + version
+		ldflags += " -X github.com/cairndb/cairn/cmd/cairn/internal/cli.Version=" + version
 	}
 	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=auto", "-ldflags", ldflags, "-o", t.dir+"/")
 	for _, program := range t.programs {

@@ -1,0 +1,33 @@
+package demo
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+// TestDemoCommandPaths checks that the printed commands work when pasted into the user's shell.
+func TestDemoCommandPaths(t *testing.T) {
+	dir := t.TempDir()
+	bin := filepath.Join(dir, "cairn")
+	if cairn, etcdctl := commandPaths(bin); cairn != bin || etcdctl != "etcdctl" {
+		t.Errorf("without etcdctl in the same directory: got %s, %s; want %s, etcdctl", cairn, etcdctl, bin)
+	}
+	if err := os.WriteFile(filepath.Join(dir, "etcdctl"), nil, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	if cairn, etcdctl := commandPaths(bin); cairn != bin || etcdctl != filepath.Join(dir, "etcdctl") {
+		t.Errorf("with etcdctl in the same directory: got %s, %s; want both with their directory", cairn, etcdctl)
+	}
+	if cairn, etcdctl := commandPaths("cairn"); cairn != "cairn" || etcdctl != "etcdctl" {
+		t.Errorf("from the PATH: got %s, %s; want cairn, etcdctl", cairn, etcdctl)
+	}
+}
+
+func TestDemoIgnoresReusedProcessID(t *testing.T) {
+	t.Setenv("TMPDIR", t.TempDir())
+	d := &database{dir: t.TempDir(), processes: []process{{Name: "demo1", Dir: "gone"}}}
+	if err := d.setPID(&d.processes[0], os.Getpid()); err != nil || len(runningProcesses()) != 0 {
+		t.Errorf("got processes %v, error %v; want none", runningProcesses(), err)
+	}
+}
