@@ -3597,6 +3597,7 @@ type StatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        bool                   `protobuf:"varint,1,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	ShardGroups   bool                   `protobuf:"varint,2,opt,name=shard_groups,json=shardGroups,proto3" json:"shard_groups,omitempty"`
+	Problems      bool                   `protobuf:"varint,3,opt,name=problems,proto3" json:"problems,omitempty"` // also return the diagnosis, and the shard groups. This reads the whole range index
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3645,6 +3646,13 @@ func (x *StatusRequest) GetShardGroups() bool {
 	return false
 }
 
+func (x *StatusRequest) GetProblems() bool {
+	if x != nil {
+		return x.Problems
+	}
+	return false
+}
+
 type StatusResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     uint64                 `protobuf:"varint,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -3652,6 +3660,7 @@ type StatusResponse struct {
 	Ranges        []*RangeEntry          `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	ShardGroups   []*ShardGroupStatus    `protobuf:"bytes,4,rep,name=shard_groups,json=shardGroups,proto3" json:"shard_groups,omitempty"`
 	Ahead         []*KeyspaceAhead       `protobuf:"bytes,30,rep,name=ahead,proto3" json:"ahead,omitempty"`
+	Diagnosis     *Diagnosis             `protobuf:"bytes,5,opt,name=diagnosis,proto3" json:"diagnosis,omitempty"` // unset: the node has not looked for problems, because it was not asked to, or is older than version 0.4
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3717,6 +3726,13 @@ func (x *StatusResponse) GetShardGroups() []*ShardGroupStatus {
 func (x *StatusResponse) GetAhead() []*KeyspaceAhead {
 	if x != nil {
 		return x.Ahead
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetDiagnosis() *Diagnosis {
+	if x != nil {
+		return x.Diagnosis
 	}
 	return nil
 }
@@ -3802,7 +3818,8 @@ type NodeEntry struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          *metapb.NodeRecord     `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Reachable     bool                   `protobuf:"varint,2,opt,name=reachable,proto3" json:"reachable,omitempty"`
-	Error         string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"` // set if the node is not reachable
+	Error         string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`                 // set if the node is not reachable
+	Unresponsive  bool                   `protobuf:"varint,24,opt,name=unresponsive,proto3" json:"unresponsive,omitempty"` // it is not reachable, although its address accepts connections
 	Security      Security               `protobuf:"varint,20,opt,name=security,proto3,enum=cairn.cluster.v1.Security" json:"security,omitempty"`
 	Supports      []*SupportEntry        `protobuf:"bytes,4,rep,name=supports,proto3" json:"supports,omitempty"`
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
@@ -3862,6 +3879,13 @@ func (x *NodeEntry) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *NodeEntry) GetUnresponsive() bool {
+	if x != nil {
+		return x.Unresponsive
+	}
+	return false
 }
 
 func (x *NodeEntry) GetSecurity() Security {
@@ -5110,7 +5134,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x1bapi/clusterpb/problem.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -5343,17 +5367,19 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\alineage\x18\x03 \x01(\v2\x16.cairn.meta.v1.LineageR\alineage\"w\n" +
 	"\x10AnnounceResponse\x12/\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x19.cairn.meta.v1.NodeRecordR\x05nodes\x122\n" +
-	"\x04root\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04root\"J\n" +
+	"\x04root\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04root\"f\n" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12!\n" +
-	"\fshard_groups\x18\x02 \x01(\bR\vshardGroups\"\x96\x02\n" +
+	"\fshard_groups\x18\x02 \x01(\bR\vshardGroups\x12\x1a\n" +
+	"\bproblems\x18\x03 \x01(\bR\bproblems\"\xd1\x02\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x121\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1b.cairn.cluster.v1.NodeEntryR\x05nodes\x124\n" +
 	"\x06ranges\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.RangeEntryR\x06ranges\x12E\n" +
 	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\x125\n" +
-	"\x05ahead\x18\x1e \x03(\v2\x1f.cairn.cluster.v1.KeyspaceAheadR\x05ahead\"\xa0\x01\n" +
+	"\x05ahead\x18\x1e \x03(\v2\x1f.cairn.cluster.v1.KeyspaceAheadR\x05ahead\x129\n" +
+	"\tdiagnosis\x18\x05 \x01(\v2\x1b.cairn.cluster.v1.DiagnosisR\tdiagnosis\"\xa0\x01\n" +
 	"\rKeyspaceAhead\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1a\n" +
@@ -5361,11 +5387,12 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06ranges\x18\x03 \x01(\x04R\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x04 \x01(\x04R\arangeId\x12\x1f\n" +
 	"\vlead_micros\x18\x05 \x01(\x03R\n" +
-	"leadMicros\"\x85\x03\n" +
+	"leadMicros\"\xa9\x03\n" +
 	"\tNodeEntry\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\x126\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\x12\"\n" +
+	"\funresponsive\x18\x18 \x01(\bR\funresponsive\x126\n" +
 	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x12:\n" +
 	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\x121\n" +
 	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x12\x1f\n" +
@@ -5700,52 +5727,53 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(metapb.Conversion)(0),            // 89: cairn.meta.v1.Conversion
 	(*metapb.Lineage)(nil),            // 90: cairn.meta.v1.Lineage
 	(*ShardGroupStatus)(nil),          // 91: cairn.cluster.v1.ShardGroupStatus
-	(*metapb.NodeReport)(nil),         // 92: cairn.meta.v1.NodeReport
-	(*Warning)(nil),                   // 93: cairn.cluster.v1.Warning
-	(metapb.ReplicaRole)(0),           // 94: cairn.meta.v1.ReplicaRole
-	(*ListShardsRequest)(nil),         // 95: cairn.cluster.v1.ListShardsRequest
-	(*ListEventsRequest)(nil),         // 96: cairn.cluster.v1.ListEventsRequest
-	(*LoadQuery)(nil),                 // 97: cairn.cluster.v1.LoadQuery
-	(*AgentStatus)(nil),               // 98: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),               // 99: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),              // 100: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),        // 101: cairn.cluster.v1.ListEventsResponse
-	(*LoadBand)(nil),                  // 102: cairn.cluster.v1.LoadBand
-	(*ReplaceShardDataRequest)(nil),   // 103: cairn.cluster.v1.ReplaceShardDataRequest
-	(*SplitShardRequest)(nil),         // 104: cairn.cluster.v1.SplitShardRequest
-	(*MergeShardsRequest)(nil),        // 105: cairn.cluster.v1.MergeShardsRequest
-	(*AwaitReshardRequest)(nil),       // 106: cairn.cluster.v1.AwaitReshardRequest
-	(*BackUpShardRequest)(nil),        // 107: cairn.cluster.v1.BackUpShardRequest
-	(*ListShardLoadRequest)(nil),      // 108: cairn.cluster.v1.ListShardLoadRequest
-	(*ListBackupsRequest)(nil),        // 109: cairn.cluster.v1.ListBackupsRequest
-	(*OwnRequest)(nil),                // 110: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 111: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 112: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 113: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 114: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 115: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 116: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 117: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 118: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 119: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 120: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 121: cairn.cluster.v1.ListShardsResponse
-	(*SplitShardResponse)(nil),        // 122: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsResponse)(nil),       // 123: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardResponse)(nil),      // 124: cairn.cluster.v1.AwaitReshardResponse
-	(*BackUpShardResponse)(nil),       // 125: cairn.cluster.v1.BackUpShardResponse
-	(*ListShardLoadResponse)(nil),     // 126: cairn.cluster.v1.ListShardLoadResponse
-	(*ListBackupsResponse)(nil),       // 127: cairn.cluster.v1.ListBackupsResponse
-	(*OwnResponse)(nil),               // 128: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 129: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 130: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 131: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 132: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 133: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 134: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 135: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 136: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 137: cairn.cluster.v1.BundleResponse
+	(*Diagnosis)(nil),                 // 92: cairn.cluster.v1.Diagnosis
+	(*metapb.NodeReport)(nil),         // 93: cairn.meta.v1.NodeReport
+	(*Warning)(nil),                   // 94: cairn.cluster.v1.Warning
+	(metapb.ReplicaRole)(0),           // 95: cairn.meta.v1.ReplicaRole
+	(*ListShardsRequest)(nil),         // 96: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),         // 97: cairn.cluster.v1.ListEventsRequest
+	(*LoadQuery)(nil),                 // 98: cairn.cluster.v1.LoadQuery
+	(*AgentStatus)(nil),               // 99: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),               // 100: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),              // 101: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),        // 102: cairn.cluster.v1.ListEventsResponse
+	(*LoadBand)(nil),                  // 103: cairn.cluster.v1.LoadBand
+	(*ReplaceShardDataRequest)(nil),   // 104: cairn.cluster.v1.ReplaceShardDataRequest
+	(*SplitShardRequest)(nil),         // 105: cairn.cluster.v1.SplitShardRequest
+	(*MergeShardsRequest)(nil),        // 106: cairn.cluster.v1.MergeShardsRequest
+	(*AwaitReshardRequest)(nil),       // 107: cairn.cluster.v1.AwaitReshardRequest
+	(*BackUpShardRequest)(nil),        // 108: cairn.cluster.v1.BackUpShardRequest
+	(*ListShardLoadRequest)(nil),      // 109: cairn.cluster.v1.ListShardLoadRequest
+	(*ListBackupsRequest)(nil),        // 110: cairn.cluster.v1.ListBackupsRequest
+	(*OwnRequest)(nil),                // 111: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 112: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 113: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 114: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 115: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 116: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 117: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 118: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 119: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 120: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 121: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 122: cairn.cluster.v1.ListShardsResponse
+	(*SplitShardResponse)(nil),        // 123: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 124: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 125: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 126: cairn.cluster.v1.BackUpShardResponse
+	(*ListShardLoadResponse)(nil),     // 127: cairn.cluster.v1.ListShardLoadResponse
+	(*ListBackupsResponse)(nil),       // 128: cairn.cluster.v1.ListBackupsResponse
+	(*OwnResponse)(nil),               // 129: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 130: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 131: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 132: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 133: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 134: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 135: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 136: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 137: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 138: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5795,136 +5823,137 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	67,  // 44: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
 	91,  // 45: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
 	64,  // 46: cairn.cluster.v1.StatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
-	79,  // 47: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
-	3,   // 48: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
-	66,  // 49: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
-	92,  // 50: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
-	93,  // 51: cairn.cluster.v1.NodeEntry.warnings:type_name -> cairn.cluster.v1.Warning
-	86,  // 52: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69,  // 53: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	68,  // 54: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	94,  // 55: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	95,  // 56: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
-	96,  // 57: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	97,  // 58: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
-	79,  // 59: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	73,  // 60: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	72,  // 61: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	66,  // 62: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	98,  // 63: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	99,  // 64: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	3,   // 65: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
-	100, // 66: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	101, // 67: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	102, // 68: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
-	92,  // 69: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
-	93,  // 70: cairn.cluster.v1.NodeStatusResponse.warnings:type_name -> cairn.cluster.v1.Warning
-	64,  // 71: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
-	86,  // 72: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	74,  // 73: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	68,  // 74: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	86,  // 75: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	76,  // 76: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	4,   // 77: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	86,  // 78: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	89,  // 79: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
-	52,  // 80: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	54,  // 81: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	56,  // 82: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	58,  // 83: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	60,  // 84: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	62,  // 85: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	70,  // 86: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	35,  // 87: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	39,  // 88: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	41,  // 89: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
-	43,  // 90: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	45,  // 91: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	48,  // 92: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	29,  // 93: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	49,  // 94: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	36,  // 95: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	5,   // 96: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	8,   // 97: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	10,  // 98: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	103, // 99: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
-	12,  // 100: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	14,  // 101: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	16,  // 102: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	18,  // 103: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	20,  // 104: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	22,  // 105: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	25,  // 106: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	27,  // 107: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	95,  // 108: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	104, // 109: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
-	105, // 110: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
-	106, // 111: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
-	107, // 112: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
-	108, // 113: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
-	109, // 114: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	110, // 115: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	96,  // 116: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	111, // 117: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	112, // 118: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	113, // 119: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	114, // 120: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	115, // 121: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	116, // 122: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	117, // 123: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	118, // 124: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	119, // 125: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 126: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 127: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 128: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 129: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 130: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 131: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 132: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 133: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 134: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 135: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 136: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 137: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 138: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 139: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 140: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 141: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 142: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 143: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 144: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	120, // 145: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 146: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 147: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 148: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 149: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 150: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 151: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 152: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 153: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	121, // 154: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	122, // 155: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
-	123, // 156: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
-	124, // 157: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
-	125, // 158: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	126, // 159: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
-	127, // 160: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	128, // 161: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	101, // 162: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	129, // 163: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	130, // 164: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	131, // 165: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	132, // 166: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	133, // 167: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	134, // 168: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	135, // 169: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	136, // 170: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	137, // 171: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	126, // [126:172] is the sub-list for method output_type
-	80,  // [80:126] is the sub-list for method input_type
-	80,  // [80:80] is the sub-list for extension type_name
-	80,  // [80:80] is the sub-list for extension extendee
-	0,   // [0:80] is the sub-list for field type_name
+	92,  // 47: cairn.cluster.v1.StatusResponse.diagnosis:type_name -> cairn.cluster.v1.Diagnosis
+	79,  // 48: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
+	3,   // 49: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
+	66,  // 50: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
+	93,  // 51: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
+	94,  // 52: cairn.cluster.v1.NodeEntry.warnings:type_name -> cairn.cluster.v1.Warning
+	86,  // 53: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	69,  // 54: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	68,  // 55: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	95,  // 56: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	96,  // 57: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	97,  // 58: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	98,  // 59: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
+	79,  // 60: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	73,  // 61: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	72,  // 62: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	66,  // 63: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	99,  // 64: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	100, // 65: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,   // 66: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	101, // 67: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	102, // 68: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	103, // 69: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
+	93,  // 70: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
+	94,  // 71: cairn.cluster.v1.NodeStatusResponse.warnings:type_name -> cairn.cluster.v1.Warning
+	64,  // 72: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	86,  // 73: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	74,  // 74: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	68,  // 75: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	86,  // 76: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	76,  // 77: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,   // 78: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	86,  // 79: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	89,  // 80: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
+	52,  // 81: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	54,  // 82: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	56,  // 83: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	58,  // 84: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	60,  // 85: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	62,  // 86: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	70,  // 87: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35,  // 88: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39,  // 89: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41,  // 90: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
+	43,  // 91: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	45,  // 92: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	48,  // 93: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29,  // 94: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	49,  // 95: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36,  // 96: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,   // 97: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,   // 98: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10,  // 99: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	104, // 100: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
+	12,  // 101: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14,  // 102: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16,  // 103: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18,  // 104: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20,  // 105: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22,  // 106: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25,  // 107: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27,  // 108: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	96,  // 109: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	105, // 110: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
+	106, // 111: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
+	107, // 112: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
+	108, // 113: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
+	109, // 114: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
+	110, // 115: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
+	111, // 116: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	97,  // 117: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	112, // 118: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	113, // 119: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	114, // 120: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	115, // 121: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	116, // 122: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	117, // 123: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	118, // 124: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	119, // 125: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	120, // 126: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 127: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 128: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 129: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 130: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 131: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 132: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 133: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 134: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 135: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 136: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 137: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 138: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 139: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 140: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 141: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 142: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 143: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 144: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 145: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	121, // 146: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 147: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 148: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 149: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 150: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 151: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 152: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 153: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 154: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	122, // 155: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	123, // 156: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	124, // 157: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	125, // 158: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	126, // 159: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	127, // 160: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
+	128, // 161: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	129, // 162: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	102, // 163: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	130, // 164: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	131, // 165: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	132, // 166: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	133, // 167: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	134, // 168: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	135, // 169: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	136, // 170: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	137, // 171: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	138, // 172: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	127, // [127:173] is the sub-list for method output_type
+	81,  // [81:127] is the sub-list for method input_type
+	81,  // [81:81] is the sub-list for extension type_name
+	81,  // [81:81] is the sub-list for extension extendee
+	0,   // [0:81] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }
@@ -5935,6 +5964,7 @@ func file_api_clusterpb_cluster_proto_init() {
 	file_api_clusterpb_permission_proto_init()
 	file_api_clusterpb_config_proto_init()
 	file_api_clusterpb_diagnose_proto_init()
+	file_api_clusterpb_problem_proto_init()
 	file_api_clusterpb_shard_proto_init()
 	file_api_clusterpb_cluster_proto_msgTypes[13].OneofWrappers = []any{}
 	file_api_clusterpb_cluster_proto_msgTypes[15].OneofWrappers = []any{}

@@ -6,4 +6,9 @@ const (
 	WarningSymptom = "symptom"
 	// WarningStorage repeats one of CopyStatus.Warnings, as the node last read it from the storage.
 	WarningStorage = "storage"
+	// WarningUnchecked reports that the node could not read a part of the cluster's state.
+	WarningUnchecked = "unchecked"
 )
+
+// VersionWarnings is the first version whose nodes report warnings.
+var VersionWarnings = Version{0, 4}
