@@ -11,6 +11,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
+// This file protects the data that a storage holds without a claim.
+
 // checkUnclaimed must precede the creation of a copy. It returns an error if that could overwrite a copy that the node
 // has not claimed. Such copies appear if the node loses its store, or the database returns with old data.
 func (cl *claim) checkUnclaimed(ctx context.Context) error {
@@ -38,13 +40,13 @@ func (cl *claim) checkUnclaimed(ctx context.Context) error {
 	return nil
 }
 
-// conflictsWith reports whether an unclaimed copy has the ID or some keys of the copy, but is not the same shard.
+// conflictsWith reports whether an unclaimed copy has the ID or some keys of this one, but is not the same shard.
 func (cl *claim) conflictsWith(st *shard.Status) bool {
 	c := cl.copy
 	return st.ID == c.shard && st.Span != c.span || st.ID != c.shard && st.Span.Overlaps(c.span)
 }
 
-// dropAncestor deletes an unclaimed copy that conflicts with the copy, or returns why that copy has to be kept.
+// dropAncestor deletes an unclaimed copy that conflicts with this one, or returns why that copy has to be kept.
 func (cl *claim) dropAncestor(ctx context.Context, st *shard.Status) error {
 	c := cl.copy
 	found := &metapb.ShardCopy{KeyspaceId: c.part.KeyspaceId, Shard: uint32(st.ID)}

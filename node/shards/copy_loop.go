@@ -71,7 +71,9 @@ func (c *localCopy) step() (done bool, err error) {
 		}
 		return true, nil
 	}
-	c.role, c.cancel, c.obsolete = roleOf(&st), cancel, false
+	c.role = roleOf(&st)
+	c.cancel = cancel
+	c.obsolete = false
 	leads, campaigns := leadership.Standing(&st, view.Descriptor, view.AppliedIndex, view.AppliedTerm)
 	f := c.facts(view.Descriptor, st.Replica, role{st.Term, leads})
 	f.Campaigns = campaigns

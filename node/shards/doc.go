@@ -30,7 +30,7 @@
 //	copy_inspect.go    describes the copy to operators
 //	copy.go            connects the features, and passes events to them
 //
-// Each feature of a copy is a struct, whose fields only its own files use:
+// Each feature of a copy is a struct, whose state only its own files use:
 //
 //	succession.go      how the former leaders have ended
 //	backups.go         takes backups

@@ -96,8 +96,7 @@ func (h *handOver) start(
 			continue
 		}
 		otherVoters++
-		if c.host.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
-			obstacles[id] == "" {
+		if c.host.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) && obstacles[id] == "" {
 			candidates = append(candidates, r)
 		}
 	}

@@ -21,6 +21,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
+// This file asks the index and other nodes about shards of which this node may have no copy.
+
 // shardAt reads the descriptor of the shard that owns a key, linearizably.
 func (h *host) shardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)

@@ -64,7 +64,7 @@ func (set *inSyncSet) scheduleReview() {
 		set.reviewTimer = nil
 	}
 	if at := set.copy.core.ReviewAt(); at != 0 {
-		set.reviewTimer = time.AfterFunc(at.Sub(set.copy.host.store.Now()), func() { set.review() })
+		set.reviewTimer = time.AfterFunc(at.Sub(set.copy.host.store.Now()), set.review)
 	}
 }
 

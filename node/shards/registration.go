@@ -122,7 +122,7 @@ func (e *registration) overlapping() []*metapb.ShardCopy {
 	return e.registry.spansOf(c.groupName).Overlapping(c.part)
 }
 
-// copiesInSpan returns the copies that overlap the copy, whether they are claimed or not.
+// copiesInSpan returns the copies that overlap this one, whether they are claimed or not.
 func (e *registration) copiesInSpan() (out []*localCopy) {
 	c := e.copy
 	c.host.mu.Lock()

@@ -58,7 +58,7 @@ type copyState struct {
 	obsolete bool // the storage has restarted since the step started
 }
 
-// driver has the only calls that lead from a part of a copy to the whole, because they involve other features.
+// driver has the calls that lead from a part of a copy to the whole, because they involve other features.
 // localCopy implements and documents them.
 type driver interface {
 	run()
