@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -151,4 +152,9 @@ func noRange(id base.RangeID) error {
 		Reason:  fmt.Sprintf("range %s does not exist", id),
 		Instead: "list ranges with cairn range ls",
 	}
+}
+
+// scanPause returns the time until the next scan of the index.
+func scanPause(took time.Duration, ranges uint64) time.Duration {
+	return min(took, time.Duration(ranges)*scanTimePerRange) * scanPauseFactor
 }

@@ -2,18 +2,13 @@ package operations
 
 import (
 	"cmp"
-	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -32,59 +27,6 @@ type records struct {
 	documents    []*metapb.Document
 	version      base.Version
 	policy       *metapb.ClusterPolicy
-}
-
-func (m *Manager) readRecords(ctx context.Context) (*records, error) {
-	c := &sysrecords.Snapshot{Reader: m.cfg.Cluster}
-	counter, err := sysrecords.Get(ctx, c, sysrecords.OperationCounterKey())
-	if err != nil {
-		return nil, err
-	}
-	r := &records{
-		readRevision:    c.Revision,
-		counterRevision: counter.ModRevision,
-		revision:        make(map[string]int64),
-		nodeKeys:        make(map[uint64][]byte),
-	}
-	r.lastOpID, err = sysrecords.Counter(counter, 1 /* first */)
-	if err != nil {
-		return nil, err
-	}
-	list := func(start, end []byte) ([]*mvccpb.KeyValue, error) {
-		kvs, err := sysrecords.List(ctx, c, start, end)
-		for _, kv := range kvs {
-			r.revision[string(kv.Key)] = kv.ModRevision
-		}
-		return kvs, err
-	}
-	kvs, err := list(sysrecords.OperationSpan())
-	if err == nil {
-		r.ops, err = sysrecords.DecodeAll[metapb.Operation](kvs)
-	}
-	if err != nil {
-		return nil, err
-	}
-	if kvs, err = list(sysrecords.NodeSpan()); err == nil {
-		r.nodes, err = sysrecords.DecodeAll[metapb.NodeRecord](kvs)
-	}
-	if err != nil {
-		return nil, err
-	}
-	for i, n := range r.nodes {
-		r.nodeKeys[n.NodeId] = kvs[i].Key
-	}
-	r.documents, err = sysrecords.Documents(ctx, c)
-	if err != nil {
-		return nil, err
-	}
-	version, err := sysrecords.Get(ctx, c, sysrecords.ClusterVersionKey())
-	if err != nil {
-		return nil, err
-	}
-	policies, err := sysrecords.Policies(ctx, c)
-	r.version, r.policy = base.ClusterVersion(string(version.Value)),
-		policy.Of(policies, 0 /* ks: the whole cluster */).GetCluster()
-	return r, err
 }
 
 func (r *records) rolloutState() *rollout.State {
@@ -175,31 +117,4 @@ func (r *records) prune(t *sysrecords.Txn) {
 		t.IfModRevision(key, r.revision[string(key)])
 		t.Delete(key)
 	}
-}
-
-// transact reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed
-// meanwhile, and after an ambiguous result: decide then sees whether the earlier attempt took effect. It commits
-// nothing if decide returns false.
-func (m *Manager) transact(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
-	for range operationTries {
-		r, err := m.readRecords(ctx)
-		if err != nil {
-			return err
-		}
-		var t sysrecords.Txn
-		write, err := decide(r, &t)
-		if err != nil || !write {
-			return err
-		}
-		done, err := t.Commit(ctx, m.cfg.Cluster)
-		var ambiguous *base.Ambiguous
-		switch {
-		case err == nil && done:
-			m.trace(ctx, r, r.changed...)
-			return nil
-		case err != nil && (!errors.As(err, &ambiguous) || ctx.Err() != nil):
-			return err
-		}
-	}
-	return &base.Throttled{What: "changes of operations", RetryAfter: operationPoll}
 }

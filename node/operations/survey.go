@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -136,6 +138,43 @@ func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
 	}
 	c.addStatus(st, m.sizes(ctx, reachable, base.KeyspaceRoot, base.KeyspaceMeta))
 	return c, ctx.Err()
+}
+
+// leaderships returns the number of ranges that each node leads. If withExamples is set, it also names a few of these
+// ranges.
+func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples bool) map[uint64]operation.Leads {
+	answers := make([]operation.Leads, len(nodes))
+	var g errgroup.Group
+	g.SetLimit(StatusFanout)
+	for i, id := range nodes {
+		g.Go(func() error {
+			ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
+			defer cancel()
+			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), withExamples)
+			if err != nil {
+				answers[i].NoAnswer = err.Error()
+				return nil
+			}
+			answers[i] = leadsFromStatus(st)
+			return nil
+		})
+	}
+	_ = g.Wait() // each answer carries its own error
+	out := make(map[uint64]operation.Leads, len(nodes))
+	for i, id := range nodes {
+		out[id] = answers[i]
+	}
+	return out
+}
+
+func leadsFromStatus(st *clusterpb.NodeStatusResponse) operation.Leads {
+	l := operation.Leads{Ranges: st.GetStore().GetLeaders()}
+	for _, r := range st.Replicas {
+		if r.Leader && len(l.Examples) < operation.MaxExamples {
+			l.Examples = append(l.Examples, r.Descriptor_.GetRangeId())
+		}
+	}
+	return l
 }
 
 // addStatus adds the nodes' reports. A range of unknown size gets the mean size.

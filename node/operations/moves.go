@@ -7,15 +7,10 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/meta/scheduler"
-	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -141,40 +136,6 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 	return err
 }
 
-// countEnded counts and logs an operation if it has ended.
-func (m *Manager) countEnded(op *metapb.Operation) {
-	switch op.State {
-	case metapb.OperationState_OPERATION_STATE_DONE:
-		m.counts.done.Add(1)
-	case metapb.OperationState_OPERATION_STATE_FAILED:
-		m.counts.failed.Add(1)
-	}
-	if !operation.Active(op) {
-		m.cfg.Logger.Info("operation ended",
-			"id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
-		what := operation.State(op.State)
-		if op.Outcome != "" {
-			what += ": " + op.Outcome
-		}
-		m.recordEvent(op, what)
-	}
-}
-
-// recordEvent records an event of an operation. Rollouts record their steps themselves.
-func (m *Manager) recordEvent(op *metapb.Operation, what string) {
-	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
-		e := &clusterpb.Event{
-			Kind:    clusterpb.Kind_KIND_OPERATION,
-			RangeId: op.RangeId,
-			Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what),
-		}
-		if r := op.Replacement; r != nil {
-			e.Group, e.Shard = r.Group, &r.Shard
-		}
-		m.cfg.Events.Record(e)
-	}
-}
-
 // observe collects the facts that determine an operation's progress.
 func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, pace *operation.Pace) {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
@@ -226,48 +187,6 @@ func (m *Manager) scanIndex() error {
 		m.driver.replicas = t
 	}
 	return err
-}
-
-// scanPause returns the time until the next scan of the index.
-func scanPause(took time.Duration, ranges uint64) time.Duration {
-	return min(took, time.Duration(ranges)*scanTimePerRange) * scanPauseFactor
-}
-
-// leaderships returns the number of ranges that each node leads. If withExamples is set, it also names a few of these
-// ranges.
-func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples bool) map[uint64]operation.Leads {
-	answers := make([]operation.Leads, len(nodes))
-	var g errgroup.Group
-	g.SetLimit(StatusFanout)
-	for i, id := range nodes {
-		g.Go(func() error {
-			ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
-			defer cancel()
-			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), withExamples)
-			if err != nil {
-				answers[i].NoAnswer = err.Error()
-				return nil
-			}
-			answers[i] = leadsFromStatus(st)
-			return nil
-		})
-	}
-	_ = g.Wait() // each answer carries its own error
-	out := make(map[uint64]operation.Leads, len(nodes))
-	for i, id := range nodes {
-		out[id] = answers[i]
-	}
-	return out
-}
-
-func leadsFromStatus(st *clusterpb.NodeStatusResponse) operation.Leads {
-	l := operation.Leads{Ranges: st.GetStore().GetLeaders()}
-	for _, r := range st.Replicas {
-		if r.Leader && len(l.Examples) < operation.MaxExamples {
-			l.Examples = append(l.Examples, r.Descriptor_.GetRangeId())
-		}
-	}
-	return l
 }
 
 // locate finds the current replicas of a range being relocated, and whether the wanted node leads it.
@@ -332,32 +251,4 @@ func (m *Manager) delayReason(ctx context.Context, id uint64) string {
 		return "next change: " + e.Decision
 	}
 	return cmp.Or(e.Obstacle, e.Reason)
-}
-
-// Explain returns what the range's scheduler would decide now, and the scheduler's node. The argument from selects the
-// voter whose replacement is explained, and 0 leaves that choice to the planner. Explain works even if the range has no
-// leader. If ctx allows stale reads, this node runs the planner itself, and returns node 0.
-func (m *Manager) Explain(
-	ctx context.Context, id base.RangeID, from base.NodeID,
-) (*metapb.Explanation, base.NodeID, error) {
-	d, err := m.findIndexed(ctx, id)
-	switch {
-	case err != nil:
-		return nil, 0, err
-	case d == nil:
-		return nil, 0, noRange(id)
-	case !router.StaleAllowed(ctx):
-		return m.cfg.Cluster.Explain(ctx, d, from)
-	}
-	r, err := m.readRecords(ctx)
-	if err != nil {
-		return nil, 0, err
-	}
-	c, err := m.sample(ctx, r)
-	if err != nil {
-		return nil, 0, err
-	}
-	x := scheduler.Explain(c.snapshot(), d, from)
-	x.Advice = append(x.Advice, "nothing moves while the index has no quorum: start the nodes that cairn status names")
-	return x, 0, nil
 }
