@@ -299,14 +299,14 @@ func (c *cluster) localities() string {
 
 // CheckTransfer checks that the leadership of a range can be transferred to a node, and returns the range's descriptor.
 func (m *Manager) CheckTransfer(ctx context.Context, id base.RangeID, to base.NodeID) (*metapb.RangeDescriptor, error) {
-	d, err := m.FindRange(ctx, id)
+	d, err := m.surveyor.findRange(ctx, id)
 	if err != nil {
 		return nil, err
 	}
 	if d == nil {
 		return nil, noRange(id)
 	}
-	r, err := m.readRecords(ctx)
+	r, err := m.ledger.readRecords(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -338,7 +338,7 @@ func (m *Manager) CheckTransfer(ctx context.Context, id base.RangeID, to base.No
 		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to),
 			fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
 	}
-	if m.leaderships(ctx, []uint64{uint64(to)}, false /* withExamples */)[uint64(to)].NoAnswer != "" {
+	if m.surveyor.leaderships(ctx, []uint64{uint64(to)}, false /* withExamples */)[uint64(to)].NoAnswer != "" {
 		return nil, refuse(fmt.Sprintf("%s does not respond", to), "check it with cairn status, or choose another node")
 	}
 	return d, checkShardTargets(d, r.nodes, uint64(to))

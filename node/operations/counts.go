@@ -11,7 +11,7 @@ type Counts struct {
 
 // Counts returns the current counts.
 func (m *Manager) Counts() Counts {
-	c := &m.counts
+	c := &m.ledger.counts
 	return Counts{
 		Running: int(c.running.Load()),
 		Paused:  int(c.paused.Load()),
@@ -21,7 +21,7 @@ func (m *Manager) Counts() Counts {
 }
 
 // countActive sets the counts of active operations.
-func (m *Manager) countActive(ops []*metapb.Operation) {
+func (l *ledger) countActive(ops []*metapb.Operation) {
 	var running, paused int64
 	for _, op := range ops {
 		switch op.State {
@@ -31,6 +31,6 @@ func (m *Manager) countActive(ops []*metapb.Operation) {
 			paused++
 		}
 	}
-	m.counts.running.Store(running)
-	m.counts.paused.Store(paused)
+	l.counts.running.Store(running)
+	l.counts.paused.Store(paused)
 }

@@ -25,7 +25,7 @@ func (m *Manager) SetConfig(
 	if len(req.Author)+len(req.Comment) > maxCommentBytes {
 		return nil, malformed(fmt.Errorf("author and comment exceed %d bytes", maxCommentBytes))
 	}
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		s := r.rolloutState()
 		doc := &metapb.Document{Name: req.Name}
 		proto.Merge(doc, s.Document(req.Name))
@@ -90,10 +90,10 @@ func (m *Manager) lastDeletedVersion(ctx context.Context, name string) (uint64, 
 
 // DeleteConfig deletes a document with all its versions. It needs force if any version has been rolled out.
 func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) error {
-	if _, err := m.document(ctx, name); err != nil {
+	if _, err := m.ledger.document(ctx, name); err != nil {
 		return err
 	}
-	return m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	return m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		s := r.rolloutState()
 		doc := s.Document(name)
 		switch {
@@ -150,7 +150,7 @@ func (m *Manager) pruneVersions(ctx context.Context, s *rollout.State, doc *meta
 func (m *Manager) GetConfig(
 	ctx context.Context, req *clusterpb.GetConfigRequest,
 ) (*clusterpb.GetConfigResponse, error) {
-	doc, err := m.document(ctx, req.Name)
+	doc, err := m.ledger.document(ctx, req.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -170,7 +170,7 @@ func (m *Manager) ListConfigs(
 		all, err := sysrecords.Documents(ctx, m.cfg.Cluster)
 		return &clusterpb.ListConfigsResponse{Documents: all}, err
 	}
-	doc, err := m.document(ctx, req.Name)
+	doc, err := m.ledger.document(ctx, req.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -189,8 +189,8 @@ func (m *Manager) ListConfigs(
 	return resp, err
 }
 
-func (m *Manager) document(ctx context.Context, name string) (*metapb.Document, error) {
-	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.DocumentKey(name))
+func (l *ledger) document(ctx context.Context, name string) (*metapb.Document, error) {
+	kv, err := sysrecords.Get(ctx, l.cfg.Cluster, sysrecords.DocumentKey(name))
 	if err != nil {
 		return nil, err
 	}
@@ -208,14 +208,14 @@ func (m *Manager) document(ctx context.Context, name string) (*metapb.Document, 
 // withDocument returns a copy of a requested rollout with two fields filled in: the features that the new version
 // switches on, and the nodes that the rollout skips because their settings do not change. Nodes may have joined since
 // the version was stored, so it checks the schema again.
-func (m *Manager) withDocument(
+func (d *rolloutDriver) withDocument(
 	ctx context.Context, request *metapb.Rollout, s *rollout.State,
 ) (*metapb.Rollout, error) {
-	doc, err := m.document(ctx, request.Document)
+	doc, err := d.ledger.document(ctx, request.Document)
 	if err != nil {
 		return nil, err
 	}
-	next, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, request.To)
+	next, err := sysrecords.DocumentVersion(ctx, d.cfg.Cluster, doc.Name, request.To)
 	if err != nil {
 		return nil, err
 	}
@@ -227,7 +227,7 @@ func (m *Manager) withDocument(
 	if err != nil {
 		return nil, err
 	}
-	stable, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, doc.Stable)
+	stable, err := sysrecords.DocumentVersion(ctx, d.cfg.Cluster, doc.Name, doc.Stable)
 	if err != nil {
 		return nil, err
 	}

@@ -15,20 +15,18 @@ import (
 func (m *Manager) Explain(
 	ctx context.Context, id base.RangeID, from base.NodeID,
 ) (*metapb.Explanation, base.NodeID, error) {
-	d, err := m.findIndexed(ctx, id)
+	d, err := m.surveyor.requireIndexed(ctx, id)
 	switch {
 	case err != nil:
 		return nil, 0, err
-	case d == nil:
-		return nil, 0, noRange(id)
 	case !router.StaleAllowed(ctx):
 		return m.cfg.Cluster.Explain(ctx, d, from)
 	}
-	r, err := m.readRecords(ctx)
+	r, err := m.ledger.readRecords(ctx)
 	if err != nil {
 		return nil, 0, err
 	}
-	c, err := m.sample(ctx, r)
+	c, err := m.surveyor.sample(ctx, r)
 	if err != nil {
 		return nil, 0, err
 	}

@@ -57,7 +57,7 @@ func (m *Manager) checkStopOnce(
 	ctx context.Context, nodes []uint64, hold time.Duration,
 ) (resp *clusterpb.SafeToStopResponse, err error) {
 	var state *cluster
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		now := m.cfg.UnixMicros()
 		request := &metapb.Operation{
 			Kind:            metapb.OperationKind_OPERATION_KIND_HOLD,
@@ -73,7 +73,7 @@ func (m *Manager) checkStopOnce(
 			return false, err
 		}
 		if state == nil {
-			if state, err = m.survey(ctx, r); err != nil {
+			if state, err = m.surveyor.survey(ctx, r); err != nil {
 				return false, err
 			}
 		}

@@ -57,15 +57,15 @@ func TestHoldIgnoresWallClock(t *testing.T) {
 		if _, err := m.SafeToStop(t.Context(), []uint64{3}, time.Hour); err != nil {
 			t.Fatal(err)
 		}
-		m.stepAll()
+		stepMoves(t, m)
 		jump = 24 * time.Hour
-		m.stepAll()
+		stepMoves(t, m)
 		if resp, err := m.SafeToStop(t.Context(), []uint64{1}, 0); err != nil || resp.Safe ||
 			!strings.Contains(resp.Findings[0].What, "n3 as stopped") {
 			t.Errorf("after the clock has jumped: got %v, error %v; want an objection because of n3", resp, err)
 		}
 		w.advance(61 * time.Minute)
-		m.stepAll()
+		stepMoves(t, m)
 		if len(activeOperations(t, m)) > 0 {
 			t.Error("the hold has not ended after its time")
 		}

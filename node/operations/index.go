@@ -19,8 +19,8 @@ import (
 // eachRange calls f with the stored descriptor of every range until f returns false. It reads the descriptor of root
 // from that range, and all others from the range index. The result is not a consistent snapshot: a range that splits or
 // merges meanwhile may appear twice, with different bounds.
-func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor) bool) error {
-	root, err := m.readRootDescriptor(ctx)
+func (s surveyor) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor) bool) error {
+	root, err := s.readRootDescriptor(ctx)
 	if err != nil {
 		return fmt.Errorf("cannot read the descriptor of root: %w", err)
 	}
@@ -30,7 +30,7 @@ func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor)
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
 		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.IndexPageSize}
 		for {
-			resp, err := m.readIndexPage(ctx, index, req)
+			resp, err := s.readIndexPage(ctx, index, req)
 			if err != nil {
 				return fmt.Errorf("cannot read the range index in %s: %w", index, err)
 			}
@@ -54,36 +54,36 @@ func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor)
 
 // readRootDescriptor reads the descriptor of the root range. It has its own timeout, so that an unavailable range
 // causes an error that names the range before the caller's deadline expires.
-func (m *Manager) readRootDescriptor(ctx context.Context) (*metapb.RangeDescriptor, error) {
+func (s surveyor) readRootDescriptor(ctx context.Context) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	return m.cfg.Cluster.Descriptor(ctx, base.KeyspaceRoot, nil)
+	return s.cfg.Cluster.Descriptor(ctx, base.KeyspaceRoot, nil)
 }
 
-func (m *Manager) readIndexPage(
+func (s surveyor) readIndexPage(
 	ctx context.Context, index base.KeyspaceID, req *pb.RangeRequest,
 ) (*pb.RangeResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	return m.cfg.Cluster.Range(ctx, index, req)
+	return s.cfg.Cluster.Range(ctx, index, req)
 }
 
-// FindRange finds a range by id, and returns its current descriptor from the range itself; nil if it does not exist.
+// findRange finds a range by id, and returns its current descriptor from the range itself; nil if it does not exist.
 // If most of the range's nodes are down, the error is a *base.Refused that names them.
-func (m *Manager) FindRange(ctx context.Context, id base.RangeID) (*metapb.RangeDescriptor, error) {
-	indexed, err := m.findIndexed(ctx, id)
+func (s surveyor) findRange(ctx context.Context, id base.RangeID) (*metapb.RangeDescriptor, error) {
+	indexed, err := s.findIndexed(ctx, id)
 	if err != nil || indexed == nil {
 		return nil, err
 	}
 	ks := base.KeyspaceID(indexed.KeyspaceId)
 	shortCtx, cancel := context.WithTimeout(ctx, leaderWait)
 	defer cancel()
-	current, err := m.cfg.Cluster.Descriptor(shortCtx, ks, indexed.Start)
+	current, err := s.cfg.Cluster.Descriptor(shortCtx, ks, indexed.Start)
 	if err != nil {
-		if err := m.checkQuorum(ctx, indexed); err != nil {
+		if err := s.checkQuorum(ctx, indexed); err != nil {
 			return nil, err
 		}
-		current, err = m.cfg.Cluster.Descriptor(ctx, ks, indexed.Start)
+		current, err = s.cfg.Cluster.Descriptor(ctx, ks, indexed.Start)
 	}
 	if err != nil || current.RangeId != indexed.RangeId { // the range may have been merged since
 		return nil, err
@@ -92,11 +92,11 @@ func (m *Manager) FindRange(ctx context.Context, id base.RangeID) (*metapb.Range
 }
 
 // findIndexed returns the descriptor of a range from the index, or nil. It works while the range has no leader.
-func (m *Manager) findIndexed(ctx context.Context, id base.RangeID) (found *metapb.RangeDescriptor, err error) {
-	if d := m.findShard(ctx, id); d != nil {
+func (s surveyor) findIndexed(ctx context.Context, id base.RangeID) (found *metapb.RangeDescriptor, err error) {
+	if d := s.findShard(ctx, id); d != nil {
 		return d, nil
 	}
-	err = m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
+	err = s.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
 		if base.RangeID(d.RangeId) == id {
 			found = d
 		}
@@ -105,14 +105,23 @@ func (m *Manager) findIndexed(ctx context.Context, id base.RangeID) (found *meta
 	return found, err
 }
 
+// requireIndexed is like findIndexed, but returns a *base.Refused if the range does not exist.
+func (s surveyor) requireIndexed(ctx context.Context, id base.RangeID) (*metapb.RangeDescriptor, error) {
+	d, err := s.findIndexed(ctx, id)
+	if err == nil && d == nil {
+		return nil, noRange(id)
+	}
+	return d, err
+}
+
 // findShard looks up the range of a shard without scanning the index. The ranges of a shard group have consecutive ids,
 // so the shard's key follows from id. It returns nil if id is not a shard, if the group is partitioned, and after
 // any error.
-func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeDescriptor {
+func (s surveyor) findShard(ctx context.Context, id base.RangeID) *metapb.RangeDescriptor {
 	if id < base.FirstFreeID {
 		return nil
 	}
-	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(m.cfg.Cluster))
+	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(s.cfg.Cluster))
 	for _, k := range records {
 		n := uint64(id) - k.First.GetRangeId()
 		if n >= uint64(k.ShardGroup.GetShards()) || desc.PartitionedGroup(k.ShardGroup) {
@@ -120,7 +129,7 @@ func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeD
 		}
 		start, end := route.IndexSpan(base.KeyspaceID(k.KeyspaceId), desc.ShardKey(uint32(n)))
 		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1, Serializable: true}
-		if resp, _ := m.readIndexPage(ctx, base.KeyspaceMeta, req); len(resp.GetKvs()) > 0 {
+		if resp, _ := s.readIndexPage(ctx, base.KeyspaceMeta, req); len(resp.GetKvs()) > 0 {
 			if d, err := desc.Decode(resp.Kvs[0].Value); err == nil && base.RangeID(d.RangeId) == id {
 				return d
 			}
@@ -130,12 +139,12 @@ func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeD
 }
 
 // checkQuorum returns a *base.Refused if a range cannot elect a leader because too few of its nodes answer.
-func (m *Manager) checkQuorum(ctx context.Context, d *metapb.RangeDescriptor) error {
+func (s surveyor) checkQuorum(ctx context.Context, d *metapb.RangeDescriptor) error {
 	var nodes []uint64
 	for _, r := range d.Replicas {
 		nodes = append(nodes, r.NodeId)
 	}
-	answers := m.leaderships(ctx, nodes, false /* withExamples */)
+	answers := s.leaderships(ctx, nodes, false /* withExamples */)
 	silent := slices.DeleteFunc(nodes, func(n uint64) bool { return answers[n].NoAnswer == "" })
 	if ctx.Err() != nil || desc.HasQuorum(d, func(n base.NodeID) bool { return !slices.Contains(silent, uint64(n)) }) {
 		return ctx.Err()

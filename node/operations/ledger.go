@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -15,8 +16,15 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-func (m *Manager) readRecords(ctx context.Context) (*records, error) {
-	c := &sysrecords.Snapshot{Reader: m.cfg.Cluster}
+// ledger reads and writes the records in `sys`, and reports their changes as events, traces and counts. Its methods are
+// safe for concurrent use.
+type ledger struct {
+	cfg    *Config
+	counts struct{ running, paused, done, failed atomic.Int64 }
+}
+
+func (l *ledger) readRecords(ctx context.Context) (*records, error) {
+	c := &sysrecords.Snapshot{Reader: l.cfg.Cluster}
 	counter, err := sysrecords.Get(ctx, c, sysrecords.OperationCounterKey())
 	if err != nil {
 		return nil, err
@@ -68,12 +76,55 @@ func (m *Manager) readRecords(ctx context.Context) (*records, error) {
 	return r, err
 }
 
+// readOperation returns the stored record of an operation.
+func (l *ledger) readOperation(ctx context.Context, id uint64) (*metapb.Operation, error) {
+	kv, err := sysrecords.Get(ctx, l.cfg.Cluster, sysrecords.OperationKey(id))
+	if err != nil {
+		return nil, err
+	}
+	if kv.ModRevision == 0 {
+		return nil, noOperation(id)
+	}
+	op := &metapb.Operation{}
+	return op, sysrecords.Decode(kv, op)
+}
+
+// begin stores the operation that a driver plans for a request, and describes what it will do. If an identical
+// operation is active, begin returns that operation instead.
+func (l *ledger) begin(ctx context.Context, d driver, req *request) (*metapb.Operation, []string, error) {
+	var p plan
+	err := l.transact(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
+		p, err = d.Start(ctx, req, r)
+		if err != nil || p.alreadyActive {
+			return false, err
+		}
+		if p.needsAllUnchanged {
+			r.requireUnchanged(t)
+		}
+		r.addNewOperation(t, p.change)
+		return !req.dryRun, nil
+	})
+	op := p.change.Op
+	switch {
+	case err != nil:
+		return nil, nil, err
+	case p.alreadyActive:
+		p.steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
+	case req.dryRun:
+		op.OpId = 0 // no operation was created
+	default:
+		l.recordEvent(op, "started")
+	}
+	l.cfg.Logger.Info("operation", "id", op.OpId, "what", operation.Describe(op), "dry_run", req.dryRun)
+	return op, p.steps, nil
+}
+
 // transact reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed
 // meanwhile, and after an ambiguous result: decide then sees whether the earlier attempt took effect. It commits
 // nothing if decide returns false.
-func (m *Manager) transact(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
+func (l *ledger) transact(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
 	for range operationTries {
-		r, err := m.readRecords(ctx)
+		r, err := l.readRecords(ctx)
 		if err != nil {
 			return err
 		}
@@ -82,11 +133,10 @@ func (m *Manager) transact(ctx context.Context, decide func(*records, *sysrecord
 		if err != nil || !write {
 			return err
 		}
-		done, err := t.Commit(ctx, m.cfg.Cluster)
+		done, err := l.commit(ctx, r, &t)
 		var ambiguous *base.Ambiguous
 		switch {
 		case err == nil && done:
-			m.trace(ctx, r, r.changed...)
 			return nil
 		case err != nil && (!errors.As(err, &ambiguous) || ctx.Err() != nil):
 			return err
@@ -95,35 +145,44 @@ func (m *Manager) transact(ctx context.Context, decide func(*records, *sysrecord
 	return &base.Throttled{What: "changes of operations", RetryAfter: operationPoll}
 }
 
-// trace adds committed changes to the traces of their operations. r has the records from before the changes.
-func (m *Manager) trace(ctx context.Context, r *records, changed ...*metapb.Operation) {
+// commit makes one attempt to commit a transaction that was built from r, and reports whether its conditions held.
+// Every write of this package passes through it. It adds the committed changes to the traces of their operations, for
+// which r has the records from before the changes.
+func (l *ledger) commit(ctx context.Context, r *records, t *sysrecords.Txn) (written bool, err error) {
+	changed := r.changed
+	r.changed = nil // the caller may build another transaction from r
+	written, err = t.Commit(ctx, l.cfg.Cluster)
+	if !written {
+		return false, err
+	}
 	for _, op := range changed {
 		old, _ := r.operation(op.OpId) // nil for a new operation
-		m.cfg.Tracer.Operation(ctx, old, op)
+		l.cfg.Tracer.Operation(ctx, old, op)
 	}
+	return true, err
 }
 
 // countEnded counts and logs an operation if it has ended.
-func (m *Manager) countEnded(op *metapb.Operation) {
+func (l *ledger) countEnded(op *metapb.Operation) {
 	switch op.State {
 	case metapb.OperationState_OPERATION_STATE_DONE:
-		m.counts.done.Add(1)
+		l.counts.done.Add(1)
 	case metapb.OperationState_OPERATION_STATE_FAILED:
-		m.counts.failed.Add(1)
+		l.counts.failed.Add(1)
 	}
 	if !operation.Active(op) {
-		m.cfg.Logger.Info("operation ended",
+		l.cfg.Logger.Info("operation ended",
 			"id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
 		what := operation.State(op.State)
 		if op.Outcome != "" {
 			what += ": " + op.Outcome
 		}
-		m.recordEvent(op, what)
+		l.recordEvent(op, what)
 	}
 }
 
 // recordEvent records an event of an operation. Rollouts record their steps themselves.
-func (m *Manager) recordEvent(op *metapb.Operation, what string) {
+func (l *ledger) recordEvent(op *metapb.Operation, what string) {
 	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
 		e := &clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_OPERATION,
@@ -133,6 +192,6 @@ func (m *Manager) recordEvent(op *metapb.Operation, what string) {
 		if r := op.Replacement; r != nil {
 			e.Group, e.Shard = r.Group, &r.Shard
 		}
-		m.cfg.Events.Record(e)
+		l.cfg.Events.Record(e)
 	}
 }

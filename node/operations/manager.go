@@ -2,7 +2,6 @@ package operations
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -29,84 +28,59 @@ func (m *Manager) List(ctx context.Context, includeEnded bool) ([]*metapb.Operat
 
 // Operation returns the operation with this id.
 func (m *Manager) Operation(ctx context.Context, id uint64) (*metapb.Operation, error) {
-	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.OperationKey(id))
+	op, err := m.ledger.readOperation(ctx, id)
 	if err != nil {
 		return nil, err
 	}
-	if kv.ModRevision == 0 {
-		return nil, noOperation(id)
-	}
-	op := &metapb.Operation{}
-	err = sysrecords.Decode(kv, op)
-	return m.withProgress(op), err
+	return m.withProgress(op), nil
 }
 
 // Begin starts an operation. If an identical operation is already active, Begin returns that operation instead. It
 // rejects an operation that could not complete. With dryRun it changes nothing. The result steps describes what will be
 // done.
 func (m *Manager) Begin(
-	ctx context.Context, request *metapb.Operation, dryRun bool,
+	ctx context.Context, wanted *metapb.Operation, dryRun bool,
 ) (op *metapb.Operation, steps []string, err error) {
-	if request == nil {
+	if wanted == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing operation"}
 	}
-	if request.Rollout != nil {
-		r := proto.CloneOf(request.Rollout)
-		r.Reason = "" // reserved for rollouts that Cairn starts itself
-		return m.beginRollout(ctx, r, dryRun)
+	req := &request{op: proto.CloneOf(wanted), dryRun: dryRun}
+	if wanted.Rollout != nil {
+		req.op.Rollout.Reason = "" // reserved for rollouts that Cairn starts itself
+		return m.ledger.begin(ctx, m.rollouts, req)
 	}
-	var state *cluster // surveyed only once, even if the transaction is retried
-	var found *metapb.RangeDescriptor
-	isNew := false // no identical operation is active
-	if request.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE {
-		if found, err = m.FindRange(ctx, base.RangeID(request.RangeId)); err != nil {
+	if wanted.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE {
+		req.target, err = m.surveyor.findRange(ctx, base.RangeID(wanted.RangeId))
+		if err != nil {
 			return nil, nil, err
 		}
 	}
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
-		k := &operation.StartState{NowMicros: m.cfg.UnixMicros(), Operations: r.ops, Nodes: r.nodes, Range: found}
-		c, err := operation.Start(request, r.lastOpID+1, k)
-		if err != nil {
-			return false, err
-		}
-		op = c.Op
-		isNew = op.OpId == r.lastOpID+1
-		if !isNew {
-			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
-			return false, nil
-		}
-		if state == nil {
-			if state, err = m.survey(ctx, r); err != nil {
-				return false, err
-			}
-		}
-		if err := state.check(op); err != nil {
-			return false, err
-		}
-		steps = state.describeSteps(op, c.Nodes)
-		r.addNewOperation(t, c)
-		return !dryRun, nil
-	})
+	return m.ledger.begin(ctx, m.moves, req)
+}
+
+// BeginReplacement is Begin for a restore or an upgrade. It first lets the copies check the request, until ctx ends.
+func (m *Manager) BeginReplacement(
+	ctx context.Context, req *clusterpb.ReplaceShardDataRequest,
+) (op *metapb.Operation, steps []string, err error) {
+	d := &replacementDriver{cfg: &m.cfg, ledger: m.ledger}
+	target, err := d.shardByName(ctx, req.Group, req.Shard)
 	if err != nil {
 		return nil, nil, err
 	}
-	if dryRun && isNew {
-		op.OpId = 0 // no operation was created
-	} else if isNew {
-		m.recordEvent(op, "started")
+	if op, err = replacement.Start(target, req.Kind, req.Options, m.cfg.UnixMicros()); err != nil {
+		return nil, nil, err
 	}
-	m.cfg.Logger.Info("operation", "id", op.OpId, "what", operation.Describe(op), "dry_run", dryRun)
-	return op, steps, nil
+	return m.ledger.begin(ctx, d, &request{op: op, dryRun: req.DryRun, target: target})
 }
 
 // Change cancels, pauses or resumes an operation. It has no effect if the operation is already in that state.
 func (m *Manager) Change(
 	ctx context.Context, id uint64, change clusterpb.OperationChange, dryRun bool,
 ) (op *metapb.Operation, err error) {
-	f := map[clusterpb.OperationChange]func(*metapb.Operation, []*metapb.NodeRecord, int64) (operation.Change, error){
-		clusterpb.OperationChange_OPERATION_CHANGE_CANCEL: operation.Cancel,
-		clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:  operation.Pause,
-		clusterpb.OperationChange_OPERATION_CHANGE_RESUME: operation.Resume,
+	f := map[clusterpb.OperationChange]func(driver, *metapb.Operation, *records) (operation.Change, error){
+		clusterpb.OperationChange_OPERATION_CHANGE_CANCEL: driver.Cancel,
+		clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:  driver.Pause,
+		clusterpb.OperationChange_OPERATION_CHANGE_RESUME: driver.Resume,
 	}[change]
 	if f == nil {
 		return nil, &base.Refused{
@@ -116,21 +90,11 @@ func (m *Manager) Change(
 		}
 	}
 	changed := false
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		if op, err = r.operation(id); err != nil {
 			return false, err
 		}
-		var c operation.Change
-		switch replaces := op.Replacement != nil && operation.Active(op); {
-		case op.Rollout != nil:
-			c, err = changeRollout(op, change, m.cfg.UnixMicros())
-		case replaces && change == clusterpb.OperationChange_OPERATION_CHANGE_CANCEL:
-			c, err = replacement.Cancel(op, m.cfg.UnixMicros())
-		case replaces && change == clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:
-			c, err = replacement.Pause(op, m.cfg.UnixMicros())
-		default:
-			c, err = f(op, r.nodes, m.cfg.UnixMicros())
-		}
+		c, err := f(m.driverOf(op), op, r)
 		if err != nil || c.IsEmpty() {
 			return false, err
 		}
@@ -139,7 +103,7 @@ func (m *Manager) Change(
 		return changed, nil
 	})
 	if err == nil && changed && op.Replacement.GetStep() != replacement.Discard { // its driver records the end
-		m.recordEvent(op, operation.State(op.State))
+		m.ledger.recordEvent(op, operation.State(op.State))
 	}
 	return op, err
 }
@@ -150,7 +114,7 @@ func (m *Manager) ChangeNode(
 	ctx context.Context, req *clusterpb.ChangeNodeRequest,
 ) (rec *metapb.NodeRecord, err error) {
 	var state *cluster
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		old, err := r.node(req.NodeId)
 		if err != nil {
 			return false, err
@@ -166,7 +130,7 @@ func (m *Manager) ChangeNode(
 		}
 		if req.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE && rec != old {
 			if state == nil {
-				if state, err = m.survey(ctx, r); err != nil {
+				if state, err = m.surveyor.survey(ctx, r); err != nil {
 					return false, err
 				}
 			}

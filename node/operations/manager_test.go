@@ -88,7 +88,7 @@ func TestNextLeaderContinuesOperation(t *testing.T) {
 		w.put(t, r)
 	}
 	second := w.manager(true)
-	second.stepAll() // no replica is left, but earlier decisions may still add some
+	stepMoves(t, second) // no replica is left, but earlier decisions may still add some
 	if n := w.node(t, follower, 3); n.State != metapb.NodeState_NODE_STATE_LEAVING {
 		t.Errorf("node record before SettleTime has passed: got %v, want LEAVING", n)
 	}
@@ -155,8 +155,8 @@ func TestScanPauseIgnoresWaiting(t *testing.T) {
 		w := newWorld(t, 5, three...)
 		m := w.manager(true)
 		w.onRead = func() { time.Sleep(5 * time.Second) } // in the bubble's time
-		if err := m.scanIndex(); err != nil || m.driver.replicas.Of(3).Replicas == 0 {
-			t.Fatalf("first scan: got %v, error %v; want replicas on n3", m.driver.replicas, err)
+		if err := m.moves.scanIndex(t.Context()); err != nil || m.moves.replicas.Of(3).Replicas == 0 {
+			t.Fatalf("first scan: got %v, error %v; want replicas on n3", m.moves.replicas, err)
 		}
 		w.onRead = nil
 		for _, r := range []string{
@@ -168,8 +168,8 @@ func TestScanPauseIgnoresWaiting(t *testing.T) {
 			w.put(t, r)
 		}
 		time.Sleep(operationPoll)
-		if err := m.scanIndex(); err != nil || m.driver.replicas.Of(3).Replicas != 0 {
-			t.Fatalf("second scan: got %d replicas on n3, error %v; want 0", m.driver.replicas.Of(3).Replicas, err)
+		if err := m.moves.scanIndex(t.Context()); err != nil || m.moves.replicas.Of(3).Replicas != 0 {
+			t.Fatalf("second scan: got %d replicas on n3, error %v; want 0", m.moves.replicas.Of(3).Replicas, err)
 		}
 	})
 }
@@ -183,7 +183,7 @@ func TestStalledDrainReportsReason(t *testing.T) {
 		t.Fatal(err)
 	}
 	step := func() *metapb.Operation {
-		m.stepAll()
+		stepMoves(t, m)
 		now, err := m.Operation(t.Context(), op.OpId)
 		if err != nil {
 			t.Fatal(err)
@@ -227,10 +227,10 @@ func TestRelocate(t *testing.T) {
 		!slices.Equal(steps, []string{"add a replica on n5", "remove the replica on n3", "transfer leadership to n5"}) {
 		t.Fatalf("Begin: got steps %q, error %v; want a new replica on n5, none on n3, and n5 as leader", steps, err)
 	}
-	m.stepAll()
+	stepMoves(t, m)
 	w.put(t, "r100 ks100 [-∞, m) gen 8: 2@n1 3@n2 5@n5 next 6")
 	w.leader[100] = 5
-	m.stepAll()
+	stepMoves(t, m)
 	if op, err := m.Operation(t.Context(), 1); err != nil ||
 		op.State != metapb.OperationState_OPERATION_STATE_DONE || op.Total != 3 {
 		t.Errorf("relocated range: got %v, error %v; want DONE with a total of 3", op, err)
@@ -247,7 +247,7 @@ func TestSecondRelocationRemembersRange(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		m.stepAll()
+		stepMoves(t, m)
 		return op.OpId
 	}
 	expect := func(id uint64, state metapb.OperationState) {
@@ -258,11 +258,11 @@ func TestSecondRelocationRemembersRange(t *testing.T) {
 	}
 	first := begin(1, 2, 5)
 	w.put(t, "r100 ks100 [-∞, m) gen 8: 2@n1 3@n2 5@n5 next 6")
-	m.stepAll()
+	stepMoves(t, m)
 	expect(first, metapb.OperationState_OPERATION_STATE_DONE)
 	second := begin(1, 2, 4)
 	clear(w.kvs[base.KeyspaceMeta]) // a scan would not find the range
-	m.stepAll()
+	stepMoves(t, m)
 	expect(second, metapb.OperationState_OPERATION_STATE_RUNNING)
 }
 
@@ -279,9 +279,9 @@ func TestSizesFromLeaders(t *testing.T) {
 		false); err != nil {
 		t.Fatal(err)
 	}
-	m.stepAll()
+	stepMoves(t, m)
 	w.put(t, "r100 ks100 [-∞, m) gen 8: 2@n1 3@n2 5@n5 next 6")
-	m.stepAll()
+	stepMoves(t, m)
 	if op, err := m.Operation(t.Context(), 1); err != nil || op.BytesTotal != 600<<20 ||
 		op.BytesLeft != 300<<20 || op.Left != 2 {
 		t.Errorf("half of a relocation: got %v, error %v; want 300 of 600 MiB and 2 steps left", op, err)
@@ -439,7 +439,7 @@ func TestForceRemoveLiveNode(t *testing.T) {
 
 // setState sets the state of a node, as the failure detector would.
 func (w *world) setState(t *testing.T, m *Manager, id uint64, s metapb.NodeState) {
-	r, err := m.readRecords(t.Context())
+	r, err := m.ledger.readRecords(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

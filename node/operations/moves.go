@@ -14,9 +14,14 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// driver is the state that Manager.run keeps between its passes over the operations. It is only in memory, because the
-// next leader of `sys` can rebuild it. Rollouts have a rollout.Driver instead.
-type driver struct {
+// moveDriver drives the operations that meta/operation decides: drains, decommissions, relocations and holds.
+type moveDriver struct {
+	cfg      *Config
+	ledger   *ledger
+	surveyor surveyor
+
+	// Step keeps the following state between its passes over the operations. It is only in memory, because the next
+	// leader of `sys` can rebuild it.
 	replicas *operation.ReplicaCounts // result of the last index scan
 	nextScan time.Time                // earliest time of the next one
 
@@ -26,8 +31,74 @@ type driver struct {
 	sizes     map[uint64]int64                   // size of that range when first found
 }
 
+// Start implements driver.
+func (d *moveDriver) Start(ctx context.Context, req *request, r *records) (plan, error) {
+	state := &operation.StartState{NowMicros: d.cfg.UnixMicros(), Operations: r.ops, Nodes: r.nodes, Range: req.target}
+	c, err := operation.Start(req.op, r.lastOpID+1, state)
+	if err != nil {
+		return plan{}, err
+	}
+	if c.Op.OpId <= r.lastOpID {
+		return plan{change: c, alreadyActive: true}, nil
+	}
+	if req.survey == nil {
+		req.survey, err = d.surveyor.survey(ctx, r)
+		if err != nil {
+			return plan{}, err
+		}
+	}
+	if err := req.survey.check(c.Op); err != nil {
+		return plan{}, err
+	}
+	return plan{change: c, steps: req.survey.describeSteps(c.Op, c.Nodes)}, nil
+}
+
+// Cancel implements driver.
+func (d *moveDriver) Cancel(op *metapb.Operation, r *records) (operation.Change, error) {
+	return operation.Cancel(op, r.nodes, d.cfg.UnixMicros())
+}
+
+// Pause implements driver.
+func (d *moveDriver) Pause(op *metapb.Operation, r *records) (operation.Change, error) {
+	return operation.Pause(op, r.nodes, d.cfg.UnixMicros())
+}
+
+// Resume implements driver.
+func (d *moveDriver) Resume(op *metapb.Operation, r *records) (operation.Change, error) {
+	return operation.Resume(op, r.nodes, d.cfg.UnixMicros())
+}
+
+// Step implements driver. It steps all running operations, after each change of `sys` and periodically while an
+// operation runs.
+func (d *moveDriver) Step(ctx context.Context) (schedule, error) {
+	if !leadsSys(d.cfg.Store) {
+		// Keep each operation's Pace, which records how long it has waited. Otherwise frequent leader changes would
+		// restart every wait, and a decommission or hold might never end.
+		d.replicas, d.relocated, d.sizes = nil, nil, nil
+		return idle, nil
+	}
+	readCtx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	r, err := d.ledger.readRecords(readCtx)
+	if err != nil {
+		return schedule{}, err
+	}
+	d.retain(r.ops)
+	next := idle
+	for _, op := range r.ops {
+		if op.Rollout != nil || op.Replacement != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
+			continue
+		}
+		if err := d.advance(ctx, op, r); err != nil && ctx.Err() == nil {
+			d.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
+		}
+		next.after = min(next.after, d.nextStep(op))
+	}
+	return next, nil
+}
+
 // retain drops the state of every operation that has ended or is missing from ops.
-func (d *driver) retain(ops []*metapb.Operation) {
+func (d *moveDriver) retain(ops []*metapb.Operation) {
 	d.pace, d.relocated, d.sizes = onlyActive(d.pace, ops), onlyActive(d.relocated, ops), onlyActive(d.sizes, ops)
 }
 
@@ -41,81 +112,25 @@ func onlyActive[V any](byID map[uint64]V, ops []*metapb.Operation) map[uint64]V 
 	return out
 }
 
-// run drives the operations on the node that leads `sys`, after each change of `sys` and periodically while an
-// operation is active.
-func (m *Manager) run() {
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-	for {
-		select {
-		case <-m.ctx.Done():
-			return
-		case <-m.wake:
-		case <-timer.C:
-		}
-		timer.Stop()
-		if !m.leadsSys() {
-			// Keep each operation's Pace, which records how long it has waited. Otherwise frequent leader changes would
-			// restart every wait, and a decommission or hold might never end.
-			m.driver = driver{pace: m.driver.pace}
-			m.counts.running.Store(0)
-			m.counts.paused.Store(0)
-			continue // a role change wakes the loop
-		}
-		if wait, ok := m.stepAll(); ok {
-			timer.Reset(wait)
-		}
-	}
-}
-
-// stepAll steps all active operations. It returns the time until the next pass, or false if no pass is needed until
-// `sys` changes.
-func (m *Manager) stepAll() (time.Duration, bool) {
-	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
-	defer cancel()
-	r, err := m.readRecords(ctx)
-	if err != nil {
-		m.cfg.Logger.Debug("cannot read the operations; trying again", "error", err)
-		return operationPoll, true
-	}
-	m.driver.retain(r.ops)
-	m.countActive(r.ops)
-	wait, needsTimer := time.Duration(0), false
-	for _, op := range r.ops {
-		if op.Rollout != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
-			continue
-		}
-		if op.Replacement != nil {
-			m.startReplacement(op.OpId)
-		} else if err := m.step(op, r); err != nil && m.ctx.Err() == nil {
-			m.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
-		}
-		if next := m.nextStep(op); !needsTimer || next < wait {
-			wait, needsTimer = next, true
-		}
-	}
-	return wait, needsTimer
-}
-
 // nextStep returns the time until the next step of a running operation.
-func (m *Manager) nextStep(op *metapb.Operation) time.Duration {
+func (d *moveDriver) nextStep(op *metapb.Operation) time.Duration {
 	if op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD {
-		return max(m.driver.pace[op.OpId].HoldLeft(op, m.cfg.Store.Now()), operationPoll)
+		return max(d.pace[op.OpId].HoldLeft(op, d.cfg.Store.Now()), operationPoll)
 	}
 	return operationPoll
 }
 
-// step determines the progress of an operation and records it. It writes nothing if the record of the operation or of a
-// node has changed meanwhile; that change triggers another pass.
-func (m *Manager) step(op *metapb.Operation, r *records) error {
-	pace := m.driver.pace[op.OpId]
+// advance determines the progress of an operation and records it. It writes nothing if the record of the operation or
+// of a node has changed meanwhile; that change triggers another pass.
+func (d *moveDriver) advance(ctx context.Context, op *metapb.Operation, r *records) error {
+	pace := d.pace[op.OpId]
 	if pace == nil {
 		pace = &operation.Pace{}
-		m.driver.pace[op.OpId] = pace
+		d.pace[op.OpId] = pace
 	}
 	state := &operation.ClusterState{Nodes: r.nodes}
-	m.observe(op, state, pace)
-	state.Now, state.NowMicros = m.cfg.Store.Now(), m.cfg.UnixMicros()
+	d.observe(ctx, op, state, pace)
+	state.Now, state.NowMicros = d.cfg.Store.Now(), d.cfg.UnixMicros()
 	c, err := operation.Next(op, state, pace)
 	if err != nil || c.IsEmpty() {
 		return err
@@ -126,36 +141,38 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 	}
 	r.addChange(&t, c)
 	// The commit gets its own timeout, because observe may have taken long.
-	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	written, err := t.Commit(ctx, m.cfg.Cluster)
+	written, err := d.ledger.commit(ctx, r, &t)
 	if written && c.Op != nil {
-		m.countEnded(c.Op)
-		m.trace(ctx, r, c.Op)
+		d.ledger.countEnded(c.Op)
 	}
 	return err
 }
 
 // observe collects the facts that determine an operation's progress.
-func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, pace *operation.Pace) {
-	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
+func (d *moveDriver) observe(
+	ctx context.Context, op *metapb.Operation, state *operation.ClusterState, pace *operation.Pace,
+) {
+	scanCtx := ctx // a scan of a large index outlasts the timeout of a request
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	stalled := pace.Stalled(m.cfg.Store.Now())
+	stalled := pace.Stalled(d.cfg.Store.Now())
 	var examples []uint64
 	switch op.Kind {
 	case metapb.OperationKind_OPERATION_KIND_DRAIN:
-		state.Leads = m.leaderships(ctx, op.Nodes, stalled)
+		state.Leads = d.surveyor.leaderships(ctx, op.Nodes, stalled)
 		for _, l := range state.Leads {
 			examples = append(examples, l.Examples...)
 		}
 	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
-		if err := m.scanIndex(); err != nil {
+		if err := d.scanIndex(scanCtx); err != nil {
 			state.UnknownReason = err.Error()
 			return
 		}
-		state.Replicas, state.Bytes = m.driver.replicas, make(map[uint64]uint64)
-		state.Copied = m.copiedBytes(ctx, op, state.Nodes)
-		health, _, _ := m.cfg.Cluster.Health()
+		state.Replicas, state.Bytes = d.replicas, make(map[uint64]uint64)
+		state.Copied = d.copiedBytes(ctx, op, state.Nodes)
+		health, _, _ := d.cfg.Cluster.Health()
 		for _, h := range health {
 			state.Bytes[h.NodeId] = h.GetLoad().GetBytes()
 		}
@@ -163,59 +180,59 @@ func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, p
 			examples = append(examples, state.Replicas.Of(id).Examples...)
 		}
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
-		if err := m.locate(ctx, op, state); err != nil {
+		if err := d.locate(ctx, op, state); err != nil {
 			state.UnknownReason = err.Error()
 			return
 		}
 		examples = []uint64{op.RangeId}
 	}
 	if stalled && len(examples) > 0 {
-		state.StallReason = m.delayReason(ctx, slices.Min(examples))
+		state.StallReason = d.delayReason(ctx, slices.Min(examples))
 	}
 }
 
 // scanIndex scans the index if a scan is due.
-func (m *Manager) scanIndex() error {
+func (d *moveDriver) scanIndex(ctx context.Context) error {
 	began := time.Now()
-	if m.driver.replicas != nil && began.Before(m.driver.nextScan) {
+	if d.replicas != nil && began.Before(d.nextScan) {
 		return nil
 	}
-	t := &operation.ReplicaCounts{At: m.cfg.Store.Now()}
-	err := m.eachRange(m.ctx, func(d *metapb.RangeDescriptor) bool { t.Add(d); return true })
-	m.driver.nextScan = time.Now().Add(scanPause(time.Since(began), t.Ranges))
+	t := &operation.ReplicaCounts{At: d.cfg.Store.Now()}
+	err := d.surveyor.eachRange(ctx, func(rd *metapb.RangeDescriptor) bool { t.Add(rd); return true })
+	d.nextScan = time.Now().Add(scanPause(time.Since(began), t.Ranges))
 	if err == nil {
-		m.driver.replicas = t
+		d.replicas = t
 	}
 	return err
 }
 
 // locate finds the current replicas of a range being relocated, and whether the wanted node leads it.
-func (m *Manager) locate(ctx context.Context, op *metapb.Operation, state *operation.ClusterState) error {
-	last := m.driver.relocated[op.OpId]
+func (d *moveDriver) locate(ctx context.Context, op *metapb.Operation, state *operation.ClusterState) error {
+	last := d.relocated[op.OpId]
 	if last == nil {
-		found, err := m.FindRange(ctx, base.RangeID(op.RangeId))
+		found, err := d.surveyor.findRange(ctx, base.RangeID(op.RangeId))
 		if err != nil || found == nil {
 			return err
 		}
 		last = found
-		m.driver.sizes[op.OpId] = m.rangeSize(ctx, found)
+		d.sizes[op.OpId] = d.rangeSize(ctx, found)
 	}
-	current, err := m.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(last.KeyspaceId), last.Start)
+	current, err := d.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(last.KeyspaceId), last.Start)
 	switch {
 	case err != nil:
 		return fmt.Errorf("%s: cannot read the descriptor: %w", base.RangeID(op.RangeId), err)
 	case current.RangeId != op.RangeId:
 		return nil // another range begins there: the range is gone
 	}
-	state.Range, m.driver.relocated[op.OpId] = current, current
+	state.Range, d.relocated[op.OpId] = current, current
 	if current.Shard != nil {
-		state.Copied = m.copiedBytes(ctx, op, state.Nodes)
+		state.Copied = d.copiedBytes(ctx, op, state.Nodes)
 	}
-	state.Bytes = map[uint64]uint64{op.RangeId: uint64(m.driver.sizes[op.OpId])}
+	state.Bytes = map[uint64]uint64{op.RangeId: uint64(d.sizes[op.OpId])}
 	if op.Leader == 0 {
 		return nil
 	}
-	if st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(op.Leader), true /* ranges */); err == nil {
+	if st, err := d.cfg.Cluster.NodeStatus(ctx, base.NodeID(op.Leader), true /* ranges */); err == nil {
 		for _, r := range st.Replicas {
 			if r.Leader && r.Descriptor_.GetRangeId() == op.RangeId {
 				state.Leader = op.Leader
@@ -226,21 +243,25 @@ func (m *Manager) locate(ctx context.Context, op *metapb.Operation, state *opera
 }
 
 // rangeSize requests the size of a range from its nodes. It returns 0 if none of them reports it.
-func (m *Manager) rangeSize(ctx context.Context, d *metapb.RangeDescriptor) int64 {
-	index, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId))
+func (d *moveDriver) rangeSize(ctx context.Context, rd *metapb.RangeDescriptor) int64 {
+	index, ok := route.IndexKeyspace(base.KeyspaceID(rd.KeyspaceId))
 	if !ok {
 		index = base.KeyspaceRoot
 	}
-	nodes := make([]uint64, len(d.Replicas))
-	for i, r := range d.Replicas {
+	nodes := make([]uint64, len(rd.Replicas))
+	for i, r := range rd.Replicas {
 		nodes[i] = r.NodeId
 	}
-	return m.sizes(ctx, nodes, index)[d.RangeId]
+	return d.surveyor.sizes(ctx, nodes, index)[rd.RangeId]
 }
 
 // delayReason returns the scheduler's reason for not moving a range.
-func (m *Manager) delayReason(ctx context.Context, id uint64) string {
-	e, _, err := m.Explain(ctx, base.RangeID(id), 0 /* from */)
+func (d *moveDriver) delayReason(ctx context.Context, id uint64) string {
+	var e *metapb.Explanation
+	indexed, err := d.surveyor.requireIndexed(ctx, base.RangeID(id))
+	if err == nil {
+		e, _, err = d.cfg.Cluster.Explain(ctx, indexed, 0 /* from */)
+	}
 	if err != nil {
 		return "cannot get the reason from the scheduler: " + err.Error()
 	}

@@ -1,5 +1,6 @@
 // Package operations stores operations, policies and configuration documents as records in `sys`, and drives the
-// operations: rollouts in rollouts.go, restores and upgrades of shards in replacements.go, the others in driver.go.
+// operations. One engine (engine.go) runs three drivers: for rollouts (rollouts.go), for restores and upgrades of
+// shards (replacements.go), and for the others (moves.go). All of them write through ledger.go.
 //
 // All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one
 // transaction over its record and those of its nodes (see meta/operation); if two requests change the same record, one
@@ -12,14 +13,12 @@ import (
 	"context"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
@@ -48,11 +47,12 @@ type Config struct {
 
 // Manager manages operations and policies. Its methods are safe for concurrent use.
 type Manager struct {
-	cfg Config
+	cfg      Config
+	ledger   *ledger
+	surveyor surveyor
 
 	forecasting chan struct{} // a semaphore that admits one call of WhatIf at a time
 
-	wake   chan struct{} // capacity 1
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
@@ -60,42 +60,40 @@ type Manager struct {
 	mu      sync.Mutex
 	changed chan struct{} // closed when `sys` has changed on this node
 
-	rollouts struct {
-		sync.Mutex
-		driver *rollout.Driver // nil unless this node leads `sys`
-		term   uint64
-	}
-
-	replacements sync.Map // the IDs of the operations for which driveReplacement runs
-
-	driver driver // used only by run
-	counts struct{ running, paused, done, failed atomic.Int64 }
+	moves        *moveDriver
+	rollouts     *rolloutDriver
+	replacements sync.Map // the IDs of the operations for which a replacementDriver runs
 }
 
-// New returns a manager. Start runs its loop.
+// New returns a manager. Start runs its loops.
 func New(cfg Config) *Manager {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
 	cfg.Settle = cmp.Or(cfg.Settle, operation.SettleTime)
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Manager{
+	m := &Manager{
 		cfg:         cfg,
 		forecasting: make(chan struct{}, 1),
-		wake:        make(chan struct{}, 1),
 		ctx:         ctx,
 		cancel:      cancel,
 		changed:     make(chan struct{}),
 	}
+	m.ledger = &ledger{cfg: &m.cfg}
+	m.surveyor = surveyor{cfg: &m.cfg}
+	m.moves = &moveDriver{cfg: &m.cfg, ledger: m.ledger, surveyor: m.surveyor}
+	m.rollouts = &rolloutDriver{cfg: &m.cfg, ledger: m.ledger, surveyor: m.surveyor}
+	return m
 }
 
-// Start starts the loop that drives operations while this node leads `sys`.
+// Start starts the loops that drive operations while this node leads `sys`.
 func (m *Manager) Start() {
-	m.wg.Go(m.run)
-	m.wg.Go(m.runRollouts)
+	m.wg.Go(func() { m.loop("moves", m.moves.Step) })
+	m.wg.Go(func() { m.loop("rollouts", m.rollouts.Step) })
+	m.wg.Go(func() { m.loop("dispatch", m.dispatch) })
 }
 
-// Stop stops the loop.
+// Stop stops the loops.
 func (m *Manager) Stop() {
 	m.cancel()
 	m.wg.Wait()
@@ -115,18 +113,8 @@ func (m *Manager) OnApplied(a store.Applied) {
 	}
 }
 
-// leadsSys reports whether this node leads `sys`.
-func (m *Manager) leadsSys() bool {
-	st, ok := m.cfg.Store.State(base.RangeSys)
-	return ok && st.Role == raftgroup.Leader
-}
-
 // sysChanged wakes everything that waits for a change of `sys`.
 func (m *Manager) sysChanged() {
-	select {
-	case m.wake <- struct{}{}:
-	default:
-	}
 	m.mu.Lock()
 	close(m.changed)
 	m.changed = make(chan struct{})

@@ -130,7 +130,7 @@ func (m *Manager) SetPolicy(
 		return nil, nil, err
 	}
 	key := sysrecords.PolicyKey(s.keyspace)
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err = m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		kv, err := sysrecords.Get(ctx, m.cfg.Cluster, key)
 		if err != nil {
 			return false, err
@@ -156,7 +156,7 @@ func (m *Manager) SetPolicy(
 			return false, err
 		}
 		if needsSurvey(old, updated) {
-			state, err := m.survey(ctx, r)
+			state, err := m.surveyor.survey(ctx, r)
 			if err != nil {
 				return false, err
 			}

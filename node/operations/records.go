@@ -75,6 +75,14 @@ func (r *records) addChange(t *sysrecords.Txn, c operation.Change) {
 	}
 }
 
+// addFinalization adds the version that all nodes run to a transaction as the cluster version, and returns it.
+func (r *records) addFinalization(t *sysrecords.Txn) (base.Version, error) {
+	version, err := rollout.Finalize(r.rolloutState())
+	r.requireUnchanged(t)
+	t.Put(sysrecords.ClusterVersionKey(), []byte(version.String()))
+	return version, err
+}
+
 func (r *records) operation(id uint64) (*metapb.Operation, error) {
 	for _, op := range r.ops {
 		if op.OpId == id {

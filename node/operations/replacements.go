@@ -10,7 +10,6 @@ import (
 
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -23,42 +22,87 @@ import (
 // This file drives restores and upgrades of shards, which meta/shards/replacement decides. Each has its own goroutine,
 // because clients wait during some steps, and must not also wait for other operations.
 
-// BeginReplacement is Begin for a restore or an upgrade. It first lets the copies check the request, until ctx ends.
-func (m *Manager) BeginReplacement(
-	ctx context.Context, req *clusterpb.ReplaceShardDataRequest,
-) (op *metapb.Operation, steps []string, err error) {
-	d, err := m.shardByName(ctx, req.Group, req.Shard)
-	if err != nil {
-		return nil, nil, err
-	}
-	if op, err = replacement.Start(d, req.Kind, req.Options, m.cfg.UnixMicros()); err != nil {
-		return nil, nil, err
-	}
-	var active *metapb.Operation
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (write bool, err error) {
-		if active, err = replacement.FindActive(op.Replacement, r.ops); active != nil || err != nil {
-			return false, err
-		}
-		if op, err = m.checkReplacement(ctx, op); err != nil || req.DryRun {
-			return false, err
-		}
-		op.OpId = r.lastOpID + 1
-		r.addNewOperation(t, operation.Change{Op: op})
-		return true, nil
-	})
-	switch {
-	case err != nil:
-		return nil, nil, err
-	case active != nil:
-		return active, []string{fmt.Sprintf("already in progress as operation %d", active.OpId)}, nil
-	case !req.DryRun:
-		m.recordEvent(op, "started")
-	}
-	return op, replacement.Plan(op.Replacement, d), nil
+// replacementDriver drives one restore or upgrade of a shard.
+type replacementDriver struct {
+	cfg    *Config
+	ledger *ledger
+
+	id   uint64 // of the operation that Step advances
+	core replacement.Driver
 }
 
-func (m *Manager) shardByName(ctx context.Context, group string, shard uint32) (*metapb.RangeDescriptor, error) {
-	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
+// Start implements driver. It lets the copies check the request, until ctx ends.
+func (d *replacementDriver) Start(ctx context.Context, req *request, r *records) (plan, error) {
+	active, err := replacement.FindActive(req.op.Replacement, r.ops)
+	if err != nil {
+		return plan{}, err
+	}
+	if active != nil {
+		return plan{change: operation.Change{Op: active}, alreadyActive: true}, nil
+	}
+	req.op, err = d.check(ctx, req.op)
+	if err != nil {
+		return plan{}, err
+	}
+	req.op.OpId = r.lastOpID + 1
+	return plan{change: operation.Change{Op: req.op}, steps: replacement.Plan(req.op.Replacement, req.target)}, nil
+}
+
+// Cancel implements driver.
+func (d *replacementDriver) Cancel(op *metapb.Operation, r *records) (operation.Change, error) {
+	if operation.Active(op) {
+		return replacement.Cancel(op, d.cfg.UnixMicros())
+	}
+	return operation.Cancel(op, r.nodes, d.cfg.UnixMicros())
+}
+
+// Pause implements driver.
+func (d *replacementDriver) Pause(op *metapb.Operation, r *records) (operation.Change, error) {
+	if operation.Active(op) {
+		return replacement.Pause(op, d.cfg.UnixMicros())
+	}
+	return operation.Pause(op, r.nodes, d.cfg.UnixMicros())
+}
+
+// Resume implements driver.
+func (d *replacementDriver) Resume(op *metapb.Operation, r *records) (operation.Change, error) {
+	return operation.Resume(op, r.nodes, d.cfg.UnixMicros())
+}
+
+// Step implements driver. The driver makes passes for as long as the operation runs, and this node leads `sys`. It also
+// finishes after an error, because its core may then be ahead of the stored record.
+func (d *replacementDriver) Step(ctx context.Context) (schedule, error) {
+	if !leadsSys(d.cfg.Store) {
+		return finished, nil
+	}
+	next, err := d.advance(ctx)
+	if err == nil {
+		return next, nil
+	}
+	if ctx.Err() == nil {
+		d.cfg.Logger.Info("cannot update an operation; trying again", "id", d.id, "error", err)
+	}
+	return finished, nil
+}
+
+// advance asks the copies once, and records the operation's progress.
+func (d *replacementDriver) advance(ctx context.Context) (schedule, error) {
+	readCtx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	op, err := d.ledger.readOperation(readCtx, d.id)
+	if err != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
+		return finished, err
+	}
+	f := d.readShard(ctx, op.Replacement, true /* mark */)
+	next := d.core.Next(op, d.askCopies(ctx, op.Replacement, f))
+	if next == nil {
+		return schedule{after: passInterval(op)}, nil
+	}
+	return schedule{after: 0}, d.store(ctx, op, next)
+}
+
+func (d *replacementDriver) shardByName(ctx context.Context, group string, shard uint32) (*metapb.RangeDescriptor, error) {
+	all, err := sysrecords.Keyspaces(ctx, d.cfg.Cluster)
 	if err != nil {
 		return nil, err
 	}
@@ -74,24 +118,28 @@ func (m *Manager) shardByName(ctx context.Context, group string, shard uint32) (
 			Instead: "see cairn shard-group ls; to restore into a new group, create it first",
 		}
 	}
-	f := m.readShard(ctx, &metapb.Replacement{KeyspaceId: all[i].KeyspaceId, Shard: shard}, false /* mark */)
+	f := d.readShard(ctx, &metapb.Replacement{KeyspaceId: all[i].KeyspaceId, Shard: shard}, false /* mark */)
 	if f.Descriptor == nil {
 		return nil, &base.Refused{For: base.RefusedState, Reason: f.Unavailable}
 	}
 	return f.Descriptor, nil
 }
 
-// checkReplacement takes the first step of an operation that is not stored yet, unless that step is done.
-func (m *Manager) checkReplacement(ctx context.Context, op *metapb.Operation) (*metapb.Operation, error) {
-	for driver := (&replacement.Driver{}); op.Replacement.Step == replacement.Check; {
-		f := m.readShard(ctx, op.Replacement, false /* mark */)
+// check takes the first step of an operation that is not stored yet, unless that step is done.
+func (d *replacementDriver) check(ctx context.Context, op *metapb.Operation) (*metapb.Operation, error) {
+	for op.Replacement.Step == replacement.Check {
+		f := d.readShard(ctx, op.Replacement, false /* mark */)
 		if f.Descriptor == nil {
 			return nil, &base.Refused{For: base.RefusedState, Reason: f.Unavailable}
 		}
-		if next := driver.Next(op, m.askCopies(ctx, op.Replacement, f)); next != nil {
+		if next := d.core.Next(op, d.askCopies(ctx, op.Replacement, f)); next != nil {
 			op = next
-		} else if err := awaitNextPass(ctx, op); err != nil {
-			return nil, err
+			continue
+		}
+		select {
+		case <-time.After(passInterval(op)):
+		case <-ctx.Done():
+			return nil, ctx.Err()
 		}
 	}
 	if failure := op.Replacement.Failure; failure != "" {
@@ -100,65 +148,31 @@ func (m *Manager) checkReplacement(ctx context.Context, op *metapb.Operation) (*
 	return op, nil
 }
 
-// startReplacement makes sure that a goroutine drives an operation.
-func (m *Manager) startReplacement(id uint64) {
-	if _, runs := m.replacements.LoadOrStore(id, true); !runs {
-		m.wg.Go(func() {
-			defer m.replacements.Delete(id)
-			if err := m.driveReplacement(id); err != nil && m.ctx.Err() == nil {
-				m.cfg.Logger.Info("cannot update an operation; trying again", "id", id, "error", err)
-			}
-		})
-	}
-}
-
-// driveReplacement makes passes for as long as the operation runs, and this node leads `sys`.
-func (m *Manager) driveReplacement(id uint64) error {
-	for driver := (&replacement.Driver{}); m.leadsSys(); {
-		ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
-		op, err := m.Operation(ctx, id)
-		cancel()
-		if err != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
-			return err
-		}
-		f := m.readShard(m.ctx, op.Replacement, true /* mark */)
-		if next := driver.Next(op, m.askCopies(m.ctx, op.Replacement, f)); next != nil {
-			err = m.storeReplacement(op, next)
-		} else {
-			err = awaitNextPass(m.ctx, op)
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // readShard returns the facts about the shard's range. If mark is set, it first brings the range up to date with r.
-func (m *Manager) readShard(ctx context.Context, r *metapb.Replacement, mark bool) replacement.Facts {
+func (d *replacementDriver) readShard(ctx context.Context, r *metapb.Replacement, mark bool) replacement.Facts {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	ks, key := base.KeyspaceID(r.KeyspaceId), desc.ShardKey(r.Shard)
-	if dropped, err := sysrecords.KeyspaceDropped(ctx, m.cfg.Cluster, ks); err == nil && dropped {
+	if dropped, err := sysrecords.KeyspaceDropped(ctx, d.cfg.Cluster, ks); err == nil && dropped {
 		return replacement.Facts{Dropped: true, Unavailable: "the shard group was dropped"}
 	}
-	d, err := m.cfg.Cluster.Descriptor(ctx, ks, key)
+	current, err := d.cfg.Cluster.Descriptor(ctx, ks, key)
 	if err == nil && mark {
-		if cmd := replacement.Mark(r, d); cmd != nil {
-			d, err = m.cfg.Cluster.MarkReplacement(ctx, d, cmd)
+		if cmd := replacement.Mark(r, current); cmd != nil {
+			current, err = d.cfg.Cluster.MarkReplacement(ctx, current, cmd)
 		}
 	}
 	if err != nil {
-		m.cfg.Logger.Debug("cannot reach the range of a shard", "keyspace", ks, "shard", r.Shard, "error", err)
+		d.cfg.Logger.Debug("cannot reach the range of a shard", "keyspace", ks, "shard", r.Shard, "error", err)
 		return replacement.Facts{
 			Unavailable: "no majority of the shard's nodes answers: start them, or run cairn recover if they are lost",
 		}
 	}
-	return replacement.Facts{Descriptor: d}
+	return replacement.Facts{Descriptor: current}
 }
 
 // askCopies asks the copies for the present step, and completes the facts with their answers.
-func (m *Manager) askCopies(ctx context.Context, r *metapb.Replacement, f replacement.Facts) replacement.Facts {
+func (d *replacementDriver) askCopies(ctx context.Context, r *metapb.Replacement, f replacement.Facts) replacement.Facts {
 	ctx, cancel := context.WithTimeout(ctx, replaceTimeout)
 	defer cancel()
 	var asked []*metapb.Replica
@@ -170,7 +184,7 @@ func (m *Manager) askCopies(ctx context.Context, r *metapb.Replacement, f replac
 	for i, replica := range asked {
 		wg.Go(func() {
 			req := &nodepb.ReplaceRequest{RangeId: f.Descriptor.RangeId, ReplicaId: replica.ReplicaId, Replacement: r}
-			resp, err := m.cfg.Cluster.Replace(ctx, base.NodeID(replica.NodeId), req)
+			resp, err := d.cfg.Cluster.Replace(ctx, base.NodeID(replica.NodeId), req)
 			reason := status.Convert(err).Message()
 			if silent := (*base.NotLeader)(nil); errors.As(err, &silent) || err != nil && ctx.Err() != nil {
 				reason = "the copy does not answer"
@@ -179,39 +193,34 @@ func (m *Manager) askCopies(ctx context.Context, r *metapb.Replacement, f replac
 		})
 	}
 	wg.Wait()
-	f.Now, f.NowMicros = m.cfg.Store.Now(), m.cfg.UnixMicros()
+	f.Now, f.NowMicros = d.cfg.Store.Now(), d.cfg.UnixMicros()
 	return f
 }
 
-// storeReplacement replaces the record op by next. It does nothing if an operator or another driver has changed op.
-func (m *Manager) storeReplacement(op, next *metapb.Operation) error {
-	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
+// store replaces the record op by next. It does nothing if an operator or another driver has changed op.
+func (d *replacementDriver) store(ctx context.Context, op, next *metapb.Operation) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	unchanged := false
-	err := m.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+	err := d.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		stored, err := r.operation(op.OpId)
 		unchanged = stored.GetGeneration() == op.Generation
 		r.addChange(t, operation.Change{Op: next})
 		return unchanged, err
 	})
 	if err == nil && unchanged {
-		m.countEnded(next)
+		d.ledger.countEnded(next)
 		if next.Replacement.Step != op.Replacement.Step {
-			m.recordEvent(next, replacement.Stage(next.Replacement))
+			d.ledger.recordEvent(next, replacement.Stage(next.Replacement))
 		}
 	}
 	return err
 }
 
-func awaitNextPass(ctx context.Context, op *metapb.Operation) error {
-	interval := replacePoll
+// passInterval returns the pause after a pass in which an operation has made no progress.
+func passInterval(op *metapb.Operation) time.Duration {
 	if replacement.StateAt(op.Replacement.Step) == desc.Stopped {
-		interval = stoppedPoll
+		return stoppedPoll
 	}
-	select {
-	case <-time.After(interval):
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
+	return replacePoll
 }

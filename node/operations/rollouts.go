@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"time"
+	"sync"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -18,55 +18,15 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// beginRollout starts a rollout, and describes its stages.
-func (m *Manager) beginRollout(
-	ctx context.Context, request *metapb.Rollout, dryRun bool,
-) (op *metapb.Operation, steps []string, err error) {
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
-		s, complete := r.rolloutState(), request
-		if request.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
-			// Reason is set only if Cairn itself reverts a version whose time to live has expired.
-			if request.Reason != "" && s.Document(request.Document).GetStable() != request.From {
-				return false, refuse("another version has replaced the one that expired", "")
-			}
-			if complete, err = m.withDocument(ctx, request, s); err != nil {
-				return false, err
-			}
-		}
-		if op, err = rollout.Start(complete, r.lastOpID+1, s, m.cfg.UnixMicros()); err != nil {
-			return false, err
-		}
-		if op.OpId <= r.lastOpID {
-			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
-			return false, nil
-		}
-		survey := rolloutSurvey{cluster: &cluster{}}
-		if dryRun {
-			survey.collect(ctx, m, r)
-		}
-		steps = rollout.Plan(s, op, &survey)
-		if dryRun {
-			op.OpId = 0
-			return false, nil
-		}
-		r.requireUnchanged(t)
-		r.addNewOperation(t, operation.Change{Op: op})
-		return true, nil
-	})
-	return op, steps, err
-}
+// rolloutDriver drives all rollouts, which meta/rollout decides.
+type rolloutDriver struct {
+	cfg      *Config
+	ledger   *ledger
+	surveyor surveyor
 
-// changeRollout cancels, pauses or resumes a rollout.
-func changeRollout(op *metapb.Operation, change clusterpb.OperationChange, nowMicros int64) (operation.Change, error) {
-	switch {
-	case !operation.Active(op):
-		return operation.Change{}, operation.EndedError(op)
-	case change == clusterpb.OperationChange_OPERATION_CHANGE_CANCEL:
-		return operation.Change{Op: rollout.Cancel(op, nowMicros)}, nil
-	case change == clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:
-		return operation.Change{Op: rollout.Pause(op, nowMicros)}, nil
-	}
-	return operation.Change{Op: rollout.Resume(op, nowMicros)}, nil
+	mu   sync.Mutex
+	core *rollout.Driver // nil unless this node leads `sys`
+	term uint64
 }
 
 // ClusterVersion returns the finalized version.
@@ -77,11 +37,9 @@ func (m *Manager) ClusterVersion(ctx context.Context) (base.Version, error) {
 
 // Finalize raises the cluster version to the one that all nodes run.
 func (m *Manager) Finalize(ctx context.Context, dryRun bool) (previous, version base.Version, err error) {
-	err = m.transact(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
+	err = m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
 		previous = r.version
-		version, err = rollout.Finalize(r.rolloutState())
-		r.requireUnchanged(t)
-		t.Put(sysrecords.ClusterVersionKey(), []byte(version.String()))
+		version, err = r.addFinalization(t)
 		return version != previous && !dryRun, err
 	})
 	return previous, version, err
@@ -90,114 +48,156 @@ func (m *Manager) Finalize(ctx context.Context, dryRun bool) (previous, version 
 // OnHeartbeat implements membership.Driver. It returns nil unless this node leads `sys`, and has read the records in
 // its current term.
 func (m *Manager) OnHeartbeat(h *metapb.HeartbeatRequest) (t *metapb.Targets) {
-	m.withDriver(func(d *rollout.Driver, now base.Instant) { t = d.OnHeartbeat(now, h) })
+	m.rollouts.withCore(func(core *rollout.Driver, now base.Instant) { t = core.OnHeartbeat(now, h) })
 	return t
 }
 
-// withDriver calls f with the driver of this term, if this node leads `sys`. It returns that driver, or nil.
-func (m *Manager) withDriver(f func(*rollout.Driver, base.Instant)) *rollout.Driver {
-	d := &m.rollouts
-	d.Lock()
-	defer d.Unlock()
-	st, ok := m.cfg.Store.State(base.RangeSys)
-	if !ok || st.Role != raftgroup.Leader {
-		d.driver = nil
-		return nil
-	}
-	if d.driver == nil || d.term != st.Term {
-		d.driver, d.term = rollout.NewDriver(m.cfg.Store.Now()), st.Term
-	}
-	f(d.driver, m.cfg.Store.Now())
-	return d.driver
-}
-
-// runRollouts steps the rollouts while this node leads `sys`. It has its own goroutine, so that another operation's
-// slow index scan cannot delay a rollback.
-func (m *Manager) runRollouts() {
-	for m.ctx.Err() == nil {
-		changed := m.nextChange()
-		var timer <-chan time.Time
-		if wait, err := m.stepRollouts(); err != nil {
-			m.cfg.Logger.Debug("cannot step the rollouts; trying again", "error", err)
-			timer = time.After(operationPoll)
-		} else if wait > 0 {
-			timer = time.After(wait)
+// Start implements driver. The steps of the plan are the rollout's stages.
+func (d *rolloutDriver) Start(ctx context.Context, req *request, r *records) (_ plan, err error) {
+	s, wanted := r.rolloutState(), req.op.Rollout
+	if wanted.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
+		// Reason is set only if Cairn itself reverts a version whose time to live has expired.
+		if wanted.Reason != "" && s.Document(wanted.Document).GetStable() != wanted.From {
+			return plan{}, refuse("another version has replaced the one that expired", "")
 		}
-		select {
-		case <-changed:
-		case <-timer:
-		case <-m.ctx.Done():
+		if wanted, err = d.withDocument(ctx, wanted, s); err != nil {
+			return plan{}, err
 		}
 	}
+	op, err := rollout.Start(wanted, r.lastOpID+1, s, d.cfg.UnixMicros())
+	if err != nil {
+		return plan{}, err
+	}
+	if op.OpId <= r.lastOpID {
+		return plan{change: operation.Change{Op: op}, alreadyActive: true}, nil
+	}
+	survey := rolloutSurvey{cluster: &cluster{}}
+	if req.dryRun {
+		survey.collect(ctx, d.surveyor, r)
+	}
+	return plan{change: operation.Change{Op: op}, steps: rollout.Plan(s, op, &survey), needsAllUnchanged: true}, nil
 }
 
-// stepRollouts takes at most one step. It returns the time until the next step, or 0 if no step is needed until `sys`
-// changes.
-func (m *Manager) stepRollouts() (wait time.Duration, err error) {
-	termDriver := m.withDriver(func(*rollout.Driver, base.Instant) {})
-	if termDriver == nil {
-		return 0, nil
+// Cancel implements driver.
+func (d *rolloutDriver) Cancel(op *metapb.Operation, _ *records) (operation.Change, error) {
+	return d.changeActive(op, rollout.Cancel)
+}
+
+// Pause implements driver.
+func (d *rolloutDriver) Pause(op *metapb.Operation, _ *records) (operation.Change, error) {
+	return d.changeActive(op, rollout.Pause)
+}
+
+// Resume implements driver.
+func (d *rolloutDriver) Resume(op *metapb.Operation, _ *records) (operation.Change, error) {
+	return d.changeActive(op, rollout.Resume)
+}
+
+// changeActive cancels, pauses or resumes a rollout with f, unless the rollout has ended.
+func (d *rolloutDriver) changeActive(
+	op *metapb.Operation, f func(op *metapb.Operation, nowMicros int64) *metapb.Operation,
+) (operation.Change, error) {
+	if !operation.Active(op) {
+		return operation.Change{}, operation.EndedError(op)
+	}
+	return operation.Change{Op: f(op, d.cfg.UnixMicros())}, nil
+}
+
+// Step implements driver. It takes at most one step of one rollout.
+func (d *rolloutDriver) Step(ctx context.Context) (schedule, error) {
+	termCore := d.withCore(func(*rollout.Driver, base.Instant) {})
+	if termCore == nil {
+		return idle, nil
 	}
 	// inTerm calls f only if the term is still the same, because records from an earlier term may be outdated.
 	inTerm := func(f func(now base.Instant)) {
-		m.withDriver(func(d *rollout.Driver, now base.Instant) {
-			if d == termDriver {
+		d.withCore(func(core *rollout.Driver, now base.Instant) {
+			if core == termCore {
 				f(now)
 			}
 		})
 	}
-	ctx, cancel := context.WithTimeout(m.ctx, rolloutStepTimeout)
+	stepCtx, cancel := context.WithTimeout(ctx, rolloutStepTimeout)
 	defer cancel()
-	r, err := m.readRecords(ctx)
+	r, err := d.ledger.readRecords(stepCtx)
 	if err != nil {
-		return 0, err
+		return schedule{}, err
 	}
 	state, survey, needed := r.rolloutState(), &rolloutSurvey{cluster: &cluster{}}, false
 	inTerm(func(now base.Instant) {
-		termDriver.SetState(now, state)
-		survey.began, needed = now, termDriver.NeedsSurvey(now)
+		termCore.SetState(now, state)
+		survey.began, needed = now, termCore.NeedsSurvey(now)
 	})
 	if needed {
-		survey.collect(ctx, m, r)
+		survey.collect(stepCtx, d.surveyor, r)
 	}
 	var step *rollout.Change
 	var timers rollout.Timers
 	inTerm(func(now base.Instant) {
-		step, timers = termDriver.Step(now, m.cfg.UnixMicros(), survey), termDriver.Timers(now)
+		step, timers = termCore.Step(now, d.cfg.UnixMicros(), survey), termCore.Timers(now)
 	})
 	if step != nil {
-		return rolloutPoll, m.commitStep(r, step)
+		return schedule{after: rolloutPoll, onChange: true}, d.store(ctx, r, step)
 	}
+	err = d.handleTimers(stepCtx, timers)
+	next := idle
+	switch {
+	case len(state.Rollouts()) > 0 || len(timers.Expired) > 0:
+		next.after = max(rolloutPoll, scanPause(d.cfg.Store.Now().Sub(survey.began), uint64(len(survey.ranges))))
+	case timers.Next > 0:
+		next.after = timers.Next
+	}
+	return next, err
+}
+
+// withCore calls f with the core of this term, if this node leads `sys`. It returns that core, or nil.
+func (d *rolloutDriver) withCore(f func(*rollout.Driver, base.Instant)) *rollout.Driver {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	st, ok := d.cfg.Store.State(base.RangeSys)
+	if !ok || st.Role != raftgroup.Leader {
+		d.core = nil
+		return nil
+	}
+	if d.core == nil || d.term != st.Term {
+		d.core, d.term = rollout.NewDriver(d.cfg.Store.Now()), st.Term
+	}
+	f(d.core, d.cfg.Store.Now())
+	return d.core
+}
+
+// handleTimers reverts the versions of documents that have expired, and finalizes an upgrade if that is due.
+func (d *rolloutDriver) handleTimers(ctx context.Context, timers rollout.Timers) error {
 	for _, expired := range timers.Expired {
-		if _, _, err := m.beginRollout(ctx, expired, false /* dryRun */); err != nil {
-			m.cfg.Logger.Warn("cannot replace an expired version; trying again",
+		if _, _, err := d.ledger.begin(ctx, d, &request{op: &metapb.Operation{Rollout: expired}}); err != nil {
+			d.cfg.Logger.Warn("cannot replace an expired version; trying again",
 				"document", expired.Document, "error", err)
 		}
 	}
-	if timers.Finalize {
-		_, _, err = m.Finalize(ctx, false /* dryRun */)
+	if !timers.Finalize {
+		return nil
 	}
-	if len(state.Rollouts()) > 0 || len(timers.Expired) > 0 {
-		return max(rolloutPoll, scanPause(m.cfg.Store.Now().Sub(survey.began), uint64(len(survey.ranges)))), err
-	}
-	return timers.Next, err
+	return d.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		version, err := r.addFinalization(t)
+		return version != r.version, err
+	})
 }
 
-func (m *Manager) commitStep(r *records, c *rollout.Change) error {
+// store records a step of a rollout, unless any record has changed since r was read.
+func (d *rolloutDriver) store(ctx context.Context, r *records, c *rollout.Change) error {
 	var t sysrecords.Txn
 	r.requireUnchanged(&t)
 	r.addChange(&t, operation.Change{Op: c.Op})
 	if c.Document != nil {
 		t.PutMessage(sysrecords.DocumentKey(c.Document.Name), c.Document)
 	}
-	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	written, err := t.Commit(ctx, m.cfg.Cluster)
+	written, err := d.ledger.commit(ctx, r, &t)
 	if written {
-		m.countEnded(c.Op)
-		m.trace(ctx, r, c.Op)
-		m.cfg.Logger.Info("rollout", "id", c.Op.OpId, "what", operation.Describe(c.Op), "step", c.What)
-		m.cfg.Events.Record(&clusterpb.Event{
+		d.ledger.countEnded(c.Op)
+		d.cfg.Logger.Info("rollout", "id", c.Op.OpId, "what", operation.Describe(c.Op), "step", c.What)
+		d.cfg.Events.Record(&clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_ROLLOUT,
 			Message: fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What),
 		})
@@ -227,8 +227,8 @@ type rolloutSurvey struct {
 	failure string
 }
 
-func (s *rolloutSurvey) collect(ctx context.Context, m *Manager, r *records) {
-	c, err := m.survey(ctx, r)
+func (s *rolloutSurvey) collect(ctx context.Context, from surveyor, r *records) {
+	c, err := from.survey(ctx, r)
 	if err != nil {
 		s.failure = "cannot read the state of the ranges: " + err.Error()
 		return

@@ -154,7 +154,7 @@ func hasAgent(n *metapb.NodeRecord, group string) bool {
 
 // copiedBytes returns how much the database has already sent to the incomplete copies that an operation waits for.
 // Nodes that do not answer count as 0.
-func (m *Manager) copiedBytes(ctx context.Context, op *metapb.Operation, nodes []*metapb.NodeRecord) uint64 {
+func (d *moveDriver) copiedBytes(ctx context.Context, op *metapb.Operation, nodes []*metapb.NodeRecord) uint64 {
 	ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
 	defer cancel()
 	leaves := func(r *metapb.Replica) bool { return slices.Contains(op.Nodes, r.NodeId) }
@@ -167,7 +167,7 @@ func (m *Manager) copiedBytes(ctx context.Context, op *metapb.Operation, nodes [
 			continue
 		}
 		g.Go(func() error {
-			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(n.NodeId), false /* ranges */)
+			st, err := d.cfg.Cluster.NodeStatus(ctx, base.NodeID(n.NodeId), false /* ranges */)
 			for _, c := range st.GetCopying() {
 				if c.Descriptor_.GetRangeId() == op.RangeId ||
 					slices.ContainsFunc(c.Descriptor_.GetReplicas(), leaves) {

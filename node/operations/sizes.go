@@ -13,7 +13,7 @@ import (
 // sizes asks nodes for the approximate sizes of the ranges that they lead, and returns the sizes in bytes by range ID.
 // It covers the ranges that are listed in the given index keyspaces. The ranges of a node that does not answer in time
 // are missing.
-func (m *Manager) sizes(ctx context.Context, nodes []uint64, indexes ...base.KeyspaceID) map[uint64]int64 {
+func (s surveyor) sizes(ctx context.Context, nodes []uint64, indexes ...base.KeyspaceID) map[uint64]int64 {
 	out := make(map[uint64]int64)
 	var mu sync.Mutex
 	var g errgroup.Group
@@ -25,7 +25,7 @@ func (m *Manager) sizes(ctx context.Context, nodes []uint64, indexes ...base.Key
 			for _, index := range indexes {
 				req := &kvpb.ReportRequest{KeyspaceId: uint64(index)}
 				for more := true; more; {
-					page, err := m.cfg.Cluster.Report(ctx, base.NodeID(id), req)
+					page, err := s.cfg.Cluster.Report(ctx, base.NodeID(id), req)
 					if err != nil {
 						return nil
 					}

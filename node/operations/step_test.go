@@ -19,7 +19,7 @@ func TestRolloutStepNeedsUnchangedRecords(t *testing.T) {
 		"the cluster version": sysrecords.ClusterVersionKey(),
 	} {
 		w, m := finalizedWorld(t)
-		r, err := m.readRecords(t.Context())
+		r, err := m.ledger.readRecords(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -27,7 +27,7 @@ func TestRolloutStepNeedsUnchangedRecords(t *testing.T) {
 			w.set(key, &metapb.Operation{})
 		}
 		before := w.revision
-		if err := m.commitStep(r, &rollout.Change{Op: &metapb.Operation{OpId: 1}}); err != nil {
+		if err := m.rollouts.store(t.Context(), r, &rollout.Change{Op: &metapb.Operation{OpId: 1}}); err != nil {
 			t.Fatal(err)
 		}
 		if written := w.revision != before; written != (key == nil) {

@@ -19,6 +19,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
+// surveyor finds out the state of the ranges, by reading the index and asking the nodes. It changes nothing.
+type surveyor struct{ cfg *Config }
+
 // cluster is an approximately consistent view of the cluster, against which requests are checked. It combines the
 // stored descriptors, node records and policies with the nodes' reports on their ranges.
 type cluster struct {
@@ -47,8 +50,8 @@ type rangeState struct {
 // survey collects the state of the cluster. A healthy voter seems to be behind for a moment while a shard is handed
 // over or a range moves, and a large cluster always has such voters. So survey samples repeatedly for up to
 // catchUpWait, and a voter on a reachable node counts as behind only if every sample shows it behind.
-func (m *Manager) survey(ctx context.Context, r *records) (*cluster, error) {
-	c, err := m.sample(ctx, r)
+func (s surveyor) survey(ctx context.Context, r *records) (*cluster, error) {
+	c, err := s.sample(ctx, r)
 	for deadline := time.Now().Add(catchUpWait); err == nil && c.catchingUp() && time.Now().Before(deadline); {
 		select {
 		case <-time.After(catchUpPoll):
@@ -56,7 +59,7 @@ func (m *Manager) survey(ctx context.Context, r *records) (*cluster, error) {
 			return nil, ctx.Err()
 		}
 		earlier := c
-		if c, err = m.sample(ctx, r); err == nil {
+		if c, err = s.sample(ctx, r); err == nil {
 			c.keepCaughtUp(earlier)
 		}
 	}
@@ -97,7 +100,7 @@ func (c *cluster) keepCaughtUp(earlier *cluster) {
 }
 
 // sample reads the index, and asks all nodes once.
-func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
+func (s surveyor) sample(ctx context.Context, r *records) (*cluster, error) {
 	c := &cluster{
 		nodes:       r.nodes,
 		unreachable: map[uint64]string{},
@@ -106,43 +109,43 @@ func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
 		onHold:      operation.NodesOnHold(r.ops),
 	}
 	var err error
-	c.policies, err = sysrecords.Policies(ctx, m.cfg.Cluster)
+	c.policies, err = sysrecords.Policies(ctx, s.cfg.Cluster)
 	if err != nil {
 		return nil, err
 	}
-	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
+	all, err := sysrecords.Keyspaces(ctx, s.cfg.Cluster)
 	if err != nil {
 		return nil, err
 	}
 	for _, k := range all {
 		c.names[base.KeyspaceID(k.KeyspaceId)] = k.Name
 	}
-	err = m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
+	err = s.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
 		c.ranges = append(c.ranges, rangeState{RangeDescriptor: d})
 		return true
 	})
 	if err != nil {
 		return nil, err
 	}
-	m.cfg.Cluster.WantAllHealth(base.HeartbeatTimeout)
-	health, _, _ := m.cfg.Cluster.Health()
+	s.cfg.Cluster.WantAllHealth(base.HeartbeatTimeout)
+	health, _, _ := s.cfg.Cluster.Health()
 	for _, h := range health {
 		c.health[h.NodeId] = h
 	}
-	st := m.cfg.Status(ctx)
+	st := s.cfg.Status(ctx)
 	var reachable []uint64
 	for _, n := range st.GetNodes() {
 		if n.Reachable {
 			reachable = append(reachable, n.Node.GetNodeId())
 		}
 	}
-	c.addStatus(st, m.sizes(ctx, reachable, base.KeyspaceRoot, base.KeyspaceMeta))
+	c.addStatus(st, s.sizes(ctx, reachable, base.KeyspaceRoot, base.KeyspaceMeta))
 	return c, ctx.Err()
 }
 
 // leaderships returns the number of ranges that each node leads. If withExamples is set, it also names a few of these
 // ranges.
-func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples bool) map[uint64]operation.Leads {
+func (s surveyor) leaderships(ctx context.Context, nodes []uint64, withExamples bool) map[uint64]operation.Leads {
 	answers := make([]operation.Leads, len(nodes))
 	var g errgroup.Group
 	g.SetLimit(StatusFanout)
@@ -150,7 +153,7 @@ func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples 
 		g.Go(func() error {
 			ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
 			defer cancel()
-			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), withExamples)
+			st, err := s.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), withExamples)
 			if err != nil {
 				answers[i].NoAnswer = err.Error()
 				return nil

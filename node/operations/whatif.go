@@ -28,7 +28,7 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	r, err := m.readRecords(ctx)
+	r, err := m.ledger.readRecords(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -37,7 +37,7 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 			return nil, err
 		}
 	}
-	c, err := m.survey(ctx, r)
+	c, err := m.surveyor.survey(ctx, r)
 	if err != nil {
 		return nil, err
 	}

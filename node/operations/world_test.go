@@ -42,6 +42,7 @@ type world struct {
 	managers        []*Manager
 	onWrite         func() // called before each write to sys, if set
 	onRead          func() // called before each read, if set
+	onIndexRead     func() // called before each read of root or meta, if set
 	ambiguousWrites int    // number of writes that will succeed with an ambiguous result
 }
 
@@ -102,6 +103,9 @@ func (w *world) set(key []byte, m proto.Message) {
 }
 
 func (w *world) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+	if w.onIndexRead != nil && ks != base.KeyspaceSys {
+		w.onIndexRead()
+	}
 	if w.onRead != nil {
 		w.onRead()
 	}
@@ -313,7 +317,7 @@ func (w *world) advance(d time.Duration) {
 
 func (w *world) node(t *testing.T, m *Manager, id uint64) *metapb.NodeRecord {
 	t.Helper()
-	r, err := m.readRecords(t.Context())
+	r, err := m.ledger.readRecords(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
