@@ -3,6 +3,7 @@ package operations
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -244,12 +245,14 @@ func (c *cluster) meanBytes() int64 {
 	return int64(bytes / max(replicas, 1))
 }
 
-// snapshot returns the cluster in the form that the planner takes.
+// snapshot returns the cluster in the form that the planner takes. A node on hold counts as cordoned. That includes
+// the batch of a rollout that is baking, which the schedulers already use again.
 func (c *cluster) snapshot() *allocator.Snapshot {
 	s := allocator.NewSnapshot()
 	s.SetPolicy(scheduler.Policies(c.policies, c.descriptors()...))
-	for _, r := range c.nodes {
-		s.SetNode(c.node(r))
+	for _, n := range scheduler.PlannerNodes(c.nodes, slices.Collect(maps.Values(c.health)), nil /* ops */) {
+		n.Cordoned = n.Cordoned || slices.Contains(c.onHold, uint64(n.ID))
+		s.SetNode(n)
 	}
 	for i := range c.ranges {
 		s.Put(c.ranges[i].forPlanner())
@@ -268,25 +271,6 @@ func (r *rangeState) forPlanner() allocator.Range {
 	out := scheduler.PlannerRange(r.RangeDescriptor)
 	out.Leader, out.Bytes, out.Load, out.Behind, out.Unfit = base.NodeID(r.leader), r.bytes, r.rate, r.behind, r.unfit
 	return out
-}
-
-// node converts a node for the allocator. A node on hold counts as cordoned.
-func (c *cluster) node(r *metapb.NodeRecord) allocator.Node {
-	h := c.health[r.NodeId]
-	n := allocator.Node{
-		ID:         base.NodeID(r.NodeId),
-		Attributes: scheduler.Attributes(r),
-		State:      allocator.NodeState(min(max(r.State, 1), metapb.NodeState_NODE_STATE_LEFT) - 1),
-		Cordoned:   r.Cordoned || slices.Contains(c.onHold, r.NodeId),
-		Draining:   r.Draining,
-		Slow:       h.GetSlow(),
-		DiskBytes:  int64(h.GetLoad().GetDiskBytes()),
-		DiskUsed:   int64(h.GetLoad().GetDiskUsed()),
-	}
-	for _, t := range r.Locality {
-		n.Locality = append(n.Locality, allocator.Tier{Key: t.Key, Value: t.Value})
-	}
-	return n
 }
 
 // keyspaceName returns the name of a keyspace.

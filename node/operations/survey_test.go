@@ -78,3 +78,23 @@ func TestNodeThatStopsDuringCheckCountsAsDown(t *testing.T) {
 		}
 	})
 }
+
+// Checks and explanations must see the nodes as the schedulers do, whose shares depend on the sizes of the machines.
+func TestPlannerSeesWeightsAndHolds(t *testing.T) {
+	c := &cluster{onHold: []uint64{1}}
+	for i, size := range []uint32{1, 1, 2} {
+		c.nodes = append(c.nodes, &metapb.NodeRecord{
+			NodeId:    uint64(i + 1),
+			State:     metapb.NodeState_NODE_STATE_ACTIVE,
+			DiskBytes: uint64(size) << 40,
+			Cpus:      8 * size,
+		})
+	}
+	nodes := c.snapshot().Nodes()
+	if large := nodes[2]; large.Weight != 2 || large.LeadWeight != 2 {
+		t.Errorf("got the weights %g and %g for a node of twice the size, want 2", large.Weight, large.LeadWeight)
+	}
+	if !nodes[0].Cordoned || nodes[1].Cordoned {
+		t.Errorf("got %+v, want only the node on hold cordoned", nodes)
+	}
+}
