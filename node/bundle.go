@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/node/server"
 )
 
-// bundleFiles implements server.Parts.Bundle. It keeps secrets out of the support bundle by listing each file and field
-// that may go in. It does not try to recognize secrets.
+// bundleFiles implements service.Parts.Bundle. It keeps secrets out of the support bundle by listing each file and
+// field that may go in. It does not try to recognize secrets.
 func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, data []byte) error) error {
 	return func(since int64, add func(string, []byte) error) error {
 		var goroutines bytes.Buffer

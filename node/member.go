@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/authz"
-	"github.com/cairndb/cairn/node/server"
+	"github.com/cairndb/cairn/node/service"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/watch"
@@ -193,7 +193,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Node:       self,
 		Cluster:    operations.NewCluster(m.router, nodeStatus{m.members, m, self}),
 		Store:      opsStore{m.store, m.shards, m.transport.Peers},
-		Status:     n.server.Status,
+		Status:     n.server.Cluster().FullStatus,
 		Targets:    m.delivery.Targets,
 		Tracer:     n.tracer,
 		Events:     m.events,
@@ -278,7 +278,7 @@ func (n *Node) startMember(m *member) error {
 	// Serve other nodes only after the store has started. Until then the store would report its replicas as absent.
 	m.transport.Serve(n.server.LateRegistrar())
 	clusterpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users})
-	n.server.Provide(server.Parts{
+	n.server.Provide(service.Parts{
 		Router:      m.router,
 		Leases:      m.leases,
 		Watches:     m.watches,

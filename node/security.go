@@ -175,13 +175,13 @@ func withSocketPath(storeDir string, use func(string) error) error {
 	return platform.WithShortPath(storeDir, func(dir string) error { return use(filepath.Join(dir, AdminSocket)) })
 }
 
-// tokenMembers implements server.Members. It admits only nodes whose token has a use left.
+// tokenMembers implements service.Members. It admits only nodes whose token has a use left.
 type tokenMembers struct {
 	*membership.Members
 	authority *authn.Authority
 }
 
-// Join implements server.Members.
+// Join implements service.Members.
 func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error) {
 	err := m.authority.Admit(ctx, req.Node)
 	if refused := (*base.Refused)(nil); errors.As(err, &refused) {

@@ -12,9 +12,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/configsync"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/server"
+	"github.com/cairndb/cairn/node/service"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -23,16 +25,16 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// bootstrap implements server.Bootstrap.
+// bootstrap implements service.Bootstrap.
 type bootstrap struct {
 	*membership.Joiner
 	node *Node
 }
 
-// Identity implements server.Bootstrap.
-func (b bootstrap) Identity() server.Identity {
+// Identity implements service.Bootstrap.
+func (b bootstrap) Identity() service.Identity {
 	d, id := b.node.disk, b.node.disk.Identity()
-	return server.Identity{
+	return service.Identity{
 		ClusterID: id.ClusterId, NodeID: base.NodeID(id.NodeId), StoreUUID: id.StoreUuid, Address: b.node.cfg.Advertise,
 		Version: b.node.cfg.Version, Incarnation: d.Incarnation(), StartID: d.Start().Id,
 	}
@@ -124,14 +126,14 @@ func (s opsStore) Lags(ctx context.Context, id base.RangeID, to base.NodeID) boo
 	return slices.Contains(lagging, base.ReplicaID(desc.ReplicaOn(st.Descriptor, to).GetReplicaId()))
 }
 
-// nodeStore implements server.Store.
+// nodeStore implements service.Store.
 type nodeStore struct {
 	*store.Store
 	member *member
 	disk   *store.Disk
 }
 
-// LocalReplicas implements server.Store. For each shard that this node leads, it asks the storage which copies are
+// LocalReplicas implements service.Store. For each shard that this node leads, it asks the storage which copies are
 // still catching up, or are unfit to lead.
 func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clusterpb.ReplicaStatus, error) {
 	out, err := s.Store.LocalReplicas(ctx, only)
@@ -154,7 +156,7 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 	return out, err
 }
 
-// Metrics implements server.Store.
+// Metrics implements service.Store.
 func (s nodeStore) Metrics() *clusterpb.StoreMetrics { return s.member.storeMetrics(s.disk) }
 
 func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
@@ -217,7 +219,7 @@ func (s nodeStatus) NodeStatus(
 func (n *Node) readMetrics() *server.MetricsSnapshot {
 	r := &server.MetricsSnapshot{
 		Version:     n.cfg.Version,
-		EtcdVersion: server.EtcdVersion,
+		EtcdVersion: etcdapi.EtcdVersion,
 		Calls:       n.server.CallCounts(),
 		Keyspaces:   n.server.KeyspaceCounts(),
 		Expiries:    n.creds.Expiries(),

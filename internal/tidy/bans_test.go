@@ -24,7 +24,7 @@ var coreImports = map[string]string{
 	"golang.org/x/sys":       "the core does no I/O: return an effect",
 	"log":                    "return reasons and events, which the node layer logs",
 	"context":                "the core never blocks, so there is nothing to cancel",
-	"google.golang.org/grpc": "return typed errors, which node/server maps to gRPC codes",
+	"google.golang.org/grpc": "return typed errors, which node/service maps to gRPC codes",
 }
 
 // clock lists the functions of package time that read a clock or wait for one.

@@ -63,7 +63,7 @@ var layers = []struct {
 	{layer: 6, packages: []string{"node/configsync"}},
 	{layer: 6, packages: []string{"node/maintenance"}},
 	{layer: 6, packages: []string{"node/console"}},
-	{layer: 7, packages: []string{"node/server"}},
+	{layer: 7, packages: []string{"node/service", "node/etcdapi", "node/admin", "node/server"}},
 	{layer: 8, packages: []string{"node"}},
 	{layer: 9, packages: []string{"linearizability/sim", "linearizability/jepsen"}},
 	{layer: 9, packages: []string{"cairntest"}},
@@ -78,6 +78,9 @@ var sameLayer = map[string][]string{
 	"internal/kvpb":   {"api"},
 	"internal/nodepb": {"api", "internal/kvpb"},
 	"internal/tidy":   {"internal/base"},
+	"node/admin":      {"node/service"},
+	"node/etcdapi":    {"node/service"},
+	"node/server":     {"node/service", "node/etcdapi", "node/admin"},
 	"node/store":      {"internal/periodic"},
 }
 

@@ -5,18 +5,17 @@ import (
 	"errors"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/server"
+	"github.com/cairndb/cairn/node/service"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -39,33 +38,33 @@ func TestOutcome(t *testing.T) {
 		want linearizability.Outcome
 	}{
 		{"no error", put, nil, ok},
-		{"not the leader, no hint", put, server.ToStatus(&base.NotLeader{}), failed},
-		{"not the leader, with a hint", put, server.ToStatus(&base.NotLeader{HintNode: 2}), failed},
-		{"leader unreachable", put, server.ToStatus(transport.ErrUnreachable), failed},
-		{"range moved", put, server.ToStatus(&base.RangeMoved{}), failed},
-		{"no range found", put, server.ToStatus(&route.NoRange{}), failed},
-		{"stale generation", put, server.ToStatus(&base.StaleGeneration{}), failed},
-		{"throttled", put, server.ToStatus(&base.Throttled{What: "x"}), failed},
-		{"node stopping", put, server.ToStatus(base.ErrStopped), failed},
-		{"not initialized", put, server.ToStatus(membership.ErrNotInitialised), failed},
-		{"join refused", put, server.ToStatus(&membership.Refused{Reason: "x"}), failed},
-		{"empty key", put, server.ToStatus(rpctypes.ErrEmptyKey), failed},
-		{"compacted", put, server.ToStatus(rpctypes.ErrGRPCCompacted), failed},
-		{"too large", put, server.ToStatus(rpctypes.ErrGRPCRequestTooLarge), failed},
-		{"ambiguous", put, server.ToStatus(&base.Ambiguous{Cause: errors.New("x")}), unknown},
-		{"ambiguous, not the leader", put, server.ToStatus(&base.Ambiguous{Cause: &base.NotLeader{}}), unknown},
-		{"ambiguous, stopped", put, server.ToStatus(&base.Ambiguous{Cause: base.ErrStopped}), unknown},
-		{"ambiguous, canceled", put, server.ToStatus(&base.Ambiguous{Cause: context.Canceled}), unknown},
-		{"deadline exceeded at the node", put, server.ToStatus(context.DeadlineExceeded), unknown},
-		{"canceled at the node", put, server.ToStatus(context.Canceled), unknown},
+		{"not the leader, no hint", put, service.ToStatus(&base.NotLeader{}), failed},
+		{"not the leader, with a hint", put, service.ToStatus(&base.NotLeader{HintNode: 2}), failed},
+		{"leader unreachable", put, service.ToStatus(transport.ErrUnreachable), failed},
+		{"range moved", put, service.ToStatus(&base.RangeMoved{}), failed},
+		{"no range found", put, service.ToStatus(&route.NoRange{}), failed},
+		{"stale generation", put, service.ToStatus(&base.StaleGeneration{}), failed},
+		{"throttled", put, service.ToStatus(&base.Throttled{What: "x"}), failed},
+		{"node stopping", put, service.ToStatus(base.ErrStopped), failed},
+		{"not initialized", put, service.ToStatus(membership.ErrNotInitialised), failed},
+		{"join refused", put, service.ToStatus(&membership.Refused{Reason: "x"}), failed},
+		{"empty key", put, service.ToStatus(rpctypes.ErrEmptyKey), failed},
+		{"compacted", put, service.ToStatus(rpctypes.ErrGRPCCompacted), failed},
+		{"too large", put, service.ToStatus(rpctypes.ErrGRPCRequestTooLarge), failed},
+		{"ambiguous", put, service.ToStatus(&base.Ambiguous{Cause: errors.New("x")}), unknown},
+		{"ambiguous, not the leader", put, service.ToStatus(&base.Ambiguous{Cause: &base.NotLeader{}}), unknown},
+		{"ambiguous, stopped", put, service.ToStatus(&base.Ambiguous{Cause: base.ErrStopped}), unknown},
+		{"ambiguous, canceled", put, service.ToStatus(&base.Ambiguous{Cause: context.Canceled}), unknown},
+		{"deadline exceeded at the node", put, service.ToStatus(context.DeadlineExceeded), unknown},
+		{"canceled at the node", put, service.ToStatus(context.Canceled), unknown},
 		{"deadline exceeded at the client", put,
 			status.Error(codes.DeadlineExceeded, "context deadline exceeded"), unknown},
 		{"connection broken", put, lost, unknown},
 		{"connection failed", put, status.Error(codes.Unavailable, "connection error: desc = x"), unknown},
 		{"response too large", put, status.Error(codes.ResourceExhausted, "grpc: received message larger than max"),
 			unknown},
-		{"corrupt", put, server.ToStatus(&base.Corruption{Where: "x", Cause: errors.New("y")}), unknown},
-		{"other error", put, server.ToStatus(errors.New("x")), unknown},
+		{"corrupt", put, service.ToStatus(&base.Corruption{Where: "x", Cause: errors.New("y")}), unknown},
+		{"other error", put, service.ToStatus(errors.New("x")), unknown},
 		{"no gRPC status", put, errors.New("x"), unknown},
 		{"deletion", del, lost, unknown},
 		{"compaction", &pb.CompactionRequest{}, lost, unknown},

@@ -10,15 +10,14 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	grpcstatus "google.golang.org/grpc/status"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/node/server"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -157,7 +156,7 @@ func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 	// The node checks for a leader once per election timeout, and ends the streams after MaxLeaderlessChecks failed
 	// checks. The first check may come at once.
 	const election = raftgroup.ElectionTicks * raftgroup.TickInterval
-	if after := time.Since(began); after < (server.MaxLeaderlessChecks-1)*election {
+	if after := time.Since(began); after < (etcdapi.MaxLeaderlessChecks-1)*election {
 		t.Errorf("told after %s, before three elections can have failed", after)
 	}
 	refused := &clientWatch{t, cl.Watch(requireLeader, "a")}

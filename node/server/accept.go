@@ -166,7 +166,7 @@ func (d connGate) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthIn
 func (d connGate) Clone() credentials.TransportCredentials { return d }
 
 // security returns the kind of connections that the node accepts.
-func (c *services) security() clusterpb.Security {
+func (c *Config) security() clusterpb.Security {
 	if c.Acceptor == nil {
 		return clusterpb.Security_SECURITY_UNSPECIFIED
 	}

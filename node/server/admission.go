@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"errors"
 	"strings"
 	"time"
 
@@ -14,9 +13,11 @@ import (
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/authz"
+	"github.com/cairndb/cairn/node/service"
 )
 
 // worksBeforeJoin reports whether a node answers method before it has joined a cluster: identity, health, and the calls
@@ -72,7 +73,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	if worksBeforeJoin(method) {
 		return nil
 	}
-	if s.services.node() == nil {
+	if s.node.Parts() == nil {
 		if err := s.awaitMember(ctx, method); err != nil {
 			return err
 		}
@@ -80,14 +81,14 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	if !rejectedWhenFenced(method) || wantsStale(ctx, method) {
 		return nil
 	}
-	err := s.services.node().Members.CheckServing()
+	err := s.node.Parts().Members.CheckServing()
 	if err == nil {
 		return nil
 	}
-	if _, _, isCairnClient := routeHint(ctx); isCairnClient || ctx.Err() != nil {
+	if _, _, isCairnClient := etcdapi.RouteHint(ctx); isCairnClient || ctx.Err() != nil {
 		return err
 	}
-	members := s.services.node().Members
+	members := s.node.Parts().Members
 	await := func(maxWait time.Duration) error {
 		ctx, cancel := context.WithTimeout(ctx, maxWait)
 		defer cancel()
@@ -102,24 +103,24 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 // awaitMember returns nil once the node is in a cluster. Requests of clients and operators wait up to joinWait for a
 // node that is joining. Other nodes and Cairn's own client get the error at once, because they retry by themselves.
 func (s *Server) awaitMember(ctx context.Context, method string) error {
-	_, _, isCairnClient := routeHint(ctx)
+	_, _, isCairnClient := etcdapi.RouteHint(ctx)
 	maxWait := joinWait
 	if isCairnClient || !rejectedWhenFenced(method) && !isOperatorMethod(method) {
 		maxWait = 0
 	}
-	why := s.services.Bootstrap.NotMember()
+	why := s.node.Bootstrap.NotMember()
 	if why == membership.ErrNotInitialised || maxWait == 0 {
 		return why
 	}
 	timer := time.NewTimer(maxWait)
 	defer timer.Stop()
 	select {
-	case <-s.services.provided:
+	case <-s.node.Provided():
 		return nil
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	return s.services.Bootstrap.NotMember()
+	return s.node.Bootstrap.NotMember()
 }
 
 // isOperatorMethod reports whether a method is one with which operators inspect the cluster. These methods also work on
@@ -184,8 +185,8 @@ func (s *Server) answer(
 		s.lastRequest.Store(start.UnixNano())
 	}
 	room := s.newReservation(ctx, info.FullMethod)
-	defer room.cancel()
-	resp, err := s.handle(withPass(ctx, pass), pass, &room, handler)
+	defer room.Cancel()
+	resp, err := s.handle(service.WithPass(ctx, pass), pass, &room, handler)
 	err = handlerStatus(ctx, info.FullMethod, err)
 	s.keyspaceCounts.record(pass, time.Since(start), err)
 	pass.End(err)
@@ -201,7 +202,7 @@ func (s *Server) handle(
 ) (any, error) {
 	method, req := pass.Method.Name, pass.Request
 	if isClientRequest(method) {
-		if err := s.checkLeader(ctx, req); err != nil {
+		if err := s.etcd.CheckLeader(ctx, req); err != nil {
 			return nil, err
 		}
 	}
@@ -210,16 +211,16 @@ func (s *Server) handle(
 	}
 	if waitsForClients(method) {
 		var release func()
-		ctx, release = s.cancelWithoutLeader(pass.MarkLongLived(ctx), req)
+		ctx, release = s.etcd.CancelWithoutLeader(pass.MarkLongLived(ctx), req)
 		defer release()
 	}
-	if err := room.reserveForWrite(ctx, s.services, req); err != nil {
+	if err := room.reserveForWrite(ctx, s.node, req); err != nil {
 		return nil, err
 	}
 	resp, err := room.respond(ctx, req, func(ctx context.Context) (any, error) {
 		return s.runWithTimeout(ctx, method, req, handler)
 	})
-	s.services.setRouteTrailer(ctx, req)
+	s.etcd.SetRouteTrailer(ctx, req)
 	if err == nil {
 		err = pass.CheckResponse(ctx, resp)
 	}
@@ -234,26 +235,15 @@ func (s *Server) runWithTimeout(ctx context.Context, method string, req any, han
 	if isClientRequest(method) && !waitsForClients(method) && !hasNoServerTimeout(method) &&
 		!(hasDeadline && visitsManyRanges(method)) {
 		var cancel context.CancelFunc
-		timeout := s.services.RequestTimeout + s.services.roundTrips(requestRoundTrips)
-		ctx, cancel = context.WithTimeoutCause(ctx, timeout, errServerTimeout)
+		timeout := s.node.RequestTimeout + s.node.RoundTrips(requestRoundTrips)
+		ctx, cancel = context.WithTimeoutCause(ctx, timeout, service.ErrServerTimeout)
 		defer cancel()
 	}
 	resp, err := handler(ctx, req)
 	if err != nil {
-		return nil, mapServerTimeout(ctx, err)
+		return nil, service.MapServerTimeout(ctx, err)
 	}
 	return resp, nil
-}
-
-// mapServerTimeout returns errServerTimeout if the server's own timeout caused err, and otherwise err. Ambiguous errors
-// stay ambiguous.
-func mapServerTimeout(ctx context.Context, err error) error {
-	var ambiguous *base.Ambiguous
-	if errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &ambiguous) &&
-		context.Cause(ctx) == errServerTimeout {
-		return errServerTimeout
-	}
-	return err
 }
 
 // interceptStream is like interceptUnary, for streams, which have no time-out. A range stream is drained like a unary
@@ -285,7 +275,7 @@ func (s *Server) answerStream(
 		return s.handleStream(srv, ss, info, handler) // nothing to check in its messages
 	}
 	room := s.newReservation(ss.Context(), info.FullMethod)
-	ctx := pass.MarkLongLived(withPass(context.WithValue(ss.Context(), reservationKey{}, &room), pass))
+	ctx := pass.MarkLongLived(service.WithPass(etcdapi.WithRoom(ss.Context(), &room), pass))
 	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass, room: &room}, info, handler)
 	if err != nil && context.Cause(ctx) == authz.ErrPermissionLost {
 		return authz.ErrPermissionLost
@@ -298,21 +288,21 @@ func (s *Server) handleStream(
 ) error {
 	ctx := ss.Context()
 	if info.FullMethod == pb.Watch_Watch_FullMethodName {
-		return ToStatus(handler(srv, ss)) // Watch itself returns when the server stops
+		return service.ToStatus(handler(srv, ss)) // Watch itself returns when the server stops
 	}
 	if isClientRequest(info.FullMethod) {
-		if err := s.checkLeader(ctx, nil); err != nil {
+		if err := s.etcd.CheckLeader(ctx, nil); err != nil {
 			return admissionStatus(ctx, info.FullMethod, err)
 		}
 	}
 	if info.FullMethod != pb.KV_RangeStream_FullMethodName {
 		guarded := context.Background() // need not end with ctx, which the handler observes itself
-		if isClientRequest(info.FullMethod) && requiresLeader(ctx) {
+		if isClientRequest(info.FullMethod) && etcdapi.RequiresLeader(ctx) {
 			var release func()
-			guarded, release = s.cancelWithoutLeader(ctx, nil)
+			guarded, release = s.etcd.CancelWithoutLeader(ctx, nil)
 			defer release()
 		}
-		return ToStatus(s.runStream(guarded, func() error { return handler(srv, ss) }))
+		return service.ToStatus(s.runStream(guarded, func() error { return handler(srv, ss) }))
 	}
 	if !s.calls.begin() {
 		return admissionStatus(ctx, info.FullMethod, base.ErrStopped)

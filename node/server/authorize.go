@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -15,13 +16,10 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/rest"
 	"github.com/cairndb/cairn/node/security/authz"
+	"github.com/cairndb/cairn/node/service"
 )
 
 // This file puts the node's authz.Guard in front of every call, every message of a stream, and every HTTP request.
@@ -59,7 +57,7 @@ func (s *Server) checkBeforeRead(ctx context.Context, info *tap.Info) (context.C
 	if fields > headerFieldsMax {
 		return ctx, status.Error(codes.InvalidArgument, errManyHeaders.Error())
 	}
-	done, err := s.services.Guard.CheckBeforeRead(&authz.Call{Method: method, Caller: conn.caller, Token: tokenOf(ctx)})
+	done, err := s.node.Guard.CheckBeforeRead(&authz.Call{Method: method, Caller: conn.caller, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
@@ -87,14 +85,14 @@ func (s *Server) screen(ctx context.Context, method string, req any) (authz.Call
 	if err != nil {
 		return authz.Call{}, err
 	}
-	c := authz.Call{Method: methods[method], Caller: originalCaller(ctx), Request: req, Keyspaces: s.services}
+	c := authz.Call{Method: methods[method], Caller: originalCaller(ctx), Request: req, Keyspaces: s.etcd}
 	if c.Method.Etcd {
 		c.Token = tokenOf(ctx)
 	}
 	if err := c.Method.CheckSize(req); err != nil {
 		return c, err
 	}
-	return c, s.services.Guard.Screen(&c)
+	return c, s.node.Guard.Screen(&c)
 }
 
 // authorize admits a call, once the node may answer it and knows the users. The pass's End must be called.
@@ -106,24 +104,12 @@ func (s *Server) authorize(ctx context.Context, method string, req any) (*authz.
 	if err := s.awaitService(ctx, method); err != nil {
 		return nil, err
 	}
-	if n := s.services.node(); n != nil {
+	if n := s.node.Parts(); n != nil {
 		if err := n.Users.Await(ctx, &c); err != nil {
 			return nil, err
 		}
 	}
-	return s.services.Guard.Admit(ctx, c)
-}
-
-type passKey struct{}
-
-func withPass(ctx context.Context, pass *authz.Pass) context.Context {
-	return context.WithValue(caller.NewContext(ctx, pass.Caller), passKey{}, pass)
-}
-
-// passOf returns the pass of a call, or nil before it is admitted.
-func passOf(ctx context.Context) *authz.Pass {
-	pass, _ := ctx.Value(passKey{}).(*authz.Pass)
-	return pass
+	return s.node.Guard.Admit(ctx, c)
 }
 
 // tokenOf returns the token of a call, from the header of etcd's client or from that of HTTP.
@@ -144,43 +130,6 @@ func tokenOfHTTP(r *http.Request) string {
 	return strings.TrimPrefix(r.Header.Get("Authorization"), bearer+" ")
 }
 
-// KeyspaceOf implements authz.Keyspaces. Calls about the whole cluster work even if the client's keyspace does not
-// exist.
-func (c *services) KeyspaceOf(ctx context.Context, m *authz.Method) (base.KeyspaceID, string, error) {
-	name := c.keyspaceName(ctx)
-	switch m.Name {
-	case pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName, pb.Watch_Watch_FullMethodName:
-		for ks := base.KeyspaceRoot; ks < base.KeyspaceDefault; ks++ {
-			if ks.String() == name {
-				return ks, name, nil
-			}
-		}
-	}
-	ks, err := c.findKeyspace(ctx, name)
-	if err != nil && concernsCluster(m.Name) {
-		return base.KeyspaceDefault, base.KeyspaceDefault.String(), nil
-	}
-	return ks, name, err
-}
-
-// concernsCluster reports whether a method of etcd's API does the same in every keyspace.
-func concernsCluster(method string) bool {
-	return strings.HasPrefix(method, "/"+pb.Cluster_ServiceDesc.ServiceName+"/") ||
-		method == pb.Maintenance_Alarm_FullMethodName || method == pb.Maintenance_Snapshot_FullMethodName
-}
-
-// LeaseKeys implements authz.Keyspaces.
-func (c *services) LeaseKeys(ctx context.Context, ks base.KeyspaceID, id int64) ([][]byte, bool, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, c.RequestTimeout, errServerTimeout)
-	defer cancel()
-	found, err := c.node().Leases.TimeToLive(ctx, ks, id)
-	if err != nil || found.Lease == nil {
-		return nil, false, mapServerTimeout(ctx, err)
-	}
-	keys, err := c.node().Leases.Keys(ctx, ks, found.Lease)
-	return keys, true, mapServerTimeout(ctx, err)
-}
-
 // checkedStream checks each message of a stream. Its context ends when the caller loses a permission.
 type checkedStream struct {
 	grpc.ServerStream
@@ -195,7 +144,7 @@ type refusedMessage struct{ error }
 func (e refusedMessage) Unwrap() error { return e.error }
 
 // GRPCStatus keeps the status of the cause, whose text etcd's clients compare.
-func (e refusedMessage) GRPCStatus() *status.Status { return status.Convert(ToStatus(e.error)) }
+func (e refusedMessage) GRPCStatus() *status.Status { return status.Convert(service.ToStatus(e.error)) }
 
 // Context implements grpc.ServerStream.
 func (s *checkedStream) Context() context.Context { return s.ctx }
@@ -303,23 +252,23 @@ func (s *Server) authorizeHTTP(route string, needs authz.Permissions, next http.
 			r.Body = http.MaxBytesReader(w, r.Body, authz.PublicRequestBytes)
 		}
 		c := authz.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
-		done, err := s.services.Guard.CheckBeforeRead(&c)
+		done, err := s.node.Guard.CheckBeforeRead(&c)
 		if done != nil {
 			defer done()
 		}
 		if err == nil && !method.Etcd && route != rest.Prefix {
 			var pass *authz.Pass
-			if pass, err = s.services.Guard.Admit(r.Context(), c); err == nil {
+			if pass, err = s.node.Guard.Admit(r.Context(), c); err == nil {
 				defer pass.End(nil)
-				r = r.WithContext(context.WithValue(r.Context(), passKey{}, pass))
+				r = r.WithContext(service.WithPass(r.Context(), pass))
 			}
 		}
 		if err != nil && route == rest.Prefix {
-			rest.WriteError(w, ToStatus(err))
+			rest.WriteError(w, service.ToStatus(err))
 			return
 		}
 		if err != nil {
-			st := status.Convert(ToStatus(err))
+			st := status.Convert(service.ToStatus(err))
 			w.Header().Set("Content-Type", "application/json")
 			w.WriteHeader(runtime.HTTPStatusFromCode(st.Code()))
 			writeJSON(w, map[string]any{"code": st.Code(), "message": st.Message()}) // as the gateway does

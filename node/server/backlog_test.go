@@ -336,7 +336,7 @@ func newTestGate(a Acceptor) connGate {
 // tryHold adds an unread response to a connection, if that needs no wait.
 func tryHold(r *connBudget, size int) bool {
 	room := reservation{budget: r}
-	defer room.cancel()
+	defer room.Cancel()
 	defer room.attach(nil)
 	return room.tryHold(size)
 }

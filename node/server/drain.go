@@ -74,14 +74,14 @@ func (s *Server) GracefulStop() {
 	}()
 	var web sync.WaitGroup
 	web.Go(func() { s.stopHTTP(true /* gracefully */) })
-	if s.services.Leaving() || time.Since(time.Unix(0, s.lastRequest.Load())) < goAwayDelay {
+	if s.cfg.Leaving() || time.Since(time.Unix(0, s.lastRequest.Load())) < goAwayDelay {
 		select { // clients send further requests until GOAWAY reaches them, even if none is active now
 		case <-done:
 		case <-time.After(goAwayDelay):
 		}
 	}
 	s.calls.drain(done)
-	s.endStreams()
+	s.node.Streams.End()
 	// All handlers return now. A client that does not read its last messages, such as the end of a watch, would keep
 	// its connection open.
 	grace := time.NewTimer(streamEndGrace)
@@ -92,7 +92,7 @@ func (s *Server) GracefulStop() {
 		s.Server.Stop()
 		<-done
 	}
-	s.streams.Wait()
+	s.node.Streams.Wait()
 	web.Wait()
 	s.endHTTP()
 }
@@ -100,26 +100,24 @@ func (s *Server) GracefulStop() {
 // Stop cancels everything at once.
 func (s *Server) Stop() {
 	s.calls.closed.Store(true)
-	s.endStreams()
+	s.node.Streams.End()
 	s.stopHTTP(false /* gracefully */)
 	s.Server.Stop()
-	s.streams.Wait()
+	s.node.Streams.Wait()
 	s.endHTTP()
 }
-
-func (s *Server) endStreams() { s.once.Do(func() { close(s.ending) }) }
 
 // runStream runs the handler of a stream until it returns, ctx ends, or the server stops. A handler that waits for the
 // next message cannot be interrupted; but the stream ends when runStream returns, and that ends the wait.
 func (s *Server) runStream(ctx context.Context, handle func() error) error {
 	done := make(chan error, 1)
-	s.streams.Go(func() { done <- handle() })
+	s.node.Streams.Go(func() { done <- handle() })
 	select {
 	case err := <-done:
 		return err
 	case <-ctx.Done():
 		return context.Cause(ctx) // the required leader is lost, or the client has gone
-	case <-s.ending:
+	case <-s.node.Streams.Ending():
 		return base.ErrStopped
 	}
 }
@@ -128,9 +126,9 @@ func (s *Server) runStream(ctx context.Context, handle func() error) error {
 // ends its streams.
 func (s *Server) cancelOnStop(ctx context.Context) (callCtx context.Context, end func()) {
 	callCtx, cancel := context.WithCancelCause(ctx)
-	s.streams.Go(func() {
+	s.node.Streams.Go(func() {
 		select {
-		case <-s.ending:
+		case <-s.node.Streams.Ending():
 			cancel(base.ErrStopped)
 		case <-callCtx.Done():
 		}

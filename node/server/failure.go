@@ -5,17 +5,18 @@ import (
 	"errors"
 	"strings"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/service"
 )
 
 // errNotSent is the error after which etcd's client knows that a write did not take effect, and sends it to another
@@ -38,11 +39,11 @@ func admissionStatus(ctx context.Context, method string, err error) error {
 // been carried out; etcd's client instead gets errNotSent for a write that had no effect. afterSteps is set if earlier
 // steps of the call may have taken effect.
 func failureStatus(ctx context.Context, method string, err error, afterSteps bool) error {
-	st := ToStatus(err)
+	st := service.ToStatus(err)
 	if err == nil {
 		return nil
 	}
-	if _, _, isCairnClient := routeHint(ctx); !isCairnClient {
+	if _, _, isCairnClient := etcdapi.RouteHint(ctx); !isCairnClient {
 		if status.Code(st) == codes.Unavailable && isSingleWrite(method) && isEtcdClient(ctx) &&
 			failureOf(err).Kind == clusterpb.FailureKind_FAILURE_KIND_NOT_DONE {
 			return errNotSent
@@ -72,7 +73,7 @@ func isSingleWrite(method string) bool {
 // isEtcdClient reports whether the client is etcd's and retries. A client that requires a leader does not count,
 // because it wants to see the original error.
 func isEtcdClient(ctx context.Context) bool {
-	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0 && !requiresLeader(ctx)
+	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0 && !etcdapi.RequiresLeader(ctx)
 }
 
 // failureOf classifies how a request failed. Unknown errors count as ambiguous.

@@ -31,6 +31,7 @@ import (
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/authz"
+	"github.com/cairndb/cairn/node/service"
 	nodeshards "github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/watch"
 )
@@ -44,7 +45,7 @@ const (
 
 // fakeNode implements Bootstrap and all parts of a node but the leases and the operations. The test sets its fields.
 type fakeNode struct {
-	id        Identity
+	id        service.Identity
 	notMember func() error // set if the node joins a cluster later
 	err       error        // returned by every call
 
@@ -90,7 +91,7 @@ type fakeNode struct {
 
 // newFakeNode returns a member of a cluster.
 func newFakeNode() *fakeNode {
-	return &fakeNode{leases: newFakeLeases(), id: Identity{
+	return &fakeNode{leases: newFakeLeases(), id: service.Identity{
 		ClusterID:   0xc1,
 		NodeID:      1,
 		StoreUUID:   bytes.Repeat([]byte{1}, 16),
@@ -100,8 +101,8 @@ func newFakeNode() *fakeNode {
 	}}
 }
 
-func (n *fakeNode) parts() Parts {
-	return Parts{
+func (n *fakeNode) parts() service.Parts {
+	return service.Parts{
 		Router:      n,
 		Leases:      n.leases,
 		Watches:     n,
@@ -117,15 +118,15 @@ func (n *fakeNode) parts() Parts {
 }
 
 // noUsers is a cluster without users. The tests of package node have real ones.
-type noUsers struct{ Users }
+type noUsers struct{ service.Users }
 
 func (noUsers) Await(context.Context, *authz.Call) error  { return nil }
 func (noUsers) DeleteDroppedRealms(context.Context) error { return nil }
 
 // Bootstrap
 
-func (n *fakeNode) Identity() Identity { return n.id }
-func (n *fakeNode) NotMember() error   { return n.notMember() }
+func (n *fakeNode) Identity() service.Identity { return n.id }
+func (n *fakeNode) NotMember() error           { return n.notMember() }
 func (n *fakeNode) Init(context.Context) (*clusterpb.InitResponse, error) {
 	return &clusterpb.InitResponse{ClusterId: 9}, n.err
 }

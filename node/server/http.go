@@ -53,7 +53,7 @@ func (s *Server) SetHTTPHandler(newHandler func(*grpc.ClientConn) (http.Handler,
 		return err
 	}
 	ctx, end := context.WithCancel(context.Background())
-	limited := http.MaxBytesHandler(h, int64(bodyBytes(s.services.MaxRequestBytes)))
+	limited := http.MaxBytesHandler(h, int64(bodyBytes(s.node.MaxRequestBytes)))
 	s.web = web{inner: inner, conn: conn, once: new(sync.Once), calls: newCalls(), end: end, http: &http.Server{
 		BaseContext: func(net.Listener) context.Context { return ctx },
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -69,7 +69,7 @@ func (s *Server) SetHTTPHandler(newHandler func(*grpc.ClientConn) (http.Handler,
 		ReadHeaderTimeout: httpHeaderTimeout,
 		IdleTimeout:       httpIdleTimeout,
 		MaxHeaderBytes:    httpHeaderBytes,
-		ErrorLog:          slog.NewLogLogger(s.services.Logger.Handler(), slog.LevelDebug), // client errors
+		ErrorLog:          slog.NewLogLogger(s.node.Logger.Handler(), slog.LevelDebug), // client errors
 	}}
 	return nil
 }

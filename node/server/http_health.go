@@ -10,12 +10,14 @@ import (
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"github.com/cairndb/cairn/node/etcdapi"
+	"github.com/cairndb/cairn/node/service"
 )
 
 // This file answers health probes: /health in the form of etcd before 3.5.11, and /livez and /readyz in that of later
@@ -24,7 +26,7 @@ import (
 // /livez and /health?serializable=true report on the process: they fail only if a restart could help. They still
 // succeed if other nodes are down, or if the node waits for a cluster. /readyz and /health report whether clients may
 // be sent to the node. A probe has a short time-out, so each check uses what the node knows itself, and only the
-// linearizable read asks other nodes, and waits at most healthTimeout.
+// linearizable read asks other nodes, and waits at most service.HealthTimeout.
 
 // checker runs the checks.
 type checker struct{ cfg *HTTPConfig }
@@ -52,9 +54,9 @@ func (k *checker) readyz() []check {
 // timeout returns the limit of one probe.
 func (k *checker) timeout() time.Duration {
 	if k.cfg.RoundTrip == nil {
-		return healthTimeout
+		return service.HealthTimeout
 	}
-	return healthTimeout + healthRoundTrips*k.cfg.RoundTrip()
+	return service.HealthTimeout + healthRoundTrips*k.cfg.RoundTrip()
 }
 
 // live checks that the store of this process can be read, and that none of its loops is stuck.
@@ -63,7 +65,7 @@ func (k *checker) live(context.Context) error { return k.cfg.Live() }
 // read makes a linearizable read of the default keyspace, unless the node knows no leader.
 func (k *checker) read(ctx context.Context) error {
 	if k.cfg.IsMember() {
-		if err := awaitLeaderBriefly(ctx, k.cfg.HasLeader); err != nil {
+		if err := etcdapi.AwaitLeaderBriefly(ctx, k.cfg.HasLeader); err != nil {
 			return err
 		}
 	}

@@ -8,20 +8,32 @@ import (
 	"io"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/node/store"
 )
 
 var wantHeader = &pb.ResponseHeader{ClusterId: 0xc1, MemberId: 1, Revision: fakeRevision, RaftTerm: fakeTerm}
 
-func rangeOp(key string) *pb.RequestOp { return opRange(&pb.RangeRequest{Key: []byte(key)}) }
-func putOp(key string) *pb.RequestOp   { return opPut(&pb.PutRequest{Key: []byte(key)}) }
+func rangeOp(key string) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(key)}}}
+}
+
+func deleteOp(key string) *pb.RequestOp {
+	req := &pb.DeleteRangeRequest{Key: []byte(key)}
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: req}}
+}
+
+func opPut(req *pb.PutRequest) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: req}}
+}
+
+func putOp(key string) *pb.RequestOp { return opPut(&pb.PutRequest{Key: []byte(key)}) }
 
 // responseWithHeader is a response of the KV service.
 type responseWithHeader interface{ GetHeader() *pb.ResponseHeader }
@@ -217,8 +229,8 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if size := proto.Size(part); size > streamChunkBytes+4096 {
-					t.Errorf("message of %d bytes, want at most %d", size, streamChunkBytes+4096)
+				if size := proto.Size(part); size > store.PageBytes+4096 {
+					t.Errorf("message of %d bytes, want at most %d", size, store.PageBytes+4096)
 				}
 				proto.Merge(got, part.RangeResponse)
 			}

@@ -6,16 +6,16 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/service"
 )
 
 // requireLeader makes calls fail if the node knows no leader, as clientv3.WithRequireLeader does.
@@ -51,19 +51,19 @@ func TestHasLeader(t *testing.T) {
 	}{
 		{"local replica knows a leader", router.Location{Local: true, Leader: 2}, 1, time.Hour, true},
 		{"local replica knows none", router.Location{Local: true}, 1, 0, false},
-		{"no replica, connected to the cluster", router.Location{}, 1, maxHealthAge, true},
-		{"no replica, disconnected", router.Location{}, 1, maxHealthAge + 1, false},
+		{"no replica, connected to the cluster", router.Location{}, 1, service.MaxHealthAge, true},
+		{"no replica, disconnected", router.Location{}, 1, service.MaxHealthAge + 1, false},
 		{"no replica, no health report yet", router.Location{}, 0, 0, true},
 	} {
 		n := newFakeNode()
 		n.location, n.healthBy, n.healthAge = c.location, c.healthBy, c.age
-		if got := newServer(t, n, Config{}).services.hasLeader(base.KeyspaceDefault, nil); got != c.want {
+		if got := newServer(t, n, Config{}).etcd.HasLeader(base.KeyspaceDefault, nil); got != c.want {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
 		}
 	}
 	joining := newFakeNode()
 	joining.notMember = func() error { return nil }
-	if newServer(t, joining, Config{}).services.hasLeader(base.KeyspaceDefault, nil) {
+	if newServer(t, joining, Config{}).etcd.HasLeader(base.KeyspaceDefault, nil) {
 		t.Error("node that is no member yet: got true, want false")
 	}
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/lease"
 )
 
@@ -180,13 +181,13 @@ func wantEnd(t *testing.T, stream pb.Lease_LeaseKeepAliveClient) {
 // TTL.
 func TestLeaseGrantChoosesID(t *testing.T) {
 	f, c := leaseClient(t)
-	f.taken = leaseIDTries - 1
+	f.taken = etcdapi.LeaseIDTries - 1
 	resp, err := c.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: -5})
 	if err != nil || resp.ID <= 0 || resp.TTL != base.LeaseMinTTL ||
 		resp.Header.Revision != fakeRevision || resp.Header.MemberId != 1 {
 		t.Errorf("no id given: got %v, %v; want a positive id and a TTL of %d", resp, err, base.LeaseMinTTL)
 	}
-	f.taken = leaseIDTries
+	f.taken = etcdapi.LeaseIDTries
 	if _, err := c.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 5}); !sameStatus(err,
 		rpctypes.ErrGRPCLeaseExist) {
 		t.Errorf("all ids exist: got %v, want %v", err, rpctypes.ErrGRPCLeaseExist)

@@ -9,8 +9,6 @@ const (
 	// log covers hours.
 	slowCallThreshold = 500 * time.Millisecond
 	slowCallInterval  = 10 * time.Second
-	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
-	bundlePartBytes = 256 << 10
 	// serverBufferBytes is the size of a connection's write buffer. In BenchmarkPut of node/server, with 256 clients on
 	// 8 connections and two cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
 	serverBufferBytes = 64 << 10
@@ -76,24 +74,12 @@ const (
 	// MaxMetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series,
 	// twice as many as all others of a node.
 	MaxMetricsKeyspaces = 50
-	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
-	maxListedShards = 2000
-	maxListedEvents = 5000
-	// inUseRate is the number of requests per second from which a shard group counts as in use. The measured rate of a
-	// busy group falls below it about a minute after the last request.
-	inUseRate = 0.5
-	// healthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
-	// healthRoundTrips extends it on slow links: the read may be sent to a former leader, and wait for the next one.
-	healthTimeout    = 500 * time.Millisecond
+	// healthRoundTrips extends service.HealthTimeout on slow links: the read may be sent to a former leader, and wait
+	// for the next one.
 	healthRoundTrips = 4
 	// requestRoundTrips extends the time-out of a request on slow links. A transaction over several ranges that must
-	// attach leases first runs its protocol twice. statusRoundTrips extends the timeout of a status request, whose
-	// response may fill several flow-control windows.
+	// attach leases first runs its protocol twice.
 	requestRoundTrips = 20
-	statusRoundTrips  = 8
-	// transferGrace is how long a health probe, or a call with etcd's require-leader option, waits for a leader. During
-	// a planned transfer, the replicas know no leader for about a round trip. It is shorter than healthTimeout.
-	transferGrace = 350 * time.Millisecond
 	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one
 	// flow-control window.
 	gatewayPipeBytes = 256 << 10
@@ -106,36 +92,9 @@ const (
 	// 250 ms; the rest is a margin for loaded machines. It is below etcdctl's command timeout of 5 s, so that the user
 	// sees what the node is waiting for.
 	joinWait = 4 * time.Second
-	// maxHealthAge is the age after which the health report from the leader of `sys` counts as outdated. The report
-	// comes with the response to each heartbeat.
-	maxHealthAge = 5 * time.Second
-	// promotionGrace is how long the copies of a shard get to notice that a foreign primary has just stopped, before
-	// the promotion is refused. They are asked every promotionPoll.
-	promotionGrace = 3 * time.Second
-	promotionPoll  = 100 * time.Millisecond
-	// MaxLeaderlessChecks is the number of election timeouts without a leader after which streams that require a leader
-	// end, as in etcd. watchLeaderKeys limits the watches per stream whose ranges are checked.
-	MaxLeaderlessChecks = 3
-	watchLeaderKeys     = 1024
-	// watchLeaderKeyBytes limits how much of each of these keys a stream keeps to find its range.
-	watchLeaderKeyBytes = 512
 	// goAwayDelay is how long a stopping server with active clients still admits requests: a slow round trip.
 	goAwayDelay = 500 * time.Millisecond
 	// streamEndGrace is how long a stopping server waits for its clients to receive the end of their streams: a few
 	// round trips.
 	streamEndGrace = time.Second
-	// leaseStreamQueue limits the unprocessed keep-alives of one stream. Above that, flow control stops the client.
-	leaseStreamQueue = 1_000
-	// keepAliveBatchWait is how long the keep-alives of one stream wait for the stream's previous batch. An answer
-	// takes milliseconds, and clients repeat what is not answered every 500 ms.
-	keepAliveBatchWait = 500 * time.Millisecond
-	// leaseIDTries limits the attempts to generate an unused lease ID. With 2^63 IDs, two collisions in a row mean that
-	// the random source is broken.
-	leaseIDTries = 4
-	// orphanLeaseTTL is the TTL, in seconds, of a lock or leadership for which the client specified no lease. etcd uses
-	// the same value. Nothing renews such a lease.
-	orphanLeaseTTL = 60
-	// snapshotStallTimeout is how long a client may read nothing of a snapshot before the transfer is aborted. An open
-	// snapshot prevents the release of disk space.
-	snapshotStallTimeout = time.Minute
 )

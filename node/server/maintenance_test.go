@@ -8,16 +8,16 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/router"
 )
 
@@ -121,7 +121,7 @@ func TestMaintenanceStatusOfKeyspace(t *testing.T) {
 	d := descriptor(5, 11, 12)
 	d.RangeId, d.KeyspaceId = 77, uint64(shards)
 	n.location = router.Location{Range: d, Local: true, Leader: 2}
-	n.replicas = append(threeAnswers()[0].status.Replicas,
+	n.replicas = append(replicasOn(1),
 		&clusterpb.ReplicaStatus{
 			Descriptor_:   d,
 			ReplicaId:     11,
@@ -155,7 +155,7 @@ func TestNoSpaceAlarm(t *testing.T) {
 		st.DbSizeQuota != 4096 || st.Errors[0] != n.alarms[0].String() {
 		t.Errorf("Status: got %v, %v; want a quota of 4096, and the alarm as the first of 2 errors", st, err)
 	}
-	put, del := putOp("k"), opDelete([]byte("k"))
+	put, del := putOp("k"), deleteOp("k")
 	nested := &pb.RequestOp{
 		Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Failure: []*pb.RequestOp{put}}},
 	}
@@ -205,7 +205,7 @@ func TestSnapshotMessages(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if remaining == 0 || (size == 0) != (resp.Header != nil) || resp.Version != EtcdVersion {
+		if remaining == 0 || (size == 0) != (resp.Header != nil) || resp.Version != etcdapi.EtcdVersion {
 			t.Fatalf("message after %d bytes, with %d remaining: got header %v and version %q",
 				size, remaining, resp.Header, resp.Version)
 		}

@@ -6,16 +6,16 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/service"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -59,7 +59,7 @@ func TestListNodes(t *testing.T) {
 		t.Errorf("the node's own report was modified: HeardMicros is %d, want 5", got)
 	}
 
-	n.healthAge = maxHealthAge + time.Millisecond
+	n.healthAge = service.MaxHealthAge + time.Millisecond
 	resp, err = cl.ListNodes(t.Context(), &clusterpb.ListNodesRequest{})
 	if err != nil || resp.ToldBy != 0 || len(resp.Nodes) != 1 || resp.Nodes[0].Health != nil {
 		t.Errorf("old health report: got %v, %v; want one node without health", resp, err)

@@ -5,16 +5,17 @@ import (
 	"errors"
 	"sync/atomic"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/service"
 )
 
 // This file reserves room for the responses of etcd's API. Room is a share of the memory budget for unread responses
@@ -47,8 +48,6 @@ type gatewayStream struct {
 	held   claim
 }
 
-type reservationKey struct{}
-
 var errResponseDropped = &base.Ambiguous{Cause: errors.New("too many responses wait for their clients to read them")}
 
 // newReservation returns an empty reservation for a call. The methods of operators and nodes, and backups, have no
@@ -70,7 +69,7 @@ func (s *Server) newReservation(ctx context.Context, method string) reservation 
 }
 
 // reserveForWrite waits until there is room for the keys that a write will return, or refuses the write.
-func (r *reservation) reserveForWrite(ctx context.Context, c *services, req any) error {
+func (r *reservation) reserveForWrite(ctx context.Context, node *service.Node, req any) error {
 	if r.budget == nil || isRepeatableRead(req) {
 		return nil
 	}
@@ -79,14 +78,16 @@ func (r *reservation) reserveForWrite(ctx context.Context, c *services, req any)
 		return nil
 	}
 	if txn, ok := req.(*pb.TxnRequest); ok {
-		if err := eval.CheckTxn(txn, c.evalLimits()); err != nil {
+		if err := eval.CheckTxn(txn, node.EvalLimits()); err != nil {
 			return err
 		}
 	}
 	_, err := r.build(ctx, func(ctx context.Context) (any, error) {
-		ctx, cancel := context.WithTimeoutCause(ctx, c.RequestTimeout+c.roundTrips(requestRoundTrips), errServerTimeout)
+		timeout := node.RequestTimeout + node.RoundTrips(requestRoundTrips)
+		ctx, cancel := context.WithTimeoutCause(ctx, timeout, service.ErrServerTimeout)
 		defer cancel()
-		return nil, mapServerTimeout(ctx, router.ChargeReads(ctx, c.node().Router, c.keyspace(ctx), reads))
+		err := router.ChargeReads(ctx, node.Parts().Router, etcdapi.Keyspace(ctx), reads)
+		return nil, service.MapServerTimeout(ctx, err)
 	})
 	return err
 }
@@ -94,7 +95,7 @@ func (r *reservation) reserveForWrite(ctx context.Context, c *services, req any)
 // respond runs the handler of a unary call, and returns its response when there is room for it.
 func (r *reservation) respond(ctx context.Context, req any, run func(context.Context) (any, error)) (any, error) {
 	if isRepeatableRead(req) {
-		return r.read(ctx, req, run)
+		return r.Read(ctx, req, run)
 	}
 	resp, err := run(ctx)
 	if err != nil || r.tryHold(sizeOf(resp)) {
@@ -123,11 +124,11 @@ func isRepeatableRead(req any) bool {
 	return false
 }
 
-// read returns the result of a read, and holds room for it.
-func (r *reservation) read(
+// Read returns the result of a read, and holds room for it.
+func (r *reservation) Read(
 	ctx context.Context, req any, run func(context.Context) (any, error),
 ) (resp any, err error) {
-	r.cancel()
+	r.Cancel()
 	for {
 		if r.budget == nil || !collectsKeys(req) {
 			resp, err = run(ctx)
@@ -191,7 +192,7 @@ func (r *reservation) tryHold(size int) bool {
 		return true
 	}
 	if r.next.bytes == 0 {
-		r.cancel()
+		r.Cancel()
 		return true
 	}
 	r.openAccount()
@@ -223,7 +224,7 @@ func (r *reservation) hold(ctx context.Context, size int) error {
 
 // await frees the call's room, and waits for the given amount.
 func (r *reservation) await(ctx context.Context, bytes int64) error {
-	r.cancel()
+	r.Cancel()
 	need := claim{bytes: bytes, weight: min(bytes, responseWeightMax)}
 	if err := r.budget.acquire(ctx, need, &r.account.Hold); err != nil {
 		return err
@@ -241,8 +242,8 @@ func (r *reservation) attach(message any) any {
 	return message
 }
 
-// cancel frees the room that no message has taken.
-func (r *reservation) cancel() {
+// Cancel frees the room that no message has taken.
+func (r *reservation) Cancel() {
 	if r.account == nil {
 		return
 	}
@@ -258,7 +259,7 @@ func (r *reservation) cancel() {
 
 // sizeOf returns the encoded size of a message.
 func sizeOf(message any) int {
-	if e, ok := message.(*encodedResponse); ok {
+	if e, ok := message.(*etcdapi.EncodedResponse); ok {
 		return e.Len()
 	}
 	m, _ := message.(proto.Message)

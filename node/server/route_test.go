@@ -6,14 +6,13 @@ import (
 	"fmt"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -21,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/service"
 )
 
 // TestRouteTrailer: a client that states the assumed range gets the current route if it was wrong. etcd's clients state
@@ -101,7 +101,7 @@ func TestFailureOf(t *testing.T) {
 		{&base.Ambiguous{Cause: rpctypes.ErrGRPCCompacted}, ambiguous},
 		{context.DeadlineExceeded, ambiguous},
 		{context.Canceled, ambiguous},
-		{errServerTimeout, ambiguous},
+		{service.ErrServerTimeout, ambiguous},
 		{errors.New("x"), ambiguous},
 		{status.Error(codes.Unavailable, "x"), ambiguous},
 		{&base.Corruption{Cause: errors.New("x")}, ambiguous},
@@ -112,7 +112,7 @@ func TestFailureOf(t *testing.T) {
 		{&base.SeveralRanges{}, clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES},
 		{&base.NoKeyspace{Name: "x"}, clusterpb.FailureKind_FAILURE_KIND_NO_KEYSPACE},
 	} {
-		for _, err := range []error{c.err, wrap(c.err)} {
+		for _, err := range []error{c.err, fmt.Errorf("wrapped: %w", c.err)} {
 			if got := failureOf(err).Kind; got != c.want {
 				t.Errorf("failureOf(%v) = %v, want %v", err, got, c.want)
 			}

@@ -1,14 +1,12 @@
-// Package server implements the gRPC services of a node, and serves HTTP: it decodes a request, calls a part of the
-// node, and encodes the response. It holds no cluster state. Handlers use the node through Parts, and errors.go
-// converts all errors.
+// Package server accepts the connections of a node, admits their calls, and serves HTTP and metrics. It holds no
+// cluster state.
 //
-// A call passes admission.go and authorize.go, and then reaches its handler. For etcd's API, start at kv.go, watch.go,
-// lease.go and keepalive.go. Server.register lists the other services.
+// A call passes admission.go and authorize.go, and then reaches its handler in node/etcdapi or node/admin. Its response
+// counts against the memory budget of backlog.go until the client has read it.
 package server
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -27,24 +25,24 @@ import (
 	"google.golang.org/grpc/reflection"
 
 	"github.com/cairndb/cairn/api/batchpb"
-	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/electionpb"
-	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/node/admin"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/security/authz"
+	"github.com/cairndb/cairn/node/service"
 	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
 
 // Config configures a Server.
 type Config struct {
-	Bootstrap Bootstrap
+	Bootstrap service.Bootstrap
 	Dial      membership.Dialer // connects to other nodes for the cluster status
 	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
@@ -113,7 +111,11 @@ func (c *Config) Validate() error {
 // services, such as the transport, can be registered before Serve.
 type Server struct {
 	*grpc.Server
-	services    *services // the Config, and the parts of the node
+	cfg     Config
+	node    *service.Node
+	etcd    *etcdapi.API
+	cluster *admin.Cluster
+
 	health      *health.Server
 	healthMu    sync.Mutex              // orders the updates of health
 	serving     atomic.Bool             // see SetServing
@@ -127,17 +129,9 @@ type Server struct {
 
 	traffic traffic
 	web     web
-	gate    connGate       // hands accepted connections to their server
-	streams sync.WaitGroup // handlers of streams that have no natural end
-	ending  chan struct{}  // closed to end those streams
-	once    sync.Once
+	gate    connGate // hands accepted connections to their server
 
 	keyspaceCounts keyspaceCounts
-
-	watchStreams watchStreams
-	guards       leaderGuards // end the long-lived calls that require a leader and have none (leader.go)
-	plans        sync.Pool    // holds a *responsePlan for each watch stream that is sending
-	lastEvents   lastEvents   // the watch events encoded last, shared by all streams
 }
 
 // NewServer returns a server. It serves nothing before Serve, but must be stopped even if it never serves.
@@ -146,17 +140,30 @@ func NewServer(cfg Config) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("server: %w", err)
 	}
+	node := service.NewNode(service.Config{
+		Bootstrap:       cfg.Bootstrap,
+		Dial:            cfg.Dial,
+		Logger:          cfg.Logger,
+		Guard:           cfg.Guard,
+		UnixMicros:      cfg.UnixMicros,
+		KeyspaceByPort:  cfg.KeyspaceByPort,
+		MaxRequestBytes: cfg.MaxRequestBytes,
+		MaxTxnOps:       cfg.MaxTxnOps,
+		RequestTimeout:  cfg.RequestTimeout,
+		StatusTimeout:   cfg.StatusTimeout,
+		Security:        cfg.security,
+	})
 	s := &Server{
-		services: &services{Config: cfg, provided: make(chan struct{})},
-		late:     make(map[string]*lateService),
-		health:   health.NewServer(),
-		calls:    newCalls(),
-		ending:   make(chan struct{}),
-		gate:     newConnGate(cfg.Acceptor, cfg.Responses, cfg.Logger),
+		cfg:    cfg,
+		node:   node,
+		etcd:   etcdapi.New(node),
+		late:   make(map[string]*lateService),
+		health: health.NewServer(),
+		calls:  newCalls(),
+		gate:   newConnGate(cfg.Acceptor, cfg.Responses, cfg.Logger),
 	}
 	s.methods = sync.OnceValues(s.declareMethods)
-	s.counts.record = s.services.recordEvent
-	s.plans.New = func() any { return newPlan(&s.lastEvents) }
+	s.counts.record = s.recordEvent
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client
 	// gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
@@ -183,35 +190,20 @@ func NewServer(cfg Config) (*Server, error) {
 }
 
 func (s *Server) register() {
-	kv := &kvService{services: s.services}
-	pb.RegisterKVServer(s, kv)
-	batchpb.RegisterBatchServer(s, &batchService{server: batch.NewServer(kv, s.interceptUnary, newCodec(&s.traffic))})
-	pb.RegisterClusterServer(s, &memberService{services: s.services})
-	pb.RegisterMaintenanceServer(s, &maintenanceService{services: s.services, streams: &s.streams})
-	pb.RegisterWatchServer(s, &watchService{server: s})
-	pb.RegisterLeaseServer(s, &leaseService{services: s.services})
-	pb.RegisterAuthServer(s, &authService{services: s.services})
-	queues := queueService{services: s.services, kv: kvService{services: s.services}}
-	lockpb.RegisterLockServer(s, &lockService{queueService: queues})
-	electionpb.RegisterElectionServer(s, &electionService{queueService: queues})
-	clusterpb.RegisterClusterServer(s, &clusterService{services: s.services})
-	clusterpb.RegisterUsersServer(s, &usersService{services: s.services})
-	clusterpb.RegisterRecoveryServer(s, &recoveryService{services: s.services, streams: &s.streams})
+	s.etcd.Register(s)
+	batches := batch.NewServer(s.etcd.KV(), s.interceptUnary, newCodec(&s.traffic))
+	batchpb.RegisterBatchServer(s, &batchService{server: batches})
+	s.cluster = admin.Register(s, s.node)
 	healthpb.RegisterHealthServer(s, s.health)
 	reflection.Register(s)
 }
 
 // Provide gives the server the node's parts, once the node is a member of a cluster. Requests that need them waited
 // until now (admission.go).
-func (s *Server) Provide(p Parts) {
-	s.services.parts.Store(&p)
-	close(s.services.provided)
-}
+func (s *Server) Provide(p service.Parts) { s.node.Provide(p) }
 
-// Status returns the status of all nodes and ranges. Call it only after Provide.
-func (s *Server) Status(ctx context.Context) *clusterpb.StatusResponse {
-	return s.services.collectStatus(ctx, true /* withRanges */)
-}
+// Cluster returns the Cluster service, for callers in the same process. Call its methods only after Provide.
+func (s *Server) Cluster() *admin.Cluster { return s.cluster }
 
 // EnableHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is
 // unhealthy.
@@ -219,22 +211,22 @@ func (s *Server) EnableHTTP(live func() error, metrics http.Handler) (h *HTTPHan
 	err = s.SetHTTPHandler(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
 			Conn:      conn,
-			Version:   EtcdVersion,
+			Version:   etcdapi.EtcdVersion,
 			Live:      live,
 			Metrics:   metrics,
 			Authorize: s.authorizeHTTP,
-			Logger:    s.services.Logger,
-			Address:   func() string { return s.services.Identity().Address },
-			IsMember:  func() bool { return s.services.Identity().ClusterID != 0 },
-			HasLeader: func() bool { return s.services.hasLeader(base.KeyspaceDefault, nil) },
-			RoundTrip: func() time.Duration { return s.services.roundTrips(1) },
+			Logger:    s.node.Logger,
+			Address:   func() string { return s.node.Identity().Address },
+			IsMember:  func() bool { return s.node.Identity().ClusterID != 0 },
+			HasLeader: func() bool { return s.etcd.HasLeader(base.KeyspaceDefault, nil) },
+			RoundTrip: func() time.Duration { return s.node.RoundTrips(1) },
 			Alarms: func() []*pb.AlarmMember {
-				if n := s.services.node(); n != nil {
+				if n := s.node.Parts(); n != nil {
 					return n.Maintenance.Raised()
 				}
 				return nil
 			},
-			Keyspace: func(port int) string { return s.services.KeyspaceByPort[port] },
+			Keyspace: func(port int) string { return s.node.KeyspaceByPort[port] },
 			Console:  http.HandlerFunc(s.streamConsole),
 		})
 		return h, err
@@ -246,9 +238,9 @@ func (s *Server) EnableHTTP(live func() error, metrics http.Handler) (h *HTTPHan
 // it stops or is fenced. The health service reports it. Fencing also ends all watches, so that their clients go to
 // another node.
 func (s *Server) SetServing(serving bool) {
-	if n := s.services.node(); n != nil && !serving {
+	if n := s.node.Parts(); n != nil && !serving {
 		if err := n.Members.CheckServing(); err != nil {
-			s.watchStreams.endAll(err)
+			s.etcd.EndWatches(err)
 		}
 	}
 	s.serving.Store(serving)
@@ -261,7 +253,7 @@ func (s *Server) UpdateHealth() {
 	s.healthMu.Lock()
 	defer s.healthMu.Unlock()
 	st := healthpb.HealthCheckResponse_NOT_SERVING
-	if s.serving.Load() && !s.services.Leaving() && (s.services.Preparing == nil || !s.services.Preparing()) {
+	if s.serving.Load() && !s.cfg.Leaving() && (s.cfg.Preparing == nil || !s.cfg.Preparing()) {
 		st = healthpb.HealthCheckResponse_SERVING
 	}
 	s.health.SetServingStatus("", st)

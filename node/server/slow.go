@@ -42,8 +42,8 @@ func (s *slowCalls) add(took time.Duration, err error) {
 }
 
 // recordEvent records an event, if the node is a member of a cluster.
-func (c *services) recordEvent(e *clusterpb.Event) {
-	if n := c.node(); n != nil {
+func (s *Server) recordEvent(e *clusterpb.Event) {
+	if n := s.node.Parts(); n != nil {
 		n.Events.Record(e)
 	}
 }

@@ -1,20 +1,19 @@
 package server
 
 import (
-	"errors"
 	"fmt"
 	"net"
 	"testing"
 
-	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -34,83 +33,16 @@ func descriptor(generation uint64, replicas ...uint64) *metapb.RangeDescriptor {
 	return d
 }
 
-// threeAnswers returns the status of three nodes with replicas of one range: replica 11 leads at term 5, and n3 is one
-// term behind.
-func threeAnswers() []nodeAnswer {
-	d := descriptor(2, 11, 12, 13)
-	status := func(node uint64, r *clusterpb.ReplicaStatus) nodeAnswer {
-		r.ReplicaId = node + 10
-		if r.Descriptor_ == nil {
-			r.Descriptor_ = d
-		}
-		return nodeAnswer{record: &metapb.NodeRecord{NodeId: node, Address: fmt.Sprintf("h%d:1", node)},
-			status: &clusterpb.NodeStatusResponse{Replicas: []*clusterpb.ReplicaStatus{r}}}
-	}
-	return []nodeAnswer{
-		status(1, &clusterpb.ReplicaStatus{
-			Term:          5,
-			Leader:        true,
-			LeaderReplica: 11,
-			Applied:       98,
-			LastIndex:     100,
-			Rate:          250,
-			Progress:      []*clusterpb.Progress{{ReplicaId: 12, Match: 99}, {ReplicaId: 13, Match: 40}},
-		}),
-		status(2, &clusterpb.ReplicaStatus{Term: 5, LeaderReplica: 11, Applied: 97}),
-		status(3, &clusterpb.ReplicaStatus{
-			Term:          4,
-			Leader:        true,
-			LeaderReplica: 13,
-			Applied:       40,
-			Rate:          700,
-			Descriptor_:   descriptor(1, 13),
-		}),
-	}
-}
-
-func TestMergeUsesNewestReports(t *testing.T) {
-	got := merge(0xc1, threeAnswers()).Ranges
-	voter := metapb.ReplicaRole_REPLICA_ROLE_VOTER
-	want := &clusterpb.RangeEntry{
-		Descriptor_:   descriptor(2, 11, 12, 13),
-		Keyspace:      "default",
-		LeaderNode:    1,
-		LeaderReplica: 11,
+// replicasOn returns the replicas of a node. n1 leads a range with n2 and n3.
+func replicasOn(node uint64) []*clusterpb.ReplicaStatus {
+	return []*clusterpb.ReplicaStatus{{
+		Descriptor_:   descriptor(3, 11, 12, 13),
+		ReplicaId:     10 + node,
 		Term:          5,
-		Rate:          250,
-		Replicas: []*clusterpb.ReplicaEntry{
-			{Node: 1, Replica: 11, Role: voter, Match: 100, Applied: 98, Reachable: true},
-			{Node: 2, Replica: 12, Role: voter, Match: 99, Applied: 97, Reachable: true},
-			{Node: 3, Replica: 13, Role: voter, Match: 40, Applied: 40, Reachable: true},
-		},
-	}
-	if len(got) != 1 || !proto.Equal(got[0], want) {
-		t.Errorf("got  %v\nwant %v", got, want)
-	}
-}
-
-func TestMergeWithUnreachableLeader(t *testing.T) {
-	answers := threeAnswers()
-	answers[0] = nodeAnswer{record: answers[0].record, err: errors.New("connection refused")}
-	resp := merge(0xc1, answers)
-	if n := resp.Nodes[0]; n.Reachable || n.Error != "connection refused" {
-		t.Errorf("n1: got %v, want it unreachable with the error", n)
-	}
-	r := resp.Ranges[0]
-	if r.LeaderNode != 1 || r.Term != 5 {
-		t.Errorf("leader known to the others: got n%d at term %d, want n1 at 5", r.LeaderNode, r.Term)
-	}
-	if p := r.Replicas[0]; p.Reachable || p.Applied != 0 || p.Match != 0 {
-		t.Errorf("replica of n1: got %v, want it unreachable, without indexes", p)
-	}
-}
-
-func TestMergeWithoutLeader(t *testing.T) {
-	answers := threeAnswers()[1:2]
-	answers[0].status.Replicas[0].LeaderReplica = 0
-	if r := merge(0xc1, answers).Ranges[0]; r.LeaderNode != 0 || r.Term != 5 {
-		t.Errorf("got leader n%d at term %d, want n0 at 5", r.LeaderNode, r.Term)
-	}
+		Leader:        node == 1,
+		LeaderReplica: 11,
+		Applied:       99 - node,
+	}}
 }
 
 // TestStatusOfAllNodes: n1 and n2 respond, n3's address belongs to n9, n4 was replaced, and n5 is down.
@@ -123,16 +55,15 @@ func TestStatusOfAllNodes(t *testing.T) {
 			State: metapb.NodeState_NODE_STATE_ACTIVE})
 	}
 	members[3].State = metapb.NodeState_NODE_STATE_REPLACED
-	answers := threeAnswers()
-	serveNode := func(at int, id base.NodeID, a nodeAnswer) *grpc.ClientConn {
+	serveNode := func(at int, id base.NodeID) *grpc.ClientConn {
 		n := newFakeNode()
 		n.id.NodeID, n.id.Address = id, members[at].Address
-		n.records, n.replicas = members, a.status.Replicas
+		n.records, n.replicas = members, replicasOn(uint64(at+1))
 		return connect(t, newServer(t, n, Config{}), ls[at])
 	}
-	cl := clusterpb.NewClusterClient(serveNode(0, 1, answers[0]))
-	serveNode(1, 2, answers[1])
-	serveNode(2, 9, answers[2])
+	cl := clusterpb.NewClusterClient(serveNode(0, 1))
+	serveNode(1, 2)
+	serveNode(2, 9)
 	for _, l := range ls[3:] {
 		if err := l.Close(); err != nil {
 			t.Fatal(err)
@@ -159,13 +90,13 @@ func TestStatusOfAllNodes(t *testing.T) {
 
 func TestMaintenanceStatus(t *testing.T) {
 	n := newFakeNode()
-	n.replicas = threeAnswers()[1].status.Replicas
+	n.replicas = replicasOn(2)
 	n.replicas[0].Commit, n.replicas[0].Revision = 99, fakeRevision
 	got, err := pb.NewMaintenanceClient(serveFake(t, n)).Status(t.Context(), &pb.StatusRequest{})
 	want := &pb.StatusResponse{
 		Header:           wantHeader,
-		Version:          EtcdVersion,
-		StorageVersion:   EtcdVersion,
+		Version:          etcdapi.EtcdVersion,
+		StorageVersion:   etcdapi.EtcdVersion,
 		DbSize:           1000,
 		DbSizeInUse:      100,
 		Leader:           1,
@@ -227,7 +158,7 @@ func TestMemberListKeepsClientsOnTheirKeyspace(t *testing.T) {
 			State:   metapb.NodeState_NODE_STATE_ACTIVE,
 		})
 	}
-	port := portOf(l.Addr())
+	port := l.Addr().(*net.TCPAddr).Port
 	conn := connect(t, newServer(t, n, Config{KeyspaceByPort: map[int]string{port: "shards"}}), l)
 	resp, err := pb.NewClusterClient(conn).MemberList(t.Context(), &pb.MemberListRequest{})
 	var got [][]string
@@ -236,20 +167,5 @@ func TestMemberListKeepsClientsOnTheirKeyspace(t *testing.T) {
 	}
 	if want := fmt.Sprintf("[[http://h1:%d] [http://[::1]:%[1]d] []]", port); err != nil || fmt.Sprint(got) != want {
 		t.Errorf("got client URLs %v, %v; want %s", got, err, want)
-	}
-}
-
-// TestMergeIgnoresUninitializedReplicas: a replica without a snapshot does not know its range.
-func TestMergeIgnoresUninitializedReplicas(t *testing.T) {
-	answers := threeAnswers()
-	want := len(merge(0xc1, answers).Ranges)
-	for i := range answers {
-		if s := answers[i].status; s != nil {
-			s.Replicas = append(s.Replicas, &clusterpb.ReplicaStatus{ReplicaId: 9},
-				&clusterpb.ReplicaStatus{ReplicaId: 10})
-		}
-	}
-	if got := len(merge(0xc1, answers).Ranges); got != want {
-		t.Errorf("got %d ranges, want %d", got, want)
 	}
 }

@@ -17,7 +17,7 @@ import (
 // method is traced even if it has no header. Health checks and calls between nodes are not sampled that way, because
 // they run all the time, and their traces would outnumber the rest.
 func (s *Server) sample(ctx context.Context, method string) bool {
-	if s.services.Tracer == nil {
+	if s.cfg.Tracer == nil {
 		return false
 	}
 	if firstHeader(ctx, tracing.ParentHeader) != "" {
@@ -33,7 +33,7 @@ func (s *Server) answerTraced(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	start := time.Now()
-	ctx, span := s.services.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"),
+	ctx, span := s.cfg.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"),
 		firstHeader(ctx, tracing.ParentHeader), firstHeader(ctx, tracing.StateHeader))
 	if parent := span.Parent(); parent != "" {
 		// Propagate the trace to the handler's calls to other nodes.

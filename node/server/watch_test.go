@@ -79,7 +79,7 @@ func TestWatchRequests(t *testing.T) {
 		{&pb.WatchRequest{
 			RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 5}},
 		}, "cancel 5"},
-		{create(&pb.WatchCreateRequest{Key: key, WatchId: noWatch}), `create 0 ["","") from 0` + options}, // a refusal
+		{create(&pb.WatchCreateRequest{Key: key, WatchId: -1}), `create 0 ["","") from 0` + options}, // a refusal
 		{&pb.WatchRequest{}, ""}, // as in etcd
 		{&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}},
 			"progress"},
@@ -290,51 +290,4 @@ func TestWatchOverHTTP(t *testing.T) {
 		t.Errorf("got\n%s, %v, want\n%s", got, err, want)
 	}
 	http.DefaultClient.CloseIdleConnections()
-}
-
-// TestWatchStreamNeedsLeadersOnlyForItsWatches: a watch that has ended neither ends its stream, nor keeps later watches
-// from being checked.
-func TestWatchStreamNeedsLeadersOnlyForItsWatches(t *testing.T) {
-	n := newWatchNode()
-	n.noLeader = func(ks base.KeyspaceID, key []byte) bool { return ks == shards && string(key) < "m" }
-	srv := newServer(t, n, Config{})
-	client, s := openWatch(requireLeader(inShards(t.Context())), t, n, connect(t, srv, listen(t)))
-	w := s.Sink.(*watchStream)
-	request := func(key string) {
-		t.Helper()
-		if err := client.Send(create(&pb.WatchCreateRequest{Key: []byte(key)})); err != nil {
-			t.Fatal(err)
-		}
-		<-s.requests
-	}
-	respond := func(kind watchhub.OutKind, id int64) { s.Outs([]watchhub.Out{{Kind: kind, Watch: id}}) }
-	check := func(when string, want bool) {
-		t.Helper()
-		if got := w.hasLeaders(nil); got != want {
-			t.Errorf("%s: got led %t, want %t", when, got, want)
-		}
-	}
-	request("a")
-	srv.guards.mu.Lock()
-	clear(srv.guards.all) // or a slow run would end the stream
-	srv.guards.mu.Unlock()
-	check("unanswered watch without a leader", false)
-	respond(watchhub.Canceled, noWatch)
-	check("after its refusal", true)
-	for id := range int64(watchLeaderKeys) {
-		request("z")
-		respond(watchhub.Created, id)
-		respond(watchhub.Canceled, id)
-	}
-	request("z")
-	respond(watchhub.Created, 1)
-	request("a")
-	respond(watchhub.Created, 2)
-	check("watch without a leader, after many others", false)
-	respond(watchhub.Canceled, 2)
-	check("after its cancellation", true)
-	respond(watchhub.Canceled, 1)
-	check("no watches", true)
-	n.leaderless.Store(true)
-	check("no watches, and no leader of any range", false)
 }

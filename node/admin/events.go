@@ -1,0 +1,41 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/liveness"
+)
+
+// ListEvents merges the events of all nodes by their times.
+func (s *Cluster) ListEvents(
+	ctx context.Context, req *clusterpb.ListEventsRequest,
+) (*clusterpb.ListEventsResponse, error) {
+	resp := &clusterpb.ListEventsResponse{Next: map[uint64]uint64{}}
+	maps.Copy(resp.Next, req.After)
+	for _, a := range s.askAll(ctx, &clusterpb.NodeStatusRequest{Events: req}) {
+		if a.err != nil && !liveness.IsFinal(a.record.State) {
+			resp.Unreachable = append(resp.Unreachable, a.record.NodeId)
+		}
+		own := a.status.GetEvents()
+		resp.Events, resp.Omitted = append(resp.Events, own.GetEvents()...), resp.Omitted+own.GetOmitted()
+		maps.Copy(resp.Next, own.GetNext())
+	}
+	slices.SortStableFunc(resp.Events, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
+	return keepLatest(resp, req.Limit), ctx.Err()
+}
+
+func (s *Cluster) localEvents(req *clusterpb.ListEventsRequest) *clusterpb.ListEventsResponse {
+	self := uint64(s.node.Identity().NodeID)
+	events, next := s.node.Parts().Events.Read(req.Filter, req.After[self])
+	return keepLatest(&clusterpb.ListEventsResponse{Events: events, Next: map[uint64]uint64{self: next}}, req.Limit)
+}
+
+func keepLatest(resp *clusterpb.ListEventsResponse, limit uint32) *clusterpb.ListEventsResponse {
+	excess := max(0, len(resp.Events)-int(min(cmp.Or(limit, maxListedEvents), maxListedEvents)))
+	resp.Events, resp.Omitted = resp.Events[excess:], resp.Omitted+uint64(excess)
+	return resp
+}

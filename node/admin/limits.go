@@ -1,0 +1,22 @@
+package admin
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
+	bundlePartBytes = 256 << 10
+	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
+	maxListedShards = 2000
+	maxListedEvents = 5000
+	// inUseRate is the number of requests per second from which a shard group counts as in use. The measured rate of a
+	// busy group falls below it about a minute after the last request.
+	inUseRate = 0.5
+	// statusRoundTrips extends the timeout of a status request on slow links, because its response may fill several
+	// flow-control windows.
+	statusRoundTrips = 8
+	// promotionGrace is how long the copies of a shard get to notice that a foreign primary has just stopped, before
+	// the promotion is refused. They are asked every promotionPoll.
+	promotionGrace = 3 * time.Second
+	promotionPoll  = 100 * time.Millisecond
+)

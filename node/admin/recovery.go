@@ -1,0 +1,73 @@
+package admin
+
+import (
+	"errors"
+	"io"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/node/maintenance"
+	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/service"
+)
+
+// recoveryService reads the store of one node. It works without a quorum, and on a fenced node.
+type recoveryService struct {
+	clusterpb.UnimplementedRecoveryServer
+	node *service.Node
+}
+
+// Survey implements clusterpb.RecoveryServer.
+func (s *recoveryService) Survey(
+	req *clusterpb.SurveyRequest, out grpc.ServerStreamingServer[clusterpb.SurveyResponse],
+) error {
+	if req.Address != "" {
+		return s.relaySurvey(req.Address, out)
+	}
+	survey, err := s.node.Parts().Maintenance.Survey(out.Context())
+	if err != nil {
+		return err
+	}
+	s.node.Parts().Shards.SurveyCopies(out.Context(), survey)
+	for _, part := range maintenance.SplitSurvey(survey) {
+		if err := out.Send(&clusterpb.SurveyResponse{Part: part}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// relaySurvey sends the survey of the member at an address.
+func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingServer[clusterpb.SurveyResponse]) error {
+	if err := membership.CheckAddress(address); err != nil {
+		return status.Error(codes.InvalidArgument, err.Error())
+	}
+	conn, err := s.node.Dial(address)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	in, err := clusterpb.NewRecoveryClient(conn).Survey(out.Context(), &clusterpb.SurveyRequest{})
+	for err == nil {
+		var resp *clusterpb.SurveyResponse
+		if resp, err = in.Recv(); err == nil {
+			err = out.Send(resp)
+		}
+	}
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
+}
+
+// Snapshot implements clusterpb.RecoveryServer.
+func (s *recoveryService) Snapshot(
+	_ *clusterpb.SnapshotRequest, out grpc.ServerStreamingServer[clusterpb.SnapshotResponse],
+) error {
+	send := func(chunk []byte, _ int64) error { return out.Send(&clusterpb.SnapshotResponse{Chunk: chunk}) }
+	return service.StreamSnapshot(out.Context(), s.node.Streams, 0, /* size unknown */
+		s.node.Parts().Maintenance.SnapshotLocal, send)
+}
