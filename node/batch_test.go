@@ -123,7 +123,8 @@ func TestOpenStreamOfBatchesGrantsNothing(t *testing.T) {
 	c.grant(admin, "app", "readwrite", "")
 	check(t, c.settled(put))
 
-	err := errorOf(t.Context(), c, clusterpb.NewTrustClient(admin).RevokeCertificates, &clusterpb.RevokeCertificatesRequest{
+	revoke := clusterpb.NewTrustClient(admin).RevokeCertificates
+	err := errorOf(t.Context(), c, revoke, &clusterpb.RevokeCertificatesRequest{
 		Which: &clusterpb.RevokeCertificatesRequest_Serial{Serial: record.Serial},
 	})
 	if status.Code(err) != codes.NotFound { // an earlier attempt has worked

@@ -21,7 +21,7 @@ func ruleOneEffect(t *tree) (found []finding) {
 				head = n.Init
 			}
 			if head != nil && !feedsCondition(head) {
-				found = append(found, t.at(head.Pos(), "a statement hides before a condition: put it on a separate line"))
+				found = append(found, t.at(head.Pos(), "hidden statement: put it on a separate line"))
 			}
 			return true
 		})

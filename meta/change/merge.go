@@ -237,7 +237,12 @@ func (r *Merge) propose(to *metapb.RangeDescriptor, cmd *kvpb.Command) {
 
 func (r *Merge) confirm(d *metapb.RangeDescriptor, nodes []base.NodeID, need int) {
 	r.next = MergeStep{
-		Confirm: &MergeConfirm{Nodes: nodes, Range: base.RangeID(d.RangeId), Generation: desc.Generation(d), Need: need},
+		Confirm: &MergeConfirm{
+			Nodes:      nodes,
+			Range:      base.RangeID(d.RangeId),
+			Generation: desc.Generation(d),
+			Need:       need,
+		},
 	}
 }
 

@@ -67,6 +67,7 @@ func TestHideRemovesLinesOfSecrets(t *testing.T) {
 }
 
 func TestInvalidDocumentsAreRefused(t *testing.T) {
+	half := strings.Repeat("x", MaxDocumentBytes/2)
 	for text, want := range map[string]string{
 		"[1]":                                 "want a mapping",
 		"a: 1\na: 2":                          "already defined",
@@ -78,8 +79,8 @@ func TestInvalidDocumentsAreRefused(t *testing.T) {
 		"overlays: {a: {x: 1}}":               "want group=NAME",
 		"overlays: {zone=a: {features: [x]}}": "only at the top level",
 		"features: [../x]":                    "invalid name",
-		"a: " + strings.Repeat("x", MaxDocumentBytes):                                                   "exceed the limit",
-		"a: &a " + strings.Repeat("x", MaxDocumentBytes/2) + "\nb: [" + strings.Repeat("*a,", 20) + "]": "aliases expand",
+		"a: " + strings.Repeat("x", MaxDocumentBytes):                "exceed the limit",
+		"a: &a " + half + "\nb: [" + strings.Repeat("*a,", 20) + "]": "aliases expand",
 	} {
 		if _, err := ParseDocument(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%.40q: got %v, want %q", text, err, want)

@@ -24,7 +24,9 @@ func (s *Cluster) ListEvents(
 		resp.Events, resp.Omitted = append(resp.Events, own.GetEvents()...), resp.Omitted+own.GetOmitted()
 		maps.Copy(resp.Next, own.GetNext())
 	}
-	slices.SortStableFunc(resp.Events, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
+	slices.SortStableFunc(resp.Events, func(a, b *clusterpb.Event) int {
+		return cmp.Compare(a.UnixMicros, b.UnixMicros)
+	})
 	return keepLatest(resp, req.Limit), ctx.Err()
 }
 

@@ -27,7 +27,8 @@ func (a *API) header(ctx context.Context, ks base.KeyspaceID) *pb.ResponseHeader
 	if h.RaftTerm == 0 {
 		ctx, cancel := context.WithTimeout(ctx, service.HealthTimeout)
 		defer cancel()
-		if _, err := a.node.Parts().Router.Range(ctx, ks, &pb.RangeRequest{Key: []byte{0}, KeysOnly: true}); err == nil {
+		req := &pb.RangeRequest{Key: []byte{0}, KeysOnly: true}
+		if _, err := a.node.Parts().Router.Range(ctx, ks, req); err == nil {
 			h.RaftTerm = a.node.Parts().Router.Term(ks)
 		}
 	}

@@ -195,7 +195,8 @@ func (s *maintenanceService) Snapshot(
 		}
 		return out.Send(resp)
 	}
-	return service.StreamSnapshot(out.Context(), s.api.node.Streams, total, s.api.node.Parts().Maintenance.Snapshot, send)
+	save := s.api.node.Parts().Maintenance.Snapshot
+	return service.StreamSnapshot(out.Context(), s.api.node.Streams, total, save, send)
 }
 
 func roleOf(d *metapb.RangeDescriptor, replica uint64) metapb.ReplicaRole {

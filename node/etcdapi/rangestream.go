@@ -41,7 +41,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return err
 	}
-	r := &rangeStream{service: s, keyspace: ks, out: out, room: room, page: proto.CloneOf(req), limit: req.Limit}
+	r := &rangeStream{api: s.api, keyspace: ks, out: out, room: room, page: proto.CloneOf(req), limit: req.Limit}
 	for {
 		if more, err := r.next(); err != nil || !more {
 			return err
@@ -51,7 +51,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 
 // rangeStream is the state of a RangeStream call.
 type rangeStream struct {
-	service  *kvService
+	api      *API
 	keyspace base.KeyspaceID
 	out      grpc.ServerStreamingServer[pb.RangeStreamResponse]
 	room     Room
@@ -73,7 +73,7 @@ func (r *rangeStream) next() (bool, error) {
 		return false, err
 	}
 	if r.last == nil {
-		r.last = &pb.RangeResponse{Header: r.service.api.fillHeader(r.keyspace, resp.Header)}
+		r.last = &pb.RangeResponse{Header: r.api.fillHeader(r.keyspace, resp.Header)}
 		if r.page.Revision <= 0 {
 			r.page.Revision = resp.Header.GetRevision()
 		}
@@ -100,9 +100,9 @@ func (r *rangeStream) next() (bool, error) {
 // readPage reads a page with the time-out of a request, and reserves memory for sending it.
 func (r *rangeStream) readPage() (resp *pb.RangeResponse, next []byte, err error) {
 	result, err := r.room.Read(r.out.Context(), r.page, func(ctx context.Context) (page any, err error) {
-		ctx, cancel := context.WithTimeoutCause(ctx, r.service.api.node.RequestTimeout, service.ErrServerTimeout)
+		ctx, cancel := context.WithTimeoutCause(ctx, r.api.node.RequestTimeout, service.ErrServerTimeout)
 		defer cancel()
-		page, next, err = r.service.api.node.Parts().Router.Page(ctx, r.keyspace, r.page)
+		page, next, err = r.api.node.Parts().Router.Page(ctx, r.keyspace, r.page)
 		return page, service.MapServerTimeout(ctx, err)
 	})
 	resp, _ = result.(*pb.RangeResponse)
@@ -111,9 +111,9 @@ func (r *rangeStream) readPage() (resp *pb.RangeResponse, next []byte, err error
 
 // countRest adds the keys beyond the limit, which start at next, to the total count.
 func (r *rangeStream) countRest(next []byte) error {
-	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.service.api.node.RequestTimeout, service.ErrServerTimeout)
+	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.api.node.RequestTimeout, service.ErrServerTimeout)
 	defer cancel()
-	resp, err := r.service.api.node.Parts().Router.Range(ctx, r.keyspace, &pb.RangeRequest{
+	resp, err := r.api.node.Parts().Router.Range(ctx, r.keyspace, &pb.RangeRequest{
 		Key:          next,
 		RangeEnd:     r.page.RangeEnd,
 		Revision:     r.page.Revision,

@@ -164,7 +164,8 @@ func (w *watchStream) waitForRoom() bool {
 // refuse rejects a request to create a watch, in etcd's format. The refusal passes through the node's stream, so that
 // responses keep the order of their requests.
 func (w *watchStream) refuse(why error) {
-	w.nodeStream.Create(0 /* any watch ID */, watchhub.Spec{Keyspace: w.keyspace, Refusal: service.ToStatus(why).Error()})
+	spec := watchhub.Spec{Keyspace: w.keyspace, Refusal: service.ToStatus(why).Error()}
+	w.nodeStream.Create(0 /* any watch ID */, spec)
 }
 
 // countWatch counts a create request against the caller's limit of watches. start is the watch's first key. The request

@@ -164,7 +164,8 @@ func FuzzDecode(f *testing.F) {
 			t.Fatal(err)
 		}
 		again, err := decode(clean)
-		if err != nil || !slices.EqualFunc(events, again, func(a, b *clusterpb.Event) bool { return proto.Equal(a, b) }) {
+		equal := func(a, b *clusterpb.Event) bool { return proto.Equal(a, b) }
+		if err != nil || !slices.EqualFunc(events, again, equal) {
 			t.Fatalf("got %v, %v; want %v", again, err, events)
 		}
 	})

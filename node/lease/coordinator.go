@@ -182,13 +182,13 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 		}
 		if !refused {
 			tries++
-		} else {
-			refusals++
-			if refusals == leaseAttachRefusals {
-				return nil, &base.Throttled{
-					What:       "attaching a lease while other leases are being revoked",
-					RetryAfter: base.ThrottleRetry,
-				}
+			continue
+		}
+		refusals++
+		if refusals == leaseAttachRefusals {
+			return nil, &base.Throttled{
+				What:       "attaching a lease while other leases are being revoked",
+				RetryAfter: base.ThrottleRetry,
 			}
 		}
 	}

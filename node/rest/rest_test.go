@@ -109,8 +109,10 @@ func TestDecode(t *testing.T) {
 			&clusterpb.ChangeNodeRequest{NodeId: 7, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true}},
 		{"GET", "events", "filter.kinds=KIND_CALLED&filter.kinds=KIND_DENIED&after[2]=5", "",
 			&clusterpb.ListEventsRequest{
-				Filter: &clusterpb.Filter{Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_CALLED, clusterpb.Kind_KIND_DENIED}},
-				After:  map[uint64]uint64{2: 5},
+				Filter: &clusterpb.Filter{
+					Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_CALLED, clusterpb.Kind_KIND_DENIED},
+				},
+				After: map[uint64]uint64{2: 5},
 			}},
 		{"POST", "nodes/{node_id}/change", "", `{"dryrun":true}`, nil},
 		{"POST", "nodes/{node_id}/change", "", `{} {"dry_run":true}`, nil},

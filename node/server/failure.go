@@ -73,7 +73,8 @@ func isSingleWrite(method string) bool {
 // isEtcdClient reports whether the client is etcd's and retries. A client that requires a leader does not count,
 // because it wants to see the original error.
 func isEtcdClient(ctx context.Context) bool {
-	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0 && !etcdapi.RequiresLeader(ctx)
+	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0 &&
+		!etcdapi.RequiresLeader(ctx)
 }
 
 // failureOf classifies how a request failed. Unknown errors count as ambiguous.

@@ -142,7 +142,8 @@ func DecideUnclaimed(f *ClaimFacts) ClaimStep {
 		case d.Shard.Id <= f.Claim.Shard || len(d.Shard.Origin.GetFrom()) == 0:
 			return ClaimStep{KeepCopy, fmt.Sprintf("shard %d is not its successor", d.Shard.Id)}
 		case f.Copies[f.Claim.Shard].Position.Epoch < recovered:
-			return ClaimStep{KeepCopy, fmt.Sprintf("it may have writes that the recovery of shard %d has lost", d.Shard.Id)}
+			reason := fmt.Sprintf("it may have writes that the recovery of shard %d has lost", d.Shard.Id)
+			return ClaimStep{KeepCopy, reason}
 		}
 	}
 	if need := f.need(true /* counted */); need != "" {

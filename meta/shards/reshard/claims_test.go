@@ -46,7 +46,9 @@ func TestDecisions(t *testing.T) {
 			if strings.HasSuffix(path, "unclaimed") {
 				step = DecideUnclaimed(&f)
 			}
-			action := []string{WaitForClaim: "wait", KeepCopy: "keep", CutCopy: "cut", DropCopy: "drop", ReleaseCopy: "release"}[step.Action]
+			action := []string{
+				WaitForClaim: "wait", KeepCopy: "keep", CutCopy: "cut", DropCopy: "drop", ReleaseCopy: "release",
+			}[step.Action]
 			return strings.TrimSuffix(fmt.Sprintf("%s: %s", action, step.Reason), ": ")
 		})
 	})

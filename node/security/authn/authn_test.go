@@ -82,7 +82,9 @@ func newNode(t testing.TB, id base.NodeID, ca *pki.Authority, o Options) *testNo
 	}))
 	if id != 0 {
 		n.set(func(v *view) {
-			v.state.Trust = &clusterpb.TrustRecord{Authorities: []*clusterpb.Authority{{Certificate: ca.Certificate.Raw}}}
+			v.state.Trust = &clusterpb.TrustRecord{
+				Authorities: []*clusterpb.Authority{{Certificate: ca.Certificate.Raw}},
+			}
 			v.state.Chain = [][]byte{
 				must(ca.Sign(pki.NodeTemplate(testCluster, id, []string{"db"}, time.Now(), time.Hour),
 					n.view.Load().key.Public())),

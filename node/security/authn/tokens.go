@@ -189,7 +189,9 @@ func lifetime(micros int64, defaultTTL, maxTTL time.Duration) (time.Duration, er
 }
 
 // ListTokens implements clusterpb.TrustServer.
-func (a *Authority) ListTokens(ctx context.Context, _ *clusterpb.ListTokensRequest) (*clusterpb.ListTokensResponse, error) {
+func (a *Authority) ListTokens(
+	ctx context.Context, _ *clusterpb.ListTokensRequest,
+) (*clusterpb.ListTokensResponse, error) {
 	open, _, err := a.openTokens(ctx)
 	for _, t := range open {
 		t.Secret = nil

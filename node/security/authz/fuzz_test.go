@@ -26,7 +26,10 @@ func FuzzToken(f *testing.F) {
 	})
 	g := NewGuard(slog.New(slog.DiscardHandler), now.UnixMicro)
 	issued := newToken(r.user(base.KeyspaceDefault, "app"), now)
-	withoutKey := &user{User: &clusterpb.User{Name: "b", Password: &clusterpb.Password{}}, keyspace: base.KeyspaceDefault}
+	withoutKey := &user{
+		User:     &clusterpb.User{Name: "b", Password: &clusterpb.Password{}},
+		keyspace: base.KeyspaceDefault,
+	}
 	f.Add(issued, []byte("\n\x02a\n"))
 	f.Add(issued[:len(issued)-1], []byte(nil))
 	f.Add(issued+"\n", []byte(nil))
