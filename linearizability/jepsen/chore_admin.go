@@ -74,6 +74,9 @@ func (c *Cluster) draftSettings(ctx context.Context, r *base.Rand, file string) 
 	return nil
 }
 
+// rolloutTimeout limits the wait for the end of a rollout.
+const rolloutTimeout = 2 * time.Minute
+
 // followRollout starts a rollout with the given command line, may pause or cancel it, and waits until it ends.
 // undisturbed is false if followRollout tried to cancel the rollout.
 func (c *Cluster) followRollout(ctx context.Context, r *base.Rand, line string) (
@@ -92,7 +95,7 @@ func (c *Cluster) followRollout(ctx context.Context, r *base.Rand, line string) 
 	if change == "pause" && sleep(ctx, 3*time.Second) {
 		_, _ = c.runCLI(ctx, r, "op resume %d", started.ID)
 	}
-	limit, cancel := c.withTimeout(ctx, nemesisTimeout)
+	limit, cancel := c.withTimeout(ctx, rolloutTimeout)
 	defer cancel()
 	if op, err = c.watchOperation(limit, started.ID, operationEnded); err != nil {
 		err = errors.Join(err, c.cancelOperation(ctx, started.ID))
@@ -125,7 +128,7 @@ func manageUsers(ctx context.Context, c *Cluster, r *base.Rand) error {
 			return err
 		}
 		cfg := goclient.Config{
-			Endpoints:      endpoints(c),
+			Endpoints:      c.endpoints(),
 			Keyspace:       keyspace,
 			RequestTimeout: c.scaleTimeout(changeTimeout),
 		}

@@ -159,7 +159,7 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 		watching := clientv3.WithRequireLeader(ctx)
 		updates := client.Watch(watching, "lock/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 		if created := <-updates; !created.Created {
-			return errors.Join(errNeverCreated, created.Err())
+			return errors.Join(errors.New("watch not created in time"), created.Err())
 		}
 		session, err := concurrency.NewSession(client, concurrency.WithContext(ctx), concurrency.WithTTL(10))
 		if err != nil {

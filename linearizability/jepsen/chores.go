@@ -70,7 +70,7 @@ const (
 func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 	idle, stopped := context.WithCancel(ctx)
 	var all sync.WaitGroup
-	for _, chore := range r.Chores {
+	for _, task := range r.Chores {
 		c, rand := r.cluster, base.NewRand(rand.Uint64())
 		all.Go(func() {
 			for runs := int64(1); sleep(idle, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
@@ -79,7 +79,7 @@ func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 					gateway = oneOf(rand, nil, c.awaitRareStep(idle, rand))
 				}
 				if idle.Err() == nil {
-					_ = c.doChore(withGateway(ctx, gateway), chore, rand) // a chore may fail during a fault
+					_ = task.run(withGateway(ctx, gateway), c, rand) // a chore may fail during a fault
 				}
 			}
 		})
@@ -102,7 +102,7 @@ func withGateway(ctx context.Context, gateway *Node) context.Context {
 func (c *Cluster) clientEndpoints(ctx context.Context) ([]string, []grpc.DialOption) {
 	gateway, _ := ctx.Value(gatewayKey{}).(*Node)
 	if gateway == nil {
-		return endpoints(c), nil
+		return c.endpoints(), nil
 	}
 	firewall := func(ctx context.Context, address string) (net.Conn, error) {
 		if address != gateway.ClientAddr {
@@ -113,8 +113,8 @@ func (c *Cluster) clientEndpoints(ctx context.Context) ([]string, []grpc.DialOpt
 	return []string{gateway.ClientAddr}, []grpc.DialOption{grpc.WithContextDialer(firewall)}
 }
 
-// doChore runs a chore once, and records a wrong result. It returns other errors.
-func (c *Cluster) doChore(ctx context.Context, chore Chore, rand *base.Rand) error {
+// run runs the chore once, and records a wrong result. It returns other errors.
+func (chore Chore) run(ctx context.Context, c *Cluster, rand *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, choreTimeout)
 	defer cancel()
 	addresses, _ := c.clientEndpoints(ctx)
@@ -134,11 +134,7 @@ func (c *Cluster) doChore(ctx context.Context, chore Chore, rand *base.Rand) err
 // and stop cleanly.
 func (r *run) finishChores(ctx context.Context) {
 	c, rand := r.cluster, base.NewRand(r.Seed)
-	reportViolations := func() {
-		for _, f := range c.takeViolations() {
-			r.report.fail(wholeRun, f.Checker, "%s", f.What)
-		}
-	}
+	reportViolations := func() { r.report.addViolations(wholeRun, c.takeViolations()) }
 	defer reportViolations()
 	check := func(name string, do func() error) {
 		reportViolations()
@@ -153,8 +149,8 @@ func (r *run) finishChores(ctx context.Context) {
 		check("the cluster becomes idle", func() error { return c.awaitQuiet(ctx) })
 	}
 	c.faultFreeSince.Store(0) // a finale may inject faults
-	for _, chore := range slices.Concat(r.Chores, r.Finale) {
-		check("chore "+chore.Name+" succeeds without faults", func() error { return c.doChore(ctx, chore, rand) })
+	for _, task := range slices.Concat(r.Chores, r.Finale) {
+		check("chore "+task.Name+" succeeds without faults", func() error { return task.run(ctx, c, rand) })
 	}
 	if c.machines != nil {
 		check("nodes stop gracefully", c.stopAll)

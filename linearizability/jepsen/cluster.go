@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
@@ -52,8 +53,10 @@ type Config struct {
 	Logger    *slog.Logger
 
 	failoverMillis *uint64 // the policy failover_after; nil: the default
-	formation      round   // faults that are injected while the nodes start
-	firstChores    []Chore // each runs once, as soon as some node serves
+	// disturbFormation, if set, injects and heals faults while the nodes start. It needs a World.
+	disturbFormation func(context.Context, *Cluster, *base.Rand) error
+	// firstChores each run once, as soon as some node serves. They need a World.
+	firstChores []func(context.Context, *Cluster, *base.Rand) error
 }
 
 // Cluster is a set of nodes that run as processes on this machine. Its methods are safe for concurrent use.
@@ -68,7 +71,6 @@ type Cluster struct {
 	certs          string             // directory with the credentials of the harness; empty without TLS
 	steps          map[string]int     // occurrences of each log message and file change, by stepName
 	logger         *slog.Logger
-	endurance      bool
 	rangeChanges   rangeChangeState
 	group          *shardGroup    // nil without a database
 	audit          *audit         // nil unless the group has a witness
@@ -81,7 +83,7 @@ type Cluster struct {
 	faultsOverlap  atomic.Bool    // concurrent nemeses are active
 	faultFreeSince atomic.Int64   // Unix nanoseconds at which the heal began; 0 during a fault, or if faults overlapped
 	clockFaults    atomic.Bool    // a nemesis has changed a clock, which then stays wrong
-	forming        atomic.Bool    // the nemeses of Config.formation are being injected
+	forming        atomic.Bool    // the nemeses of Config.disturbFormation are being injected
 	rotations      atomic.Int64   // number of attempts to rotate the CA
 	lastName       atomic.Int64   // counter from which newName makes unique names
 	appKeyspace    atomic.Uint64  // keyspace of application clients; 0 if not created yet
@@ -92,8 +94,8 @@ type Cluster struct {
 
 	mu         sync.Mutex
 	operations operationCounts
-	turns      map[string]int // see inTurn
-	violations []Failure      // violated guarantees, see recordViolation
+	turns      map[string]int              // see nextTurn
+	violations []linearizability.Violation // violated guarantees, see recordViolation
 }
 
 const (
@@ -115,7 +117,7 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("cluster: %w", err)
 	}
-	c = &Cluster{config: cfg, binary: cfg.Binary, logger: cfg.Logger, endurance: cfg.Endurance}
+	c = &Cluster{config: cfg, binary: cfg.Binary, logger: cfg.Logger}
 	c.roundTrip, c.turns = cfg.RoundTrip, map[string]int{}
 	if c.binary == "" {
 		c.binary, err = c.build(ctx, "cairn")
@@ -407,6 +409,9 @@ type links interface {
 
 // errNoNetwork is returned for links of nodes on the loopback interface.
 var errNoNetwork = errors.New("links on the loopback interface cannot be changed")
+
+// canCutLinks reports whether Cut and Shape can work.
+func (c *Cluster) canCutLinks() bool { return c.links != nil }
 
 // Cut drops all packets from one node to another until Mend. Either end may be Clients.
 func (c *Cluster) Cut(from, to int) error {

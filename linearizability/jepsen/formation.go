@@ -29,7 +29,7 @@ var formationNemeses = []string{
 // formationMessages is about the number of messages that a node logs until it has joined.
 const formationMessages = 8
 
-// formCluster starts the initial nodes at random times. Meanwhile it injects the faults of Config.formation, and runs
+// formCluster starts the initial nodes at random times. Meanwhile it runs Config.disturbFormation and
 // Config.firstChores.
 func (c *Cluster) formCluster(ctx context.Context) error {
 	var all errgroup.Group
@@ -39,7 +39,9 @@ func (c *Cluster) formCluster(ctx context.Context) error {
 		}
 	}
 	c.faultsOverlap.Store(true) // no nemesis may expect a healthy cluster
-	all.Go(func() error { return c.disturbFormation(ctx, base.NewRand(rand.Uint64())) })
+	if disturb := c.config.disturbFormation; disturb != nil {
+		all.Go(func() error { return disturb(ctx, c, base.NewRand(rand.Uint64())) })
+	}
 	for _, n := range c.Nodes {
 		all.Go(func() error {
 			sleep(ctx, time.Millisecond+rand.N(time.Second)*time.Duration(rand.IntN(2)))
@@ -53,16 +55,17 @@ func (c *Cluster) formCluster(ctx context.Context) error {
 			r := base.NewRand(rand.Uint64())
 			machine := oneOf(r, c.machines[:c.Len()]...)
 			serves := func(e virtual.Event) bool { return e.Machine == machine && stepName(e) == "node is serving" }
-			_ = c.doChore(withGateway(ctx, c.awaitStep(limit, serves)), chore, r) // a chore may fail during a fault
+			_ = chore(withGateway(ctx, c.awaitStep(limit, serves)), c, r) // a chore may fail during a fault
 			return nil
 		})
 	}
 	return all.Wait()
 }
 
-func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error) {
+// disturbFormation injects, holds and heals the faults of the round while the nodes start.
+func (rd round) disturbFormation(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
 	c.forming.Store(true)
-	for _, n := range c.config.formation.Nemeses {
+	for _, n := range rd.Nemeses {
 		what, heal, failure := n.Begin(ctx, c, r)
 		c.logger.Info("fault injected", "nemesis", n.Name, "what", what)
 		if err = errors.Join(err, failure); heal != nil {
@@ -73,7 +76,7 @@ func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error
 		}
 	}
 	c.forming.Store(false)
-	sleep(ctx, c.config.formation.Hold)
+	sleep(ctx, rd.Hold)
 	return err
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/linearizability"
 )
 
 // This file contains the requests of an operator, which are sent to the Cluster service of any available node.
@@ -333,15 +334,22 @@ func (c *Cluster) recordOutcome(nemesis string, err error) (whyRefused string, f
 	return "", err
 }
 
+// outcomes returns the counts of recordOutcome, by nemesis. The caller may read them only while no nemesis runs.
+func (c *Cluster) outcomes() map[string]*OperationCounts {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.operations
+}
+
 // recordViolation records a violated guarantee.
 func (c *Cluster) recordViolation(property, format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.violations = append(c.violations, Failure{Checker: property, What: fmt.Sprintf(format, args...)})
+	c.violations = append(c.violations, linearizability.Violation{Checker: property, What: fmt.Sprintf(format, args...)})
 }
 
 // takeViolations returns the violations since the previous call.
-func (c *Cluster) takeViolations() []Failure {
+func (c *Cluster) takeViolations() []linearizability.Violation {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	out := c.violations

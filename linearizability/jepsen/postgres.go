@@ -199,3 +199,13 @@ func (c *Cluster) checkCopiesIdentical(ctx context.Context) error {
 	}
 	return nil
 }
+
+// changePostgresBlock changes the routing rules that drop PostgreSQL's packets from one node to another. verb is "add"
+// or "del".
+func (c *Cluster) changePostgresBlock(verb string, from, to int) (err error) {
+	for _, end := range []string{"sport", "dport"} {
+		err = errors.Join(err, runIP(fmt.Sprintf("-n %s rule %s to %s ipproto tcp %s %d-%d blackhole",
+			c.network.namespace(from), verb, c.network.address(to), end, postgresPort, postgresPort+postgresShards-1)))
+	}
+	return err
+}

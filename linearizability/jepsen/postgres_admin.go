@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -151,8 +152,8 @@ func (a *administrator) checkLeaders(ctx context.Context, fault string) {
 	a.report.LeaderSeconds = append(a.report.LeaderSeconds, slices.Max(took).Seconds())
 }
 
-// checkNoFailover records a violation for each failover in the given intervals, which are relative to start.
-func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, quiet []interval) error {
+// checkNoFailover records a violation for each failover at a quiet time. Times are relative to start.
+func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, isQuiet func(time.Duration) bool) error {
 	filter := &clusterpb.Filter{Group: groupName, Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_LEADER_CHANGED}}
 	var resp *clusterpb.ListEventsResponse
 	err := a.cluster.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
@@ -164,8 +165,7 @@ func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, qu
 	}
 	for _, e := range resp.Events {
 		at := time.UnixMicro(e.UnixMicros).Sub(start)
-		isQuiet := slices.ContainsFunc(quiet, func(i interval) bool { return i.from <= at && at < i.to })
-		if isQuiet && e.Message != "planned hand-over" {
+		if isQuiet(at) && e.Message != "planned hand-over" {
 			a.cluster.recordViolation("no failover without a fault", "shard %d at %.1f s: %s",
 				e.GetShard(), at.Seconds(), e.Message)
 		}
@@ -173,16 +173,17 @@ func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, qu
 	return nil
 }
 
-// finish adds the administrator's work to a report.
-func (a *administrator) finish(rep *Report) {
+// finish returns the administrator's work, and a violation for each chore that has always failed.
+func (a *administrator) finish() (work *AdminReport, found []linearizability.Violation) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	rep.Admin = &a.report
 	for name, errs := range a.failures {
 		if a.report.Chores[name] == 0 && len(errs) >= choreAttempts {
-			rep.fail(wholeRun, "chores have an effect", "%s always failed: %v", name, errors.Join(errs...))
+			what := fmt.Sprintf("%s always failed: %v", name, errors.Join(errs...))
+			found = append(found, linearizability.Violation{Checker: "chores have an effect", What: what})
 		}
 	}
+	return &a.report, found
 }
 
 func pick[T any](r *base.Rand, from []T) T { return from[r.Int63n(int64(len(from)))] }

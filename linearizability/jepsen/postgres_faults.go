@@ -157,11 +157,7 @@ func cutPostgresPorts(ctx context.Context, c *Cluster, r *base.Rand) (string, he
 	links, what, err := betweenSites(ctx, c, r)
 	changeRules := func(verb string) (err error) {
 		for _, link := range links {
-			for _, end := range []string{"sport", "dport"} {
-				err = errors.Join(err, runIP(fmt.Sprintf("-n %s rule %s to %s ipproto tcp %s %d-%d blackhole",
-					c.network.namespace(link[0]), verb, c.network.address(link[1]),
-					end, postgresPort, postgresPort+postgresShards-1)))
-			}
+			err = errors.Join(err, c.changePostgresBlock(verb, link[0], link[1]))
 		}
 		return err
 	}

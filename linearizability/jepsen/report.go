@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/growth"
 )
 
@@ -177,3 +178,10 @@ func (r RoundReport) Healing() float64 { return r.Healed - r.Heal }
 
 // Recovery returns the time in seconds from the end of the heal until all clients and all nodes worked again.
 func (r RoundReport) Recovery() float64 { return r.Recovered - r.Healed }
+
+// addViolations records each violation as a failure of a stage.
+func (r *Report) addViolations(stage int, all []linearizability.Violation) {
+	for _, v := range all {
+		r.fail(stage, v.Checker, "%s", v.What)
+	}
+}

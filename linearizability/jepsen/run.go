@@ -81,7 +81,7 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 	if o.stages != nil {
 		return newRun(c, o).runStages(ctx, o.stages)
 	}
-	if c.endurance {
+	if c.config.Endurance {
 		o.Skipped = slices.DeleteFunc(o.Skipped, func(s Skip) bool {
 			return enduranceNemeses([]Nemesis{{Name: s.Nemesis}}) == nil
 		})
@@ -97,7 +97,7 @@ func newRun(c *Cluster, o Options) *run {
 		Options:           o,
 		dialer:            c.dialer,
 		cluster:           c,
-		endpoints:         func() []string { return endpoints(c) },
+		endpoints:         c.endpoints,
 		waitReplicated:    c.waitReplicated,
 		waitIndexComplete: c.waitIndexComplete,
 		start:             time.Now(),
@@ -140,7 +140,7 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 		}
 	}()
 	loop := r.repeat
-	if r.cluster.endurance {
+	if r.cluster.config.Endurance {
 		loop = r.endure
 	}
 	ran, planned := loop(ctx, stages)
@@ -217,9 +217,7 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	if r.cluster.cutter != nil {
 		r.checkCuts(ctx, ran == stages)
 	}
-	if r.cluster.config.hasProbes() {
-		defer r.checkLeaders()
-	}
+	defer func() { r.report.addViolations(wholeRun, r.cluster.checkLeaders()) }()
 	if ran == stages {
 		r.checkRanges(ctx)
 		r.checkConditions(ctx, r.cluster.healthConditions())
@@ -230,7 +228,9 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 		r.report.Roles = r.cluster.audit.report()
 	}
 	if r.cluster.admin != nil {
-		r.cluster.admin.finish(r.report)
+		work, violations := r.cluster.admin.finish()
+		r.report.Admin = work
+		r.report.addViolations(wholeRun, violations)
 	}
 	for _, err := range r.cluster.Findings() {
 		r.report.fail(wholeRun, "processes", "%v", err)
@@ -272,9 +272,7 @@ func (r *run) checkRanges(ctx context.Context) {
 // checkOperations checks that at least one operation of each nemesis was not refused. Otherwise the nemesis has tested
 // nothing.
 func (r *run) checkOperations() {
-	r.cluster.mu.Lock()
-	defer r.cluster.mu.Unlock()
-	r.report.NemesisOperations = r.cluster.operations
+	r.report.NemesisOperations = r.cluster.outcomes()
 	for name, a := range r.report.NemesisOperations {
 		// Refusals are tolerated in virtual time, where a random scenario may ask for the impossible, such as
 		// decommissioning one of only three nodes.
@@ -285,7 +283,8 @@ func (r *run) checkOperations() {
 	}
 }
 
-func endpoints(c *Cluster) []string {
+// endpoints returns the addresses of the nodes, without the spare node.
+func (c *Cluster) endpoints() []string {
 	var out []string
 	for _, n := range c.All() {
 		out = append(out, n.ClientAddr)

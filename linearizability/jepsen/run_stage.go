@@ -18,6 +18,10 @@ type phases struct{ quiet, fault []interval }
 
 type interval struct{ from, to time.Duration }
 
+func (p *phases) isQuiet(at time.Duration) bool {
+	return slices.ContainsFunc(p.quiet, func(i interval) bool { return i.from <= at && at < i.to })
+}
+
 // runStage runs a stage and checks its history. It returns false if the cluster did not recover or ctx has ended.
 func (r *run) runStage(ctx context.Context, s stage) bool {
 	rep := StageReport{
@@ -50,9 +54,7 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 	err = r.drive(ctx, s, pool, &rep)
 	if r.cluster != nil {
 		rep.Changes = r.cluster.rangeChanges.reset(nil)
-		for _, f := range r.cluster.takeViolations() {
-			r.report.fail(s.Number, f.Checker, "%s", f.What)
-		}
+		r.report.addViolations(s.Number, r.cluster.takeViolations())
 	}
 	if err != nil {
 		r.report.fail(s.Number, "stage", "%v", err)
@@ -198,7 +200,7 @@ func (r *run) withAdmin(ctx context.Context, rand *base.Rand, p *phases, rounds 
 	if err != nil {
 		return err
 	}
-	check := func(ctx context.Context) error { return r.cluster.admin.checkNoFailover(ctx, r.start, p.quiet) }
+	check := func(ctx context.Context) error { return r.cluster.admin.checkNoFailover(ctx, r.start, p.isQuiet) }
 	return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return eventually(ctx, check) })
 }
 
@@ -274,7 +276,7 @@ func (r *run) runRound(
 		failed = errInterrupted
 	}
 	if failed == nil && r.cluster != nil {
-		r.cluster.checkProblemReported(ctx, rd, out.What)
+		rd.checkProblemReported(ctx, r.cluster, out.What)
 		if r.cluster.isOnlyNemesis() {
 			r.cluster.faultFreeSince.Store(time.Now().UnixNano())
 		}

@@ -253,7 +253,6 @@ func (s *Scenario) config() (cfg Config, err error) {
 		Flags:          s.Flags,
 		RoundTrip:      time.Duration(s.RoundTripMillis) * time.Millisecond,
 		failoverMillis: s.FailoverMillis,
-		formation:      round{Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond},
 	}
 	if err := s.Topology.Validate(s.Nodes, s.Database); err != nil {
 		return cfg, err
@@ -272,9 +271,15 @@ func (s *Scenario) config() (cfg Config, err error) {
 	if s.Secure && len(s.FirstChores) > 0 {
 		return cfg, errors.New("a secure cluster cannot have first_chores, because clients have no certificate yet")
 	}
-	cfg.formation.Nemeses, err = lookUpByName(s, AllNemeses(), s.Formation.Nemeses, describeNemesis)
-	if err == nil {
-		cfg.firstChores, err = lookUpByName(s, AllChores(), s.FirstChores, describeChore)
+	nemeses, err := lookUpByName(s, AllNemeses(), s.Formation.Nemeses, describeNemesis)
+	if err != nil {
+		return cfg, err
+	}
+	formation := round{Nemeses: nemeses, Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond}
+	cfg.disturbFormation = formation.disturbFormation
+	chores, err := lookUpByName(s, AllChores(), s.FirstChores, describeChore)
+	for _, first := range chores {
+		cfg.firstChores = append(cfg.firstChores, first.run)
 	}
 	return cfg, err
 }

@@ -65,7 +65,7 @@ func TestPlan(t *testing.T) {
 
 // A rolling restart that began during a partition would wait in vain for the isolated node.
 func TestPairStartsWithNemesisThatNeedsHealth(t *testing.T) {
-	all := []Nemesis{{Name: "halves", Class: partitionClass}, {Name: "rolling", Class: membershipClass}}
+	all := []Nemesis{{Name: "halves", Class: "F04"}, {Name: "rolling", Class: "F11"}}
 	stages, _ := planStages(all, 10*time.Minute, true /* mix */, 1 /* seed */)
 	for _, s := range stages[1:] {
 		if s.Name != "rolling+halves" {

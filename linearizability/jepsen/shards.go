@@ -101,7 +101,7 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	n.store = filepath.Join(n.Dir, "cairn")
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
 		n.binary = binary
-		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","),
+		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(c.endpoints(), ","),
 			"--locality", "zone="+c.zone(n.Index), "--unsafe-testing")
 		n.args = append(n.args, c.securityFlags()...)
 		return

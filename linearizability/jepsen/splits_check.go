@@ -185,17 +185,17 @@ func checkShards(
 	return nil
 }
 
-// checkCuts reports the cuts of the stages. If the cluster has recovered, its shards must still split and merge.
-func (r *run) checkCuts(ctx context.Context, recovered bool) {
-	t, rand := r.cluster.cutter, base.NewRand(r.Seed)
+// totals returns what this run has tested so far.
+func (t *cutter) totals() CutTotals {
 	t.mu.Lock()
-	t.counts.Runs = 1
-	r.report.Cuts = CutTotals{t.kind(r.cluster.config.Topology): t.counts}
-	t.mu.Unlock()
-	// The faults of one short scenario may prevent all cuts. So a search checks its totals instead.
-	if err := r.report.Cuts.Check(false /* drawn */); err != nil && r.cluster.machines == nil {
-		r.report.fail(wholeRun, "shards split and merge", "%v", err)
-	}
+	defer t.mu.Unlock()
+	counts := t.counts
+	counts.Runs = 1
+	return CutTotals{t.kind(t.cluster.config.Topology): counts}
+}
+
+// finalConditions returns the checks that shards still split and merge after the last fault. They must run in order.
+func (t *cutter) finalConditions(rand *base.Rand) []condition {
 	conditions := []condition{
 		{"the limits can be reset", func(ctx context.Context) error { return t.setLimits(ctx, rand, highLimits) }},
 		{"a shard splits without faults", func(ctx context.Context) error { return t.complete(ctx, rand, false) }},
@@ -206,23 +206,34 @@ func (r *run) checkCuts(ctx context.Context, recovered bool) {
 		scan := func(ctx context.Context) error { return t.scanner.scan(ctx, rand) }
 		conditions = append(conditions, condition{"a scan succeeds without faults", scan})
 	}
+	return conditions
+}
+
+// checkCuts reports the cuts of the stages. If the cluster has recovered, its shards must still split and merge.
+func (r *run) checkCuts(ctx context.Context, recovered bool) {
+	r.report.Cuts = r.cluster.cutter.totals()
+	// The faults of one short scenario may prevent all cuts. So a search checks its totals instead.
+	if err := r.report.Cuts.Check(false /* drawn */); err != nil && r.cluster.machines == nil {
+		r.report.fail(wholeRun, "shards split and merge", "%v", err)
+	}
 	if recovered {
-		r.checkConditions(ctx, conditions)
+		r.checkConditions(ctx, r.cluster.cutter.finalConditions(base.NewRand(r.Seed)))
 	}
 }
 
-// checkLeaders reports the violations in the output of the probes.
-func (r *run) checkLeaders() {
+// checkLeaders returns the violations in the output of the probes, if the cluster has any.
+func (c *Cluster) checkLeaders() (found []linearizability.Violation) {
+	if !c.config.hasProbes() {
+		return nil
+	}
 	j := splitprobe.NewJournal()
-	j.FixedShards = !r.cluster.config.Splits.enabled()
-	for _, n := range r.cluster.databaseNodes() {
+	j.FixedShards = !c.config.Splits.enabled()
+	for _, n := range c.databaseNodes() {
 		lines, err := readLines(n.database().Log, n.probeStart)
 		if err != nil && !errors.Is(err, os.ErrNotExist) { // the spare node may never have run
-			r.report.fail(wholeRun, "harness", "%v", err)
+			found = append(found, linearizability.Violation{Checker: "harness", What: err.Error()})
 		}
 		j.Read(n.Name, string(lines))
 	}
-	for _, v := range j.Check() {
-		r.report.fail(wholeRun, v.Checker, "%s", v.What)
-	}
+	return append(found, j.Check()...)
 }

@@ -85,7 +85,7 @@ func (c *Cluster) detectFalseFailures() {
 const lastingFault = 15 * time.Second
 
 // stopsNodeOrLink reports whether a nemesis stops a node or a link, which cairn status must then report.
-func (c *Cluster) stopsNodeOrLink(n Nemesis) bool {
+func (n Nemesis) stopsNodeOrLink(c *Cluster) bool {
 	if strings.Contains(n.Name, "disk-stall") { // in a larger cluster, the node may have no replica to write
 		return c.Len() <= base.MaxVoters
 	}
@@ -95,8 +95,8 @@ func (c *Cluster) stopsNodeOrLink(n Nemesis) bool {
 }
 
 // checkProblemReported checks, before the heal of a lasting fault, that each node that answers reports a problem.
-func (c *Cluster) checkProblemReported(ctx context.Context, rd round, what string) {
-	if !c.isOnlyNemesis() || rd.Hold < c.scaleTimeout(lastingFault) || !c.stopsNodeOrLink(rd.Nemeses[0]) {
+func (rd round) checkProblemReported(ctx context.Context, c *Cluster, what string) {
+	if !c.isOnlyNemesis() || rd.Hold < c.scaleTimeout(lastingFault) || !rd.Nemeses[0].stopsNodeOrLink(c) {
 		return
 	}
 	for _, n := range c.Nodes {

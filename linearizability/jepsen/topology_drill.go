@@ -116,7 +116,7 @@ func (d *drill) crash(nodes ...int) (restart func()) { return d.inject(crash(the
 // lose kills or isolates some machines, or cuts their power.
 func (d *drill) lose(nodes ...int) (end func()) {
 	ways := []beginFunc{crash(these(nodes...))}
-	if d.links != nil {
+	if d.canCutLinks() {
 		ways = append(ways, cut(isolated(these(nodes...))))
 	}
 	if d.machines != nil {

@@ -130,13 +130,18 @@ func crash(choose chooseNodes) beginFunc { return disturb("killed", choose, kill
 
 // inTurn returns the next of some choices. Each name has its own sequence, which starts at random.
 func inTurn[T any](c *Cluster, r *base.Rand, name string, choices ...T) T {
+	return choices[c.nextTurn(r, name, len(choices))]
+}
+
+// nextTurn returns the next number of a named sequence, which cycles through [0, n) from a random start.
+func (c *Cluster) nextTurn(r *base.Rand, name string, n int) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if _, started := c.turns[name]; !started {
-		c.turns[name] = int(r.Int63n(int64(len(choices))))
+		c.turns[name] = int(r.Int63n(int64(n)))
 	}
 	c.turns[name]++
-	return choices[c.turns[name]%len(choices)]
+	return c.turns[name] % n
 }
 
 func eachMachine(fault string) chooseNodes {
